@@ -18,6 +18,7 @@ MeshlbError
 │   └── WorkerGoneError      that process has ended
 ├── DownstreamError      the client: bad syntax, limits, time-outs        (has an HTTP status)
 ├── UpstreamError        the backend: refused, reset, invalid or late     (has an HTTP status)
+│   └── SharedKeyError       no other backend may stand in for it
 └── PeerError            another member, or a machine that claims to be one
     ├── WireError        bytes that are not a message of this protocol
     └── SealError        bytes that none of our keys decrypts
@@ -198,6 +199,13 @@ class UpstreamError(MeshlbError):
         self.may_be_restart = may_be_restart
         self.outcome = outcome or (Reason.OVERLOADED if status == 503 else Reason.BAD_RESPONSE)
         self.took_s = 0.0
+
+
+class SharedKeyError(UpstreamError):
+    """The backend of a shared key cannot be reached, and no other one may stand in."""
+
+    def __init__(self, reason: str, *, outcome: Reason = Reason.NO_BACKEND) -> None:
+        super().__init__(503, reason, outcome=outcome)
 
 
 class LongResponseHeadError(UpstreamError):

@@ -10,6 +10,8 @@ policy only weighs them.
   the round at its own place, so that the first sessions of all nodes do not start at one backend.
 * `LeastConnections`: the backend with the fewest connections relative to its weight; equals take
   turns.
+* `least_loaded`: the same by any other load, which the member uses for `least-sessions`. Where no
+  pin is claimed, such a pool has `LeastConnections`.
 * `Rendezvous`: every backend draws a number from the hash of the key and its name, and the best one
   wins. So all nodes make the same choice. When a backend goes away, only its keys move, each of
   them to the same place on all nodes. Weights are applied as in Schindelhauer and Schomaker's
@@ -413,6 +415,25 @@ class LeastConnections:
         return self._idlest
 
 
+def least_loaded(
+    candidates: Sequence[C], loads: Mapping[BackendName, float], key: bytes
+) -> C | None:
+    """Return the candidate with the least load for its weight; all of them have a weight.
+
+    The hash of `key` decides among equals, so that nodes which choose at once do not all take the
+    first one. It also draws the share of a cold backend, for the reason in `LeastConnections`.
+    """
+    if not candidates:
+        return None
+    warm = _warmest_of(candidates)
+    least = min(loads[each.name] / each.weight for each in warm)
+    drawn = None if warm is candidates else Rendezvous().choose(candidates, key)
+    if drawn is not None and loads[drawn.name] / drawn.weight <= least:
+        return drawn
+    equals = [each for each in warm if loads[each.name] / each.weight == least]
+    return equals[int.from_bytes(key[:HASH_BYTES]) % len(equals)]
+
+
 def _warmest_of(candidates: Sequence[C]) -> Sequence[C]:
     """Return the warmest of those with a weight; `candidates` itself if all are equally warm."""
     warmths = {candidate.warmth for candidate in candidates if candidate.weight > 0}
@@ -534,6 +555,7 @@ _POLICIES: Final[Mapping[str, Callable[[FindPlace], Policy]]] = MappingProxyType
     {
         "round-robin": RoundRobin,
         "least-connections": LeastConnections,
+        "least-sessions": LeastConnections,
         "rendezvous": Rendezvous,
     }
 )

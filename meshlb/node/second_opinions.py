@@ -3,10 +3,15 @@
 If one of them reaches it, the fault is here, and the pin stays: the fault may pass, or this node's
 clients may be led to another node. This only holds claims back, and has no part in the agreement.
 
-Spec: protocol/spec/addresses.md, A19.
+A *room*, which is all clients of a shared key, is held back for longer: for as long as another
+member reaches its backend, and for `STALL_S_MAX` at a backend that keeps its connections. A *roll
+call* asks about no backend, only to find out whether all members answer.
+
+Spec: protocol/spec/addresses.md, A19; protocol/spec/pins.md, "Shared keys".
 """
 
 import math
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import field
 from typing import Final, NamedTuple
@@ -15,11 +20,15 @@ import trio
 
 from meshlb.bounded import keep_newest
 from meshlb.cluster.asking import Survey, Waiter, question_number
+from meshlb.cluster.backends.survey import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
-from meshlb.model import BackendId, BackendName, BackendState, MemberState, NodeName, PoolName
-from meshlb.net.sockets.connecting import describe_address
+from meshlb.errors import UpstreamError
+from meshlb.model import BackendName, BackendState, MemberState, NodeName, PoolName
+from meshlb.net.callbacks import answer_of
+from meshlb.net.sockets.connecting import connect_tcp, describe_address
 from meshlb.node.sensors.pools import is_shared
+from meshlb.outcomes import Reason
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend, is_endpoint
 from meshlb.upstream.backend_watch import BackendWatch
@@ -28,7 +37,7 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 ASKED_MAX: Final = 3
-"""How many members are asked."""
+"""How many members are asked; for rooms, all are."""
 
 ANSWER_S_MAX: Final = 0.5
 """How long sessions wait for them; then they move."""
@@ -42,6 +51,21 @@ need a backend that all nodes reach."""
 
 FORGET_S: Final = 600.0
 """After this long without a session that wants to leave a backend, `KEPT_S_MAX` begins again."""
+
+STALL_S_MAX: Final = 15.0
+"""How long rooms stay at a backend that no member can use, but that has not dropped its
+connections. That outlasts a stall of some seconds and the probes after it; the rooms of a machine
+that has lost power wait as long."""
+
+MISSED_S_MAX: Final = 600.0
+"""How long a dead member may be serving rooms behind a partition; then balancing goes on."""
+
+PRESENT_S_PER_MEMBER: Final = 0.02
+"""How long a complete roll call is valid, for each member that was asked. So a node sends and
+answers at most 50 of these questions a second, in a cluster of any size."""
+
+ABSENT_S: Final = 2.0
+"""How long an incomplete roll call is valid; by then the silent member is usually suspected."""
 
 OPINIONS_MAX: Final = 1_024
 """How many backends are remembered, and how many are probed for other members at a time."""
@@ -65,6 +89,8 @@ class _Opinion:
     at: float = -math.inf
     kept_until: float | None = None
     """Until when pins stay; None if the backend is at fault."""
+    stalled_at: float = -math.inf
+    """For rooms: since when no member has been known to reach the backend."""
     waiting: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
@@ -76,10 +102,18 @@ class SecondOpinions:
     """This node's questions about backends, and its answers to those of others."""
 
     def __init__(
-        self, mesh: Mesh, pools: Callable[[], Mapping[PoolName, Pool]], watch: BackendWatch
+        self,
+        mesh: Mesh,
+        pools: Callable[[], Mapping[PoolName, Pool]],
+        watch: BackendWatch,
+        *,
+        is_in_use: Callable[[Backend], bool],
     ) -> None:
         self._mesh, self._pools, self._watch = mesh, pools, watch
-        self._opinions: dict[BackendId, _Opinion] = {}
+        self._opinions: dict[tuple[PoolName, BackendName, bool], _Opinion] = {}
+        self._is_in_use, self._began_at = is_in_use, trio.current_time()
+        self._roll_waiting: list[Callable[[bool], None]] = []
+        self._is_complete, self._roll_valid_until = False, -math.inf
         self._answers, self._waiter = Survey[bool](), Waiter()
         self._nursery: trio.Nursery | None = None
         mesh.broadcasts.handle(QUESTION, self._receive_question)
@@ -93,7 +127,7 @@ class SecondOpinions:
             finally:
                 self._nursery = None
 
-    def _find(self, pool: PoolName, name: BackendName) -> Backend | None:
+    def _find(self, pool: PoolName, name: BackendName, *, is_room: bool) -> Backend | None:
         """Return what a pin names, unless it is out of service on purpose."""
         backends = self._pools()[pool].backends if pool in self._pools() else {}
         found = backends.get(name)
@@ -101,48 +135,76 @@ class SecondOpinions:
             found = next(
                 (e for b in backends.values() for e in b.endpoints if e.code == name), None
             )
+        if found is not None and is_room:
+            is_ordered_out = found.admin_state is BackendState.MAINTENANCE or found.is_retired
+            is_idle_backup = found.is_cut_off and found.healthy and not found.is_falling
+            return None if is_ordered_out or is_idle_backup else found
         if found is None or found.admin_state is not BackendState.UP or not is_shared(found.whole):
             return None
         return found
 
-    def check_move(self, pool: PoolName, name: BackendName, then: Callable[[bool], None]) -> None:
-        """Call `then`, perhaps at once, with whether sessions may leave a backend."""
-        backend, opinion = self._find(pool, name), self._opinions.get((pool, name)) or _Opinion()
+    def check_move(
+        self,
+        pool: PoolName,
+        name: BackendName,
+        then: Callable[[bool], None],
+        *,
+        is_room: bool = False,
+    ) -> None:
+        """Call `then`, perhaps at once, with whether sessions, or rooms, may leave a backend."""
+        backend = self._find(pool, name, is_room=is_room)
+        opinion = self._opinions.get((pool, name, is_room)) or _Opinion()
         if backend is None or self._nursery is None:
-            then(True)
+            then(backend is None or not is_room)
         elif trio.current_time() < opinion.at + VALID_S:
             then(opinion.may_move)
         elif opinion.waiting:
             opinion.waiting.append(then)
-        elif asked := self._to_ask():
-            keep_newest(self._opinions, (pool, name), opinion, OPINIONS_MAX)
+        elif (asked := self._to_ask(is_room=is_room)) or is_room:
+            keep_newest(self._opinions, (pool, name, is_room), opinion, OPINIONS_MAX)
             opinion.waiting.append(then)
             question = ReachQuestion(
                 question_number(), pool, name, describe_address(backend.address)
             )
-            self._nursery.start_soon(self._ask, asked, question, opinion)
+            self._nursery.start_soon(
+                self._ask, asked, question, opinion, backend if is_room else None
+            )
         else:
             then(True)
 
-    def _to_ask(self) -> list[NodeName]:
+    def _to_ask(self, *, is_room: bool) -> list[NodeName]:
         return [
             each.name
             for each in self._mesh.proxies()
             if each.name != self._mesh.name
             and each.state is MemberState.ALIVE
             and Feature.FITNESS in each.versions.features
-            and Duty.AWAITED not in self._mesh.fitness.given_up(each.name)
-        ][:ASKED_MAX]
+            and (is_room or Duty.AWAITED not in self._mesh.fitness.given_up(each.name))
+        ][: None if is_room else ASKED_MAX]
 
-    async def _ask(self, asked: list[NodeName], question: ReachQuestion, opinion: _Opinion) -> None:
+    async def _collect(self, asked: list[NodeName], question: ReachQuestion) -> list[bool]:
         with self._answers.collecting(question.number) as answers:
             for member in asked:
                 self._mesh.best_effort.post(QUESTION, question, to=member)
             await self._waiter.until(
                 lambda: any(answers.values()) or len(answers) >= len(asked), timeout_s=ANSWER_S_MAX
             )
+        return list(answers.values())
+
+    async def _ask(
+        self,
+        asked: list[NodeName],
+        question: ReachQuestion,
+        opinion: _Opinion,
+        of_rooms: Backend | None,
+    ) -> None:
+        answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
-        if not any(answers.values()) or await self._passes(question):
+        is_down = of_rooms is not None and not of_rooms.healthy
+        is_reached = any(answers) and (is_down or not await self._passes(question))
+        if of_rooms is not None:
+            await self._judge_rooms(of_rooms, opinion, is_reached=is_reached)
+        elif not is_reached:
             opinion.kept_until = None
         elif opinion.kept_until is None or trio.current_time() > opinion.at + FORGET_S:
             opinion.kept_until = trio.current_time() + KEPT_S_MAX
@@ -151,12 +213,64 @@ class SecondOpinions:
         for then in waiting:
             then(opinion.may_move)
 
+    async def _judge_rooms(self, backend: Backend, opinion: _Opinion, *, is_reached: bool) -> None:
+        """Decide until when the rooms of `backend` stay there."""
+        now, mesh = trio.current_time(), self._mesh
+        changed_at = now - (time.monotonic() - backend.state_since)
+        if is_reached or (backend.healthy and now > opinion.at + STALL_S_MAX):
+            opinion.stalled_at = now
+        is_blind = not (is_reached or await answer_of(self.call_roll))
+        is_empty = not is_blind and (backend.is_cut_off or not self._is_in_use(backend.whole))
+        if not is_reached and (is_empty or await _refuses(backend)):
+            opinion.kept_until = None
+        elif is_blind and not mesh.is_quorate and mesh.count > 2:
+            opinion.kept_until = math.inf  # The majority may well reach it.
+        else:
+            opinion.kept_until = max(opinion.stalled_at, changed_at) + STALL_S_MAX
+
+    def misses_member(self) -> bool:
+        """Return whether a member is out of contact, and may be serving behind a partition."""
+        mesh, lately = self._mesh, trio.current_time() - MISSED_S_MAX
+        since = {member.name: member.since for member in mesh.members()}
+        return any(
+            name not in mesh.ended and since.get(name, self._began_at) > lately
+            for name in unreachable_nodes(mesh)
+        )
+
+    def call_roll(self, then: Callable[[bool], None]) -> None:
+        """Call `then`, perhaps at once, with whether all members that may serve clients answer."""
+        if trio.current_time() < self._roll_valid_until:
+            then(self._is_complete)
+        elif self._roll_waiting:
+            self._roll_waiting.append(then)
+        elif self._nursery is None or self.misses_member():
+            then(False)
+        elif asked := [name for name in self._to_ask(is_room=True) if name not in self._mesh.ended]:
+            self._roll_waiting.append(then)
+            self._nursery.start_soon(self._call_roll, asked)
+        else:
+            then(True)
+
+    async def _call_roll(self, asked: list[NodeName]) -> None:
+        question = ReachQuestion(question_number(), PoolName(""), BackendName(""), "")
+        self._is_complete = len(await self._collect(asked, question)) >= len(asked)
+        valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
+        self._roll_valid_until = trio.current_time() + valid_s
+        waiting, self._roll_waiting = self._roll_waiting, []
+        for then in waiting:
+            then(self._is_complete)
+
     async def _passes(self, question: ReachQuestion) -> bool:
-        """Return whether a backend has passed its recent probes here, and passes one more."""
-        backend = self._find(question.pool, question.backend)
-        if backend is None or describe_address(backend.address) != question.address:
+        """Return whether a backend passes a probe; unless it has rooms, the recent ones too."""
+        pool = self._pools().get(question.pool)
+        has_rooms = pool is not None and any(rule.is_shared for rule in pool.rules)
+        backend = self._find(question.pool, question.backend, is_room=has_rooms)
+        # A room is at the backend of that name, by whichever address a node reaches it.
+        if backend is None or not (
+            has_rooms or describe_address(backend.address) == question.address
+        ):
             return False
-        if not self._watch.prober.has_failed_lately(backend):
+        if has_rooms or not self._watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
                 return not await self._watch.probe_now(backend, self._pools()[question.pool])
         return False
@@ -173,3 +287,12 @@ class SecondOpinions:
         number, passes = answer
         self._answers.answers_to(number)[sender] = passes
         self._waiter.wake()
+
+
+async def _refuses(backend: Backend) -> bool:
+    """Return whether the machine of `backend` says that nothing listens there, as after a crash."""
+    try:
+        (await connect_tcp(backend.address, timeout_s=ANSWER_S_MAX)).close()
+    except UpstreamError as error:
+        return error.outcome is Reason.CONNECT_REFUSED
+    return False

@@ -192,6 +192,11 @@ class Serving:
                 found[name] += former.connections
         return found
 
+    def is_in_use(self, backend: Backend) -> bool:
+        """Return whether any node has a request or a tunnel at `backend`, as far as is known."""
+        name = backend.pool, backend.name
+        return bool(backend.load or self.connections().get(name) or self.tunnels().get(name))
+
     def tunnels(self) -> dict[BackendId, int]:
         """Return how many of the `connections` are tunnels, for each backend that has any."""
         counts = self.plane.tunnels.counts(self.plane.pools.values())

@@ -65,6 +65,8 @@ from meshlb.node.redis_service import RedisService
 from meshlb.node.second_opinions import SecondOpinions
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
+from meshlb.node.session_balancing import SessionBalancer
+from meshlb.node.shared_keys import SharedKeys
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
@@ -266,8 +268,18 @@ class Node:
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.mesh.table.why_unusable = self._why_unusable
         plane = self.serving.plane
-        self._opinions = SecondOpinions(self.mesh, lambda: plane.pools, plane.backend_watch)
-        self.mesh.table.check_move = self._opinions.check_move
+        self._opinions = SecondOpinions(
+            self.mesh, lambda: plane.pools, plane.backend_watch, is_in_use=self.serving.is_in_use
+        )
+        table = self.mesh.table
+        table.check_move = self._opinions.check_move
+        table.claim_shared = SharedKeys(self.mesh, lambda: plane.pools, self._opinions).claim
+        table.claim_balanced = SessionBalancer(
+            self.mesh,
+            lambda: plane.pools,
+            sessions_at=self.store.count_at,
+            misses_member=self._opinions.misses_member,
+        ).claim
         self.parts.rule_faults = self.parts.state.rule_faults
 
     def _watch_fitness(self) -> None:

@@ -144,7 +144,7 @@ class ReplicatedPins(Machine[Effect]):
         self.claims = ClaimMachine(table.name, table.store, is_strict=is_strict)
         self.history = History()
         self.replication = Replication(table, log, self.claims.stamps)
-        self.replication.on_stale = self._drop_stale
+        self.replication.on_stale = self.expire
         self.replication.on_replaced = self._merge_replaced
         self.serving = PullServer(table, self.claims.stamps)
         self.repair = RepairSchedule(table, self.replication, ahead_s)
@@ -183,7 +183,7 @@ class ReplicatedPins(Machine[Effect]):
             if known is not None and known.is_tombstone:
                 proposal = replace(proposal, backend=self.choose_by_hash(proposal))
         elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
-            proposal = self._hashed(proposal)
+            proposal = self.hashed(proposal)
         self._token += 1
         room = self._store.room
         if room.counts:
@@ -199,7 +199,7 @@ class ReplicatedPins(Machine[Effect]):
         self._effects += self.claims.receive(ClaimStarted(self._token, proposal), now)
         self.wake()
 
-    def _hashed(self, proposal: Proposal) -> Proposal:
+    def hashed(self, proposal: Proposal) -> Proposal:
         """Return the proposal that other nodes make as well if they have to decide alone.
 
         At the time-out it would be too late: a slow primary may still agree on what was claimed.
@@ -396,8 +396,8 @@ class ReplicatedPins(Machine[Effect]):
         is_known = known is not None and known.expires_at > self._now() and same_pin(known, pin)
         return has_changed is not None and not is_known
 
-    def _drop_stale(self, key: SessionKey, pin: Pin) -> None:
-        """Expire a pin that a member in sync has deleted; the sweep removes it."""
+    def expire(self, key: SessionKey, pin: Pin) -> None:
+        """Expire a record in this table only, such as one that a member in sync has deleted."""
         self._store.put(key, with_lifetime(pin, expires_at=0.0, ends_at=pin.ends_at))
 
     # Rounds -------------------------------------------------------------------------------

@@ -30,6 +30,8 @@ from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.net.callbacks import answer_of
 from meshlb.wire.messages import Rank
 
+OnClaimed = Callable[[Pin | NoQuorumError], None]
+
 
 class MemberTable:
     """Implements `meshlb.core.affinity.table.StickTable` in the process of the member itself."""
@@ -55,6 +57,10 @@ class MemberTable:
             lambda pool, backend, then: then(True)
         )
         """Calls back with whether keys may leave a backend: perhaps only this node is at fault."""
+        self.claim_balanced: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
+        """Gets each claim on its way to `claim_as_proposed`, and may choose another backend."""
+        self.claim_shared: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
+        """Gets each claim of a shared key on its way to `claim_balanced`, and may hold it back."""
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` in the local replica that is live at `now`."""
@@ -63,28 +69,27 @@ class MemberTable:
             return None
         return pin
 
-    def claim_soon(
-        self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]
-    ) -> None:
+    def claim_soon(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
-        if proposal.moved_from and self.look_up(proposal.key, self._now()) is not None:
+        if proposal.is_shared:
+            self.claim_shared(proposal, on_done)
+        elif proposal.moved_from and self.look_up(proposal.key, self._now()) is not None:
             then = partial(self._move, proposal, on_done)
             self.check_move(proposal.pool, proposal.moved_from, then)
         else:
-            self._claim(proposal, on_done)
+            self.claim_balanced(proposal, on_done)
 
-    def _move(
-        self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None], may_move: bool
-    ) -> None:
+    def _move(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
         pin = None if may_move else self.look_up(proposal.key, self._now())
         if pin is None or pin.backend != proposal.moved_from:
-            self._claim(proposal, on_done)
+            self.claim_balanced(proposal, on_done)
         elif self.is_strict:
             on_done(self._refused("only other nodes reach the backend of this session"))
         else:
             on_done(pin)
 
-    def _claim(self, proposal: Proposal, on_done: Callable[[Pin | NoQuorumError], None]) -> None:
+    def claim_as_proposed(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Put a claim to the cluster, unless the strict mode refuses it."""
         if proposal.moved_from:
             why = self.why_unusable(proposal.pool, proposal.moved_from)
             self._pins.history.moving(proposal.key, proposal.moved_from_epoch, why)

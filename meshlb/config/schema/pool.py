@@ -448,12 +448,13 @@ class PoolSettings(DeclaredTable):
     allows_loopback: ClassVar[bool] = True
     refusal_status: ClassVar[int | None] = None
 
-    balance: Literal["round-robin", "least-connections", "rendezvous"] = option_for(
-        WITH_POOLS, default="round-robin"
+    balance: Literal["round-robin", "least-connections", "least-sessions", "rendezvous"] = (
+        option_for(WITH_POOLS, default="round-robin")
     )
     """How to choose the backend for a new session; all methods respect `weight`. `"round-robin"`
     takes each backend in turn, and each node starts at a different one. `"least-connections"` takes
-    the one with the fewest connections. `"rendezvous"` hashes the session key, so even nodes that
+    the one with the fewest connections, and `"least-sessions"` the one with the [fewest
+    pins](backends.md#fewest-sessions). `"rendezvous"` hashes the session key, so even nodes that
     cannot reach each other choose the same backend."""
 
     hash_by: Literal["target", "path"] | None = option_for(HTTP, shown="the session key")

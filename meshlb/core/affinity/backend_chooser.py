@@ -36,7 +36,7 @@ from meshlb.core.affinity.session_key import (
 from meshlb.core.affinity.sessions import FoundSession, SessionFinder, is_over
 from meshlb.core.affinity.table import StickTable, moves_of, place_of_moves
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
-from meshlb.core.balancing import MultiProbe, Policy, Rendezvous, Routable, policy_named
+from meshlb.core.balancing import MultiProbe, Policy, Rendezvous, Routable, policy_named, score
 from meshlb.core.pins.pin import (
     ANY_BACKEND,
     ANY_IF_UNPINNED,
@@ -109,6 +109,11 @@ class Decision(Generic[B]):
     other_keys: tuple[tuple[KeyRule, SessionKey], ...] = ()
     """Further keys that the exchange uses, with their rules: a session id next to a cookie, or one
     that the response has issued. Their pins are kept alive with that of `key`."""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether many clients have the key, so that only the backend of its pin may serve it."""
+        return self.rule is not None and self.rule.is_shared
 
     @property
     def earlier_backend(self) -> str:
@@ -590,6 +595,8 @@ class BackendChooser(Generic[B]):
         pinned there, and neither is set if no backend is left.
         """
         chosen = self._choose(decision.key or b"", failed)
+        if chosen is not None and not chosen.is_sticky and decision.is_shared:
+            chosen = self._choose_sticky(decision.key or b"", failed)
         if decision.minted and decision.pin is None:
             self._begin_elsewhere(decision, chosen)
             return
@@ -612,10 +619,37 @@ class BackendChooser(Generic[B]):
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
         """Return the backend that any node would choose for the proposal's key; take no turn."""
+        if proposal.is_shared:
+            return self._hash_shared(proposal)
         left = self._backends.get(proposal.moved_from)
         failed = (left.name,) if left is not None and left.takes_new else ()
         chosen = self._choose(proposal.key, failed, self._hash_policy())
         return chosen.name if chosen is not None and chosen.is_sticky else proposal.backend
+
+    def _hash_shared(self, proposal: Proposal) -> BackendName:
+        """Hash without regard to zones, queues and slow starts, in which nodes may differ."""
+        scores = [
+            (-b.precedence[0], score(proposal.key, b.name, b.weight), b.name)
+            for b in self._backends.values()
+            if b.takes_new and b.is_sticky and b.name != proposal.moved_from
+        ]
+        return max(scores)[2] if scores else proposal.backend
+
+    def proposed_backend(self, proposal: Proposal) -> B | None:
+        """Return the backend that `proposal` names, if the pool still has it."""
+        return self._backends.get(proposal.backend)
+
+    def candidates_for(self, proposal: Proposal) -> list[B]:
+        """Return the backends that a proposal with a free choice might have named."""
+        found = self._find_candidates({proposal.moved_from, *self._not_sticky()})
+        return self._with_room(found) if self.may_wait else found
+
+    def _choose_sticky(self, key: bytes, failed: Collection[BackendName] = ()) -> B | None:
+        """Choose for a shared key, to which a backend that takes no pins would be a stand-in."""
+        return self._choose(key, {*failed, *self._not_sticky()})
+
+    def _not_sticky(self) -> list[BackendName]:
+        return [b.name for b in self._backends.values() if not b.is_sticky]
 
     def _hash_policy(self) -> Policy:
         if isinstance(self._policy, Rendezvous | MultiProbe):
@@ -642,10 +676,12 @@ class BackendChooser(Generic[B]):
         """Serve from another backend than the one that the cluster insists on.
 
         This node cannot reach that one. The pin stays as it is, so the client returns to its
-        backend once that is possible. Until then, the key's hash keeps it at one stand-in.
+        backend once that is possible. Until then, the key's hash keeps it at one stand-in. A
+        shared key gets none, and is left without a backend.
         """
-        decision.proposal = None
-        decision.backend = self._choose(decision.key or b"", failed, self._hash_policy())
+        decision.proposal = decision.backend = None
+        if not decision.is_shared:
+            decision.backend = self._choose(decision.key or b"", failed, self._hash_policy())
 
     def _usable_backend(self, pin: Pin, sent_cookie: LbCookie | None = None) -> B | None:
         backend = self._backends.get(pin.backend)
@@ -794,6 +830,8 @@ class BackendChooser(Generic[B]):
             preferred is not None and preferred.takes_new and preferred.precedence == self.first
         )
         chosen = preferred if can_have else self._choose(key)
+        if rule.is_shared and chosen is not None and not chosen.is_sticky:
+            chosen = self._choose_sticky(key)
         if chosen is None:
             return Decision(None, rule, key)
         if not chosen.is_sticky:
@@ -904,6 +942,7 @@ class BackendChooser(Generic[B]):
             epoch,
             is_unproven,
             by_hash=ANY_BACKEND if is_free else NO_BACKEND,
+            is_shared=rule.is_shared,
         )
 
     def _set_cookie(self, decision: Decision[B], now: float) -> None:
@@ -935,10 +974,15 @@ class BackendChooser(Generic[B]):
         if candidates is None or failed or not self.is_notified:
             candidates = self._find_candidates(failed)
         if self.may_wait:
-            candidates = [b for b in candidates if not b.is_full] or candidates
-            if self._has_far:
-                candidates = [b for b in candidates if not b.precedence[1]] or candidates
+            candidates = self._with_room(candidates)
         return (policy or self._policy).choose(candidates, key) if candidates else None
+
+    def _with_room(self, candidates: list[B]) -> list[B]:
+        """Prefer the candidates that are not full, and among those the near ones."""
+        candidates = [b for b in candidates if not b.is_full] or candidates
+        if self._has_far:
+            candidates = [b for b in candidates if not b.precedence[1]] or candidates
+        return candidates
 
     def _find_candidates(self, failed: Collection[BackendName]) -> list[B]:
         """Return the backends where new sessions may start, and remember them if none `failed`."""
@@ -954,6 +998,7 @@ class BackendChooser(Generic[B]):
             candidates = [b for b in candidates if b.precedence == first]
         if not failed:
             self._candidates = candidates
+        if not (failed and self._has_far):  # With workers, the member only asks with `failed`.
             self._has_far = any(b.precedence[1] for b in candidates)
         return candidates
 

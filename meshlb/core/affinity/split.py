@@ -329,6 +329,7 @@ class Split(Generic[V]):
             session.backend,
             session.epoch,
             by_hash=by_hash,
+            is_shared=rule.is_shared and not self.loses_sessions(pool),  # Nothing delays an order.
         )
 
 

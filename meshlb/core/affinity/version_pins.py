@@ -52,4 +52,5 @@ def first_version_pin(
         epoch,
         session_keys=session_keys,
         by_hash=by_hash,
+        is_shared=rule.is_shared,
     )

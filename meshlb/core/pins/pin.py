@@ -119,6 +119,8 @@ class Proposal:
     """The choice by the key's hash, which replaces `backend` if the node may have to decide alone.
     Empty if the choice is not free; `ANY_BACKEND` leaves the hashing of a pool's backends to the
     member, which seldom needs it. Peers are not told."""
+    is_shared: bool = False
+    """Whether many clients have the key, and must stay at one backend. Peers are not told."""
 
     def rejects(self, pin: Pin) -> bool:
         """Return whether `pin` is the one that the claimer wants to leave, or an older one."""

@@ -61,7 +61,9 @@ class BackendTurns:
         self._table_ahead_s = table_ahead_s
         self._count = 1
         follows_load = any(
-            pool.chooser.may_wait or pool.settings.balance == "least-connections" for pool in pools
+            pool.chooser.may_wait
+            or pool.settings.balance in ("least-connections", "least-sessions")
+            for pool in pools
         )
         hashes = any(pool.settings.hash_by for pool in pools)
         self._count_max = 1 if follows_load or hashes else PREPARED_MAX

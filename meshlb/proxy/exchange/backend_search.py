@@ -10,9 +10,10 @@ from typing import Protocol
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
+from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.errors import NoQuorumError, UpstreamError
+from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
@@ -176,19 +177,24 @@ async def confirm_pool(
     """Return the pool on which the cluster agrees, after `split` has made its `choice`.
 
     Raises:
-        UpstreamError: this node may not begin a session.
+        UpstreamError: this node may not begin a session, or cannot use the pool of a shared key.
     """
     pool, proposal = choice
     try:
         if proposal is None:
             return pool
-        return split.agreed(await context.table.claim(proposal), pool, failed)
+        pin = await context.table.claim(proposal)
     except NoQuorumError as error:
         raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
     finally:
         context.reactor.catch_up()
+    pool = split.agreed(pin, pool, failed)
+    if proposal.is_shared and pool.name != (pool_named_by(pin.backend) or pin.pool):
+        raise SharedKeyError("the pool of this shared key cannot be used")
+    return pool
 
 
 def has_failed(pool: Pool, error: UpstreamError) -> bool:
     """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
-    return error.status != 503 or not any(each.takes_pinned for each in pool.backends.values())
+    is_unreached = error.status != 503 or isinstance(error, SharedKeyError)
+    return is_unreached or not any(each.takes_pinned for each in pool.backends.values())

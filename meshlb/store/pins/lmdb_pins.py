@@ -500,6 +500,10 @@ class LmdbPins:
         """Return the number of live pins of each backend."""
         return dict(Counter(self._tables.counts.all()) + self.room.counts)
 
+    def count_at(self, backend: BackendId) -> int:
+        """Return the number of live pins of one backend."""
+        return self._tables.counts.of(backend) + self.room.counts[backend]
+
     @property
     def unwritten(self) -> int:
         """The number of records that wait for a commit."""

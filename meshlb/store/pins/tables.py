@@ -67,6 +67,10 @@ class PinCounts:
         """Return the number of live pins of each backend that has any."""
         return {backend: count for backend, count in self._counts.items() if count}
 
+    def of(self, backend: BackendId) -> int:
+        """Return the number of live pins of one backend."""
+        return self._counts.get(backend, 0)
+
     def change(self, pin: Pin, by: int) -> None:
         """Count `by` more pins like this one; tombstones are not counted."""
         if not pin.backend:

@@ -44,7 +44,7 @@ from meshlb.core.protocols.proxy_protocol import (
     write_own_header,
 )
 from meshlb.counters import ProxyCounters
-from meshlb.errors import NoQuorumError, UpstreamError
+from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
@@ -177,6 +177,10 @@ class Connector:
         self._parser = ResponseParser()
         self._counters = context.counters
         self._connect_timeout_s = settings.connect_timeout_s
+        # Under `max_connections`, a slow claim would take the place of a request that has a pin.
+        self._counts_claims = (
+            settings.balance == "least-connections" and settings.max_connections is None
+        )
         self._throttle = LogThrottle(LOG_EVERY_S)
         self._tls = tls
         self._speed_up_tls = context.speed_up_tls
@@ -219,7 +223,20 @@ class Connector:
         backend; or neither, if no backend is left or this node may not begin a session.
         """
         assert decision.proposal is not None
-        self._table.claim_soon(decision.proposal, partial(self._claimed, decision, claimant))
+        expected = self._expect(decision.proposal) if self._counts_claims else None
+        self._table.claim_soon(
+            decision.proposal, partial(self._claimed, decision, claimant, expected)
+        )
+
+    def _expect(self, proposal: Proposal) -> Backend | None:
+        """Enter the proposed backend during a claim, so that the next choice counts this one.
+
+        The member chooses for shared keys, and counts them itself.
+        """
+        backend = None if proposal.is_shared else self._chooser.proposed_backend(proposal)
+        if backend is not None:
+            backend.enter()
+        return backend
 
     def holds(
         self, response: ResponseHead, request: RequestHead | None, upstream: Upstream
@@ -309,9 +326,12 @@ class Connector:
         self,
         decision: Decision[Backend],
         claimant: Claimant,
+        expected: Backend | None,
         outcome: Pin | NoQuorumError,
     ) -> None:
         self._reactor.catch_up()
+        if expected is not None:
+            expected.leave()
         try:
             if isinstance(outcome, NoQuorumError):
                 decision.proposal, decision.refusal = None, str(outcome)
@@ -490,8 +510,8 @@ class Connector:
 
         Raises:
             UpstreamError: status 503 if no backend is left to try, if this node has run out of
-                descriptors, or if it may not begin a session (`mode = "strict"`); else that of the
-                last failure.
+                descriptors, if it may not begin a session (`mode = "strict"`), or if the key is
+                shared; else that of the last failure.
         """
         try:
             wish = _Requirements(
@@ -559,9 +579,7 @@ class Connector:
                 on_failed(backend)
                 self._counters.redispatches += 1
                 self._chooser.redirect(decision, failed)
-        if failed:
-            raise next(reversed(failed.values()))
-        raise UpstreamError(503, "no backend is available", outcome=Reason.NO_BACKEND)
+        raise _final_error(decision, failed)
 
     async def identify(self, decision: Decision[Backend], unknown: UnknownBackend) -> None:
         """Wait until this node knows the backend `unknown`, and direct `decision` to it.
@@ -594,7 +612,12 @@ class Connector:
         """Claim a pin; if its backend has already failed for this request, propose another one."""
         proposal = decision.proposal
         assert proposal is not None
-        pin = await self._table.claim(proposal)
+        expected = self._expect(proposal) if self._counts_claims else None
+        try:
+            pin = await self._table.claim(proposal)
+        finally:
+            if expected is not None:
+                expected.leave()
         self._chooser.apply_pin(decision, pin, self._table_now())
         if decision.backend is not None and decision.backend.name not in failed:
             return
@@ -794,6 +817,18 @@ class _Requirements:
 def _is_free(decision: Decision[Backend]) -> bool:
     """Return whether the request may go to any backend, because none knows its session yet."""
     return decision.minted or decision.rule is None
+
+
+def _final_error(
+    decision: Decision[Backend], failed: Mapping[BackendName, UpstreamError]
+) -> UpstreamError:
+    """Return the error of a request that has no backend left to try."""
+    if failed:
+        *_, last = failed.values()
+        return SharedKeyError(str(last), outcome=last.outcome) if decision.is_shared else last
+    if decision.is_shared and decision.pin is not None:
+        return SharedKeyError(f"{decision.pin.backend} has this shared key, and cannot be used")
+    return UpstreamError(503, "no backend is available", outcome=Reason.NO_BACKEND)
 
 
 def _announcement(version: ProxyVersion, ends: AddressPair | None) -> bytes:

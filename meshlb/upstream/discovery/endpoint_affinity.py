@@ -27,7 +27,7 @@ from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.balancing import FindPlace, first_place, score
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.core.pins.room import is_on_trial
-from meshlb.errors import NoQuorumError
+from meshlb.errors import NoQuorumError, SharedKeyError
 from meshlb.model import PoolName, SessionKey
 from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint
 from meshlb.upstream.discovery.unknown_backends import FirstSeen
@@ -133,7 +133,11 @@ class EndpointChooser:
     async def find(
         self, decision: Decision[Backend], failed: Collection[Backend]
     ) -> Endpoint | None:
-        """Return the endpoint of a session, moved if that is in `failed`; None if none is left."""
+        """Return the endpoint of a session, moved if that is in `failed`; None if none is left.
+
+        Raises:
+            SharedKeyError: a shared key stays at an endpoint that this node cannot use.
+        """
         backend, key = decision.backend, decision.key
         assert backend is not None
         if not failed:
@@ -152,12 +156,13 @@ class EndpointChooser:
         if pin is not None and (found := _pinned(backend, pin, here, failed)) is not None:
             return found  # Another process has just made or moved the pin.
         if pin is not None and not _knows(backend, pin) and self._is_news(pin):
-            return chosen
+            return _stand_in(decision, chosen)
         try:
             agreed = await self._table.claim(self._proposal(decision, chosen, pin))
         except NoQuorumError:
-            return chosen  # Even without agreement, the other nodes choose the same one by hashing.
-        return _pinned(backend, agreed, here, failed) or chosen
+            # Even without agreement, the other nodes choose the same one by hashing.
+            return _stand_in(decision, chosen)
+        return _pinned(backend, agreed, here, failed) or _stand_in(decision, chosen)
 
     def _is_news(self, pin: Pin) -> bool:
         """Return whether `pin` is so new that this node may have yet to learn of its address."""
@@ -191,7 +196,15 @@ class EndpointChooser:
             is_unproven=bool(
                 not pin and first and is_on_trial(first.expires_at, self._table_now())
             ),
+            is_shared=rule.is_shared,
         )
+
+
+def _stand_in(decision: Decision[Backend], endpoint: Endpoint) -> Endpoint:
+    """Return `endpoint`, which no pin names, unless the key is shared."""
+    if decision.is_shared:
+        raise SharedKeyError("the address that this shared key is pinned to cannot be used")
+    return endpoint
 
 
 def _pinned(

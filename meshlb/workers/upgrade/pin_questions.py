@@ -4,7 +4,7 @@ Owns their form, which is a part of that protocol between releases:
 
     question   [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,
-                by_hash (absent up to 0.4.1)]
+                by_hash (absent up to 0.4.1), is_shared (absent up to 0.5.1)]
     answer     [number, a pin, or the reason of a refusal, or nil]
     pin        [pool, backend, rule, epoch, rank, stamp_ms, claimer, expires_at, ends_at]
 
@@ -39,7 +39,7 @@ def pack_questions(questions: Mapping[int, PinQuestion]) -> list[list[Any]]:
 def _pack_proposal(proposal: Proposal) -> list[Any]:
     return [
         *(proposal.pool, proposal.backend, proposal.by.value, proposal.ttl_s, proposal.max_age_s),
-        *(proposal.moved_from, proposal.moved_from_epoch, proposal.by_hash),
+        *(proposal.moved_from, proposal.moved_from_epoch, proposal.by_hash, proposal.is_shared),
     ]
 
 
@@ -52,9 +52,18 @@ def unpack_questions(packed: Sequence[Sequence[Any]]) -> dict[int, PinQuestion]:
 
 
 def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:
-    pool, backend, by, ttl_s, max_age_s, moved_from, epoch, by_hash, *_ = *packed, NO_BACKEND
+    pool, backend, by, ttl_s, max_age_s, moved_from, epoch, by_hash, *later = *packed, NO_BACKEND
     return Proposal(
-        key, pool, backend, KeySource(by), ttl_s, max_age_s, moved_from, epoch, by_hash=by_hash
+        key,
+        pool,
+        backend,
+        KeySource(by),
+        ttl_s,
+        max_age_s,
+        moved_from,
+        epoch,
+        by_hash=by_hash,
+        is_shared=any(later[:1]),
     )
 
 

@@ -1,6 +1,6 @@
 """Room for more."""
 
-from meshlb.core.balancing import LeastConnections
+from meshlb.core.balancing import LeastConnections, least_loaded
 from tests.fakes.candidates import candidates
 
 
@@ -25,3 +25,11 @@ def test_of_hundreds_one_of_the_idlest_is_chosen():
         assert chosen.load <= min(candidate.load for candidate in among[:5]) + 1
         chosen.load += 1
     assert {candidate.load for candidate in among if candidate.load < 200} == {100}
+
+
+def test_a_cold_backend_without_sessions_gets_only_its_share():
+    among = candidates(warm=1, cold=1)
+    among[1].warmth = 0.2
+    keys = [number.to_bytes(16) for number in range(1_000)]
+    chosen = [least_loaded(among, {"warm": 500, "cold": 0}, key).name for key in keys]
+    assert 70 < chosen.count("cold") < 130

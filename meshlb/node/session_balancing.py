@@ -1,0 +1,126 @@
+"""Chooses the backend of a claim again, by the number of sessions that each backend has.
+
+Only the member has these numbers, and sees the claims of all its workers. It cannot see those that
+other nodes have under way, so in a burst every node would fill the same gap. Therefore claims leave
+in *waves*: each takes a part of those that wait, and the next one begins when it has been decided.
+By then the pins of the other nodes' waves have arrived. A single claim never waits.
+
+Must not know why a key is claimed, nor how the cluster agrees.
+"""
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import field, replace
+from functools import partial
+from typing import Final
+
+from meshlb.cluster.mesh import Mesh
+from meshlb.cluster.pins.stick_table import OnClaimed
+from meshlb.core.balancing import least_loaded
+from meshlb.core.pins.pin import ANY_BACKEND, NO_BACKEND, Pin, Proposal
+from meshlb.errors import NoQuorumError
+from meshlb.model import BackendId, BackendName, PoolName, SessionKey
+from meshlb.records import dataclass
+from meshlb.upstream.pool import Pool
+
+WAVE_PART: Final = 0.25
+"""The part of the waiting claims in one wave. Even if all nodes make the same choice, a backend
+gets at most this part of a burst too much; a claim of the burst waits four waves on average."""
+
+
+@dataclass(slots=True)
+class _Burst:
+    """The claims of one pool that are not decided yet."""
+
+    waiting: deque[tuple[Proposal, OnClaimed]] = field(default_factory=deque)
+    under_way: int = 0
+
+
+class SessionBalancer:
+    """Carries out `least-sessions`, and `least-connections` for shared keys."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        pools: Callable[[], Mapping[PoolName, Pool]],
+        *,
+        sessions_at: Callable[[BackendId], int],
+        misses_member: Callable[[], bool],
+    ) -> None:
+        """Balance by `sessions_at`; `misses_member` returns whether there may be a partition."""
+        self._mesh, self._pools = mesh, pools
+        self._sessions_at, self._misses_member = sessions_at, misses_member
+        self._bursts: dict[PoolName, _Burst] = {}
+
+    def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Claim a pin, to the emptiest backend if the choice is free and the pool asks for that."""
+        pool = self._pools().get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
+        balance = pool and pool.settings.balance
+        if balance == "least-sessions" or (proposal.is_shared and balance == "least-connections"):
+            burst = self._bursts.setdefault(proposal.pool, _Burst())
+            burst.waiting.append((proposal, on_done))
+            self._send_waves(proposal.pool, burst)
+        elif proposal.is_shared:
+            self._send(proposal, on_done)
+        else:
+            self._mesh.table.claim_as_proposed(proposal, on_done)
+
+    def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Claim a pin. The survivor of a pair stays a minority, but must not hash for good."""
+        if proposal.by_hash == ANY_BACKEND and not (self._mesh.is_quorate or self._misses_member()):
+            proposal = replace(proposal, by_hash=NO_BACKEND)
+        self._mesh.table.claim_as_proposed(proposal, on_done)
+
+    def _send_waves(self, pool: PoolName, burst: _Burst) -> None:
+        mesh = self._mesh
+        while burst.waiting and not burst.under_way:
+            size = len(burst.waiting)
+            # Without agreement, each wave could take a second.
+            is_slow = mesh.pins.claims.may_decide_alone(burst.waiting[0][0].key, mesh.clock.now())
+            if mesh.count > 1 and not is_slow:
+                size = math.ceil(size * WAVE_PART)
+            wave = [burst.waiting.popleft() for _ in range(size)]
+            chosen = self._choose(self._pools().get(pool), [proposal for proposal, _ in wave])
+            burst.under_way = size + 1  # A claim that is refused at once must not begin a wave.
+            for proposal, on_done in wave:
+                balanced = replace(proposal, backend=chosen.get(proposal.key, proposal.backend))
+                self._send(balanced, partial(self._end_claim, pool, burst, on_done))
+            burst.under_way -= 1
+        if not burst.under_way:
+            del self._bursts[pool]
+
+    def _end_claim(
+        self, pool: PoolName, burst: _Burst, on_done: OnClaimed, outcome: Pin | NoQuorumError
+    ) -> None:
+        burst.under_way -= 1
+        self._send_waves(pool, burst)
+        on_done(outcome)
+
+    def _choose(self, pool: Pool | None, wave: list[Proposal]) -> dict[SessionKey, BackendName]:
+        """Return a backend for each key of `wave` that still needs one."""
+        chosen: dict[SessionKey, BackendName] = {}
+        if pool is None:
+            return chosen
+        loads, now = self._loads(pool), self._mesh.clock.now()
+        for proposal in wave:
+            pin = self._mesh.table.look_up(proposal.key, now)
+            if proposal.key in chosen or (pin is not None and not proposal.rejects(pin)):
+                continue
+            backend = least_loaded(pool.chooser.candidates_for(proposal), loads, proposal.key)
+            if backend is not None:
+                chosen[proposal.key] = backend.name
+                loads[backend.name] += 1
+        return chosen
+
+    def _loads(self, pool: Pool) -> dict[BackendName, float]:
+        """Return the load of each backend, in sessions."""
+        sessions = Counter[BackendName]()
+        for each in pool.group or (pool.name,):
+            sessions.update({name: self._sessions_at((each, name)) for name in pool.backends})
+        if pool.settings.balance == "least-sessions":
+            return dict(sessions)
+        # The other clients of a new room have yet to come, so it counts as an average one.
+        connections = {name: backend.load for name, backend in pool.backends.items()}
+        average = max(1, sum(connections.values())) / max(1, sessions.total())
+        return {name: max(sessions[name], count / average) for name, count in connections.items()}
