@@ -72,6 +72,8 @@ UNMIRRORED = {
     "meshlb/node/config/push_effects.py": "tests/unit/node/config/test_pushing.py",
     "meshlb/cli/steer/credential_rotation.py": "tests/peers/test_credential_rotation.py",
     "meshlb/node/second_opinions.py": "tests/peers/test_unfit.py",
+    "meshlb/node/session_balancing.py": "tests/peers/test_shared_key_choice.py",
+    "meshlb/node/shared_keys.py": "tests/peers/test_shared_key_choice.py",
     "meshlb/node/sensors/parents.py": "tests/peers/test_unfit.py",
     "meshlb/config/schema/probes.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/upstream/health/conversation.py": "tests/runtime/proxy/upstream/test_expectations.py",

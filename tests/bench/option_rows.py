@@ -391,6 +391,7 @@ POOL_ROWS = {
     "split-without-sessions": splitting("", BROWSERS),
     "balance-round-robin": Row(sticky=""),
     "balance-least-connections": Row(sticky="", pool='balance = "least-connections"'),
+    "balance-least-sessions": Row(sticky="", pool='balance = "least-sessions"'),
     "balance-rendezvous": Row(sticky="", pool='balance = "rendezvous"'),
     **{
         f"hash-by-{part}": Row(sticky="", pool=f'balance = "rendezvous"\nhash_by = "{part}"')

@@ -9,6 +9,7 @@ from meshlb.config.schema import BackendSettings
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import endpoint_key
+from meshlb.errors import SharedKeyError
 from meshlb.model import BackendState, KeySource, PoolName, SessionKey
 from meshlb.upstream.backend import (
     NOT_PROBED,
@@ -226,3 +227,12 @@ async def test_a_pin_from_a_fast_clock_soon_leaves_an_address_that_is_gone() -> 
         await node.place(1)
         assert (table.pins[key].backend != pin.backend) == has_moved
         now[0] += NEWS_MS / 1_000
+
+
+async def test_a_shared_key_gets_no_stand_in_for_an_address_that_is_news() -> None:
+    table = DictTable()
+    await Node(table, A, B).place(0)
+    behind = Node(table, C, "192.0.2.4")
+    decision = replace(behind.decision(0), rule=replace(RULE, is_shared=True))
+    with pytest.raises(SharedKeyError):
+        await behind.chooser.find(decision, ())

@@ -1,0 +1,75 @@
+"""Which backend a shared key gets: in a burst, in a partition, and when its backend fails."""
+
+import asyncio
+import signal
+import socket
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.live import Tunnel
+from tests.peers.harness.mesh import alive, replace_in_file
+from tests.peers.test_unfit import Site, get
+
+ROOM = '{ by = "header", name = "X-Session", shared = true }'
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with ExitStack() as stack:
+        yield Site(tmp_path, stack)
+
+
+def test_a_burst_fills_a_new_backend_and_no_more(start_node):
+    own = {"s4": "backup = true"}
+    node = start_node(mirror=4, own=own, sticky=[ROOM], balance="least-sessions", workers=2)
+
+    async def burst(rooms: range) -> Counter[str]:
+        tunnels = await asyncio.gather(*(Tunnel.open(node.port, str(n)) for n in [*rooms, *rooms]))
+        await asyncio.gather(*(each.close() for each in tunnels))
+        return Counter(each.backend for each in tunnels[: len(rooms)])
+
+    assert asyncio.run(burst(range(30))) == {"s1": 10, "s2": 10, "s3": 10}
+    replace_in_file(node, ("backup = true", "weight = 2"))
+    assert node.ask("/v1/reload", method="POST")[0] == 200
+    assert asyncio.run(burst(range(30, 60))) == {"s1": 2, "s2": 2, "s3": 2, "s4": 24}
+
+
+def test_a_stalled_backend_keeps_its_room_and_a_crashed_one_does_not(start_node, start_backends):
+    servers = {each.name: each for each in start_backends("mirror", 2)}
+    health = 'path = "/"'
+    node = start_node(backends=list(servers.values()), sticky=[ROOM], health=health)
+    home = get(node, "room")
+    with socket.create_connection(node.door) as client:
+        servers[home].signal(signal.SIGSTOP)
+        client.sendall(b"GET / HTTP/1.1\r\nHost: rooms\r\nX-Session: room\r\n\r\n")
+        wait_until(lambda: node.backend_states()[home] == "down", "the backend is down")
+        assert get(node, "room") == 503
+        servers[home].kill()
+        wait_until(lambda: get(node, "room") in servers.keys() - {home}, "the room has moved")
+
+
+def test_a_node_that_alone_lacks_the_backend_refuses_and_leaves_the_pin(site):
+    sick, healthy = site.start(sticky=[ROOM], balance="least-sessions", workers=2)
+    # On a slow machine the other node may answer too late, so each attempt takes another room.
+    rooms = [each for each in range(40) if get(healthy, each) == "s1"]
+    site.cut_from_s1(sick)
+    assert any((get(sick, each), get(healthy, each)) == (503, "s1") for each in rooms)
+
+
+def test_both_sides_of_a_partition_choose_alike_and_follow_a_crash(site):
+    one, other = site.start(sticky=[ROOM], balance="least-sessions")
+    site.network.cut([one.place], [other.place])
+    homes = {room: get(one, room) for room in range(24)}
+    assert {room: get(other, room) for room in reversed(homes)} == homes
+
+    wait_until(lambda: len(alive(one)) == len(alive(other)) == 1, "each node is alone")
+    site.servers[0].kill()
+    wait_until(lambda: {get(one, room) for room in homes} == {"s2"}, "the rooms have left s1")
+    assert {pin[0] for pin in one.pins().values()} == {"s2"}, "connections follow the table"
+    site.network.heal()
+    wait_until(lambda: one.pins() == other.pins(), "the pins have converged")
