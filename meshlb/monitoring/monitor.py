@@ -21,6 +21,7 @@ from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates, portions
 from meshlb.monitoring.facts.reached_limits import ReachedLimits
 from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistics
+from meshlb.monitoring.facts.room_survey import RoomSurvey
 from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.finding_events import FindingEvents
@@ -33,7 +34,7 @@ from meshlb.monitoring.prometheus.exposition import collect
 from meshlb.monitoring.prometheus.metrics import FAMILIES, numbers
 from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.left_behind import LeftBehind
-from meshlb.monitoring.rules.stickiness import of_stickiness
+from meshlb.monitoring.rules.stickiness import of_split_rooms, of_stickiness
 from meshlb.monitoring.rules.tracing import of_tracing
 from meshlb.monitoring.status import member_views, status_view, sync_views, unserved_at
 from meshlb.monitoring.views import EventView, FindingView, MemberView, StatusView
@@ -52,6 +53,7 @@ class Monitor:
             node.serving.counters, ClusterResponseStatistics(node.mesh, node.serving.counters)
         )
         self.cluster_traffic = ClusterTraffic(node.mesh, self.traffic.periods)
+        self.rooms = RoomSurvey(node.mesh, node.serving.rooms.connections_of)
         self.webhook = Webhook(node, notices)
         node.verdict.subscribe(FindingEvents().observe)
         self.limits = ReachedLimits(node)
@@ -68,6 +70,7 @@ class Monitor:
             LeftBehind(node.mesh.overrides, lambda: node.serving.plane.pools).findings,
             lambda _: fallback_findings(),
             lambda _: of_stickiness(self._rule_checks.failing()),
+            lambda _: of_split_rooms(node.serving.rooms.apart()),
             lambda _: self.webhook.findings(),
         )
         self.pools = PoolViews(node, self.traffic, self.outages, self._sessions)
@@ -78,6 +81,7 @@ class Monitor:
             nursery.start_soon(self._address_watch.run)
             nursery.start_soon(self.traffic.run)
             nursery.start_soon(self.cluster_traffic.run)
+            nursery.start_soon(self.rooms.run)
             nursery.start_soon(self.limits.run)
             nursery.start_soon(self.outages.run)
             nursery.start_soon(self._watch_health)

@@ -910,6 +910,16 @@ RANK_OF_COOKIES = "cookie"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RoomView:
+    """The WebSockets, streams and TCP connections that share a session key."""
+
+    connections: Mapping[str, Mapping[str, int]]
+    """For each node that has answered, their number at each backend."""
+    missing: Mapping[str, str]
+    """The nodes whose connections are unknown, with the reasons."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Explanation(PinView):
     """Why a session key is routed to its backend."""
 
@@ -922,6 +932,8 @@ class Explanation(PinView):
     history: tuple[PinChange, ...]
     endpoint: str = ""
     """The session's IP address, if the backend has a host name."""
+    room: RoomView | None = None
+    """Where the clients are, if they share the key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,6 +33,7 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
+from meshlb.model import SessionKey
 from meshlb.net.deadlines import Abortable as Abortable
 from meshlb.net.deadlines import Deadlines, Expiring
 from meshlb.net.deadlines import end_failed as end_failed
@@ -159,6 +160,10 @@ class FastPath(Protocol):
         /,
     ) -> None:
         """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.owned_tunnels`."""
+        ...
+
+    def key_of(self, tunnel: OwnedClient, /) -> SessionKey | None:
+        """Return the session key of a tunnel; None without one, or if it is no longer owned."""
         ...
 
     def check(self, fd: int, now: float, /) -> float:

@@ -28,6 +28,7 @@ from meshlb.monitoring.views import WorkerView
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.loop_lag import LoopLag, own_lag
 from meshlb.node.cores import usable_cores
+from meshlb.node.rooms import Rooms
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
 from meshlb.proxy.data_plane.address_draining import wait_for_long_requests
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
@@ -91,6 +92,7 @@ class Serving:
         is_paused: whether new work is held back because another process is about to take over.
         on_found: called with a pool whose name resolves to new backends, and with these.
         earlier: the processes that still have connections from before an upgrade.
+        rooms: makes the connections of all processes follow their shared pins.
         accepting_processes: the number of processes that accept TCP clients.
         processes: the number of all processes with a data plane.
     """
@@ -107,6 +109,8 @@ class Serving:
         self._as_earlier: EarlierProcess | None = None
         self._next_table: tuple[StickTable, Callable[[], float]] | None = None
         self.earlier = EarlierProcesses(plane)
+        self.rooms = Rooms(plane)
+        workers.on_rooms = self.earlier.on_rooms = self.rooms.receive
         self.earlier.on_connections = lambda counts: self._order(EarlierConnections(counts))
         plane.backend_watch.await_processes_by(self._await_processes)
         self._tell_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
@@ -141,6 +145,7 @@ class Serving:
             await nursery.start(self.earlier.run)
             await nursery.start(serve)
             nursery.start_soon(self._workers.run, self.plane)
+            nursery.start_soon(self.rooms.run)
             task_status.started()
             await may_listen.wait()
             await self._workers.ready.wait()
@@ -328,6 +333,7 @@ class Serving:
         self._replaced += [(name, was) for name, was in in_use if self.backend(*name) is not was]
         self._workers.reload(change.only)
         self.earlier.follow_settings()
+        self.rooms.review_all(change.among)
 
     def _order(self, notice: Notice) -> None:
         """Apply a notice in all processes."""
@@ -501,6 +507,7 @@ class Serving:
             self.is_paused, self._as_earlier, self._next_table = False, None, None
             handover.resume(self.plane)
             self._workers.resume()
+            self.rooms.review_all()
 
     async def send_connections(
         self, lines: Sequence[socket], *, timeout_s: float, lingers: bool = False
@@ -535,6 +542,7 @@ class Serving:
             return None
         self.on_found, self._tell_nodes = lambda pool, new: None, lambda payloads: None
         self._workers.forget_table()
+        self.rooms.follow(None)
         gc.unfreeze()  # Not in workers, where a collection would copy the pages that they share.
         return self._as_earlier
 

@@ -266,6 +266,7 @@ class Node:
         """Count and explain moves, and keep the faults of sticky rules that are known."""
         self.mesh.pins.on_moved = self.serving.plane.count_move
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
+        self.serving.rooms.follow(self.store)
         self.mesh.table.why_unusable = self._why_unusable
         plane = self.serving.plane
         self._opinions = SecondOpinions(

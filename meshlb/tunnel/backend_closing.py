@@ -1,16 +1,17 @@
-"""Closes a process's tunnels to a drained backend, so that their clients reconnect elsewhere.
+"""Closes the tunnels to a drained backend, or of a room that has moved, so that clients reconnect.
 
 Owns which tunnels an order covers, and for how long it is in force. Must not know the pace of the
 orders, nor how a WebSocket is closed (`websocket_closing`).
 
-A WebSocket gets a Close frame when its backend pauses. Any other tunnel has no such goodbye, and is
-closed at once. Streams of events are ended too, by the proxy.
+A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
+is cut if neither comes in time. Any other tunnel has no such goodbye, and is closed at once.
+Streams of events are ended too, by the proxy.
 """
 
 import zlib
 from collections.abc import Callable
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -29,6 +30,22 @@ ORDER_S: Final = 1.0
 """How long after the last order its tunnels are still tried, so that nothing goes on for long once
 the operator has stopped."""
 
+INTERRUPT_S: Final = 0.5
+"""How long a drain waits for a pause of the backend, in which no message would be lost."""
+
+CUT_S: Final = 10.0
+"""How long a drain waits for the end of a message, such as a large one to a slow client."""
+
+ROOM_CUT_S: Final = 0.5
+"""The same for a room, whose clients miss the messages of the others meanwhile."""
+
+
+class _ClosingTimes(NamedTuple):
+    quiet_s: float
+    """How long the backend has to be silent."""
+    interrupt_at: float
+    cut_at: float
+
 
 class BackendClosing:
     """Carries out the orders to close a backend's tunnels in one process."""
@@ -42,19 +59,31 @@ class BackendClosing:
         """Close nothing until `close`; the caller runs `run`."""
         self._reactor, self._tunnels, self._end_streams = reactor, tunnels, end_streams
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
-        self._due: dict[Tunnel, float] = {}
-        """The tunnels to close, each with how long its backend has to be silent first."""
+        self._due: dict[Tunnel, _ClosingTimes] = {}
         self._ordered_at = 0.0
         self._has_order = trio.Event()
 
     def close(self, backend: Backend, upto: int) -> None:
         """Close the tunnels to `backend` whose sessions have a position below `upto`."""
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
+        now = trio.current_time()
+        times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S)
         self._reactor.catch_up()
         self._end_streams(backend, upto)
         for tunnel in self._tunnels.to(backend):
             if position(tunnel.key, tunnel) < upto:
-                self._due[tunnel] = quiet_s
+                self._due[tunnel] = self._due.get(tunnel, times)._replace(quiet_s=quiet_s)
+        self._note_order()
+
+    def close_quickly(self, tunnel: Tunnel) -> None:
+        """Close a tunnel of a room that has moved, within `ROOM_CUT_S`."""
+        now = trio.current_time()
+        times = _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S)
+        if times.cut_at <= self._due.get(tunnel, times).cut_at:
+            self._due[tunnel] = times
+        self._note_order()
+
+    def _note_order(self) -> None:
         self._ordered_at = trio.current_time()
         self._has_order.set()
 
@@ -65,24 +94,34 @@ class BackendClosing:
             while self._due or self._closing.unanswered:
                 self._reactor.catch_up()  # Its clock stands still between events.
                 self._closing.end_unanswered()
-                self._sweep()
+                for _ in range(0, len(self._due), LOOKS_MAX):
+                    self._sweep()
+                    await trio.lowlevel.checkpoint()
                 await trio.sleep(SWEEP_S)
-                if trio.current_time() > self._ordered_at + ORDER_S:
-                    self._due.clear()
+                while self._due and trio.current_time() > self._ordered_at + ORDER_S:
+                    self._closing.spare(self._due.popitem()[0])
             self._has_order = trio.Event()
 
     def _sweep(self) -> None:
         for tunnel in list(islice(self._due, LOOKS_MAX)):
-            quiet_s = self._due.pop(tunnel)
+            times = self._due.pop(tunnel)
             try:
                 if not tunnel.terms.is_websocket:
                     tunnel.close()
-                elif self._closing.may_ask(tunnel) and not self._closing.ask(
-                    tunnel, quiet_s=quiet_s
-                ):
-                    self._due[tunnel] = quiet_s
+                elif not tunnel.closed:
+                    self._close_websocket(tunnel, times)
             except Exception:
                 end_failed(tunnel)
+
+    def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
+        closing, now = self._closing, trio.current_time()
+        if closing.may_ask(tunnel) and closing.ask(tunnel, quiet_s=times.quiet_s):
+            times = times._replace(cut_at=max(times.cut_at, now + ROOM_CUT_S))
+        elif now >= times.cut_at:
+            closing.end(tunnel)
+        elif now >= times.interrupt_at:
+            closing.interrupt(tunnel)
+        self._due[tunnel] = times
 
 
 def position(key: SessionKey | None, connection: object) -> int:

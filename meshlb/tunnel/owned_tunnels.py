@@ -21,6 +21,7 @@ from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.outcomes import WAITED_S
 from meshlb.tunnel.opening import WAS_BRIEF, is_cut_short, judge
+from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -63,6 +64,7 @@ class Registry(Protocol):
     """The part of `Tunnels` that the owned tunnels use."""
 
     counters: ProxyCounters
+    rooms: RoomRegister
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None: ...
 
@@ -92,6 +94,7 @@ class TunnelPlan:
     Attributes:
         tunnels: those that are open.
         backend: the backend, or the endpoint of it, that they lead to.
+        is_shared: whether all of them are in the `RoomRegister`.
         evidence: how many tunnels are to be judged by each combination of the bits of `opening`.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
             `proxy.listeners.tcp_plan`.
@@ -105,6 +108,7 @@ class TunnelPlan:
     renew_every_s: float
     is_websocket: bool
     is_logged: bool
+    is_shared: bool
     up_bytes: int
     down_bytes: int
     connects: int
@@ -124,6 +128,7 @@ class TunnelPlan:
         "host",
         "idle_s",
         "is_logged",
+        "is_shared",
         "is_websocket",
         "owner",
         "renew_every_s",
@@ -141,6 +146,7 @@ class TunnelPlan:
         self.tunnels = owner.reactor.owned_clients()
         self.idle_s, self.renew_every_s = terms.idle_s, terms.renew_every_s
         self.is_websocket, self.is_logged = terms.is_websocket, is_logged
+        self.is_shared = owner.registry.rooms.is_shared(terms.backend.pool, terms.rule)
         self.up_bytes = self.down_bytes = self.connects = 0
         self.evidence = {}
         self.address, self.take_back = b"", None
@@ -177,6 +183,16 @@ class TunnelPlan:
     def renew(self, key: SessionKey) -> None:
         """Keep the pins of a tunnel alive."""
         self.owner.registry.renew_pins(key, self.terms.ttl_s)
+
+    def join_room(self, tunnel: OwnedClient) -> None:
+        """Enter a tunnel into the `RoomRegister`."""
+        if (key := self.owner.key_of(tunnel)) is not None:
+            place = RoomPlace.at(self.backend, key, self.terms.rule, self.terms.ttl_s)
+            self.owner.registry.rooms.join(tunnel, place)
+
+    def leave_room(self, tunnel: OwnedClient) -> None:
+        """Remove a tunnel from the register, because it ends or goes to Python."""
+        self.owner.registry.rooms.leave(tunnel)
 
     def adopt(
         self,
@@ -229,26 +245,43 @@ class OwnedTunnels:
     Attributes:
         count, websockets: how many are open, and how many of these are WebSockets.
         plans: the plans that have had tunnels since the last `sum_up`.
+        in_rooms: the same as `RoomRegister.places`.
         unlogged: the plan, the history and the time of each ended tunnel that has no line yet.
     """
 
     count: int
     websockets: int
     plans: dict[TunnelPlan, None]
+    in_rooms: dict[object, RoomPlace]
     unlogged: list[tuple[TunnelPlan, tuple[Any, ...], float]]
 
-    __slots__ = ("_plans_max", "count", "plans", "reactor", "registry", "unlogged", "websockets")
+    __slots__ = (
+        "_plans_max",
+        "count",
+        "in_rooms",
+        "plans",
+        "reactor",
+        "registry",
+        "unlogged",
+        "websockets",
+    )
 
     def __init__(self, reactor: Reactor, registry: Registry) -> None:
         self.reactor, self.registry = reactor, registry
         self.count = self.websockets = 0
         self.plans, self.unlogged = {}, []
+        self.in_rooms = registry.rooms.places
         self._plans_max = SPARE_PLANS_MAX
 
     def where(self, applies: Callable[[TunnelTerms], bool]) -> list[OwnedClient]:
         """Return the tunnels with such terms, oldest first."""
         found = [each for plan in self.plans if applies(plan.terms) for each in plan.tunnels]
         return sorted(found, key=attrgetter("began_at"))
+
+    def key_of(self, tunnel: OwnedClient) -> SessionKey | None:
+        """Return the session key of a tunnel; None without one, or if C no longer has it."""
+        fast_path = self.reactor.fast_path
+        return None if fast_path is None else fast_path.key_of(tunnel)
 
     async def give_up_in_turns(self) -> None:
         """Make the objects of all tunnels, with pauses for other work."""

@@ -5,6 +5,7 @@ Owns which tunnels are open. Must not know how a tunnel moves its bytes (`tunnel
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from weakref import WeakValueDictionary
 
@@ -18,10 +19,12 @@ from meshlb.counters import ProxyCounters
 from meshlb.model import SessionKey
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.tcp import ends_of
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT_LAST, ENDED, is_cut_short, judge
 from meshlb.tunnel.owned_tunnels import OwnedTunnels, TunnelPlan
+from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelHost, TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -50,10 +53,13 @@ def _terms_of(
     is_websocket: bool,
     host: TunnelHost,
     place: str,
+    rule: str,
 ) -> TunnelTerms:
     """Return the terms of new tunnels; `ttl_s` is None if they have no pins."""
     renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
-    return TunnelTerms(backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, place)
+    return TunnelTerms(
+        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, place, rule
+    )
 
 
 def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
@@ -76,6 +82,7 @@ class Tunnels:
     Attributes:
         counters: the counters of the process.
         sockmaps: the inherited sockmaps that are still in use, by name.
+        rooms: the tunnels, and also the streams, that have to be at the backend of their pin.
         owned: the tunnels that the C code owns.
         terms_of, plan_of: return `_terms_of` and a `TunnelPlan`, which equal arguments share.
         shared: returns an admission, or an equal one of another tunnel, which saves memory.
@@ -91,6 +98,7 @@ class Tunnels:
     ) -> None:
         self.counters = counters
         self.sockmaps: WeakValueDictionary[str, Sockmap] = WeakValueDictionary()
+        self.rooms = RoomRegister()
         self.owned = OwnedTunnels(reactor, self)
         self._websockets = 0
         self._streams_at: Counter[TunnelHost] = Counter()
@@ -201,8 +209,8 @@ class Tunnels:
         """
         backend.record(BackendVerdict.GOOD)
         rule = decision.rule
-        ttl_s = None if rule is None else rule.ttl_s
-        terms = self.terms_of(backend.whole, ttl_s, idle_s, is_websocket, host, place)
+        ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
+        terms = self.terms_of(backend.whole, ttl_s, idle_s, is_websocket, host, place, label)
         key = decision.key if rule is not None else None
         kept = self.shared(admission)
         fast_path = self._reactor.fast_path
@@ -282,7 +290,23 @@ class Tunnels:
         self._open[tunnel] = None
         self._by_backend[terms.backend] += 1
         self._count(terms, 1)
+        if key is not None and self.rooms.is_shared(terms.backend.pool, terms.rule):
+            self.join_room(tunnel)
         return tunnel
+
+    def outside_rooms(self) -> list[Tunnel]:
+        """Return the tunnels with objects that have a session key, but are not in `rooms`."""
+        return [each for each in self._open if each.key and each not in self.rooms.places]
+
+    def join_room(self, tunnel: Tunnel) -> None:
+        """Enter a tunnel that has a session key into `rooms`."""
+        assert tunnel.key is not None
+        terms = tunnel.terms
+        place = RoomPlace.at(terms.backend, tunnel.key, terms.rule, terms.ttl_s)
+        if terms.backend.endpoints:
+            with suppress(OSError):  # A broken tunnel is about to end.
+                place = place._replace(ip=ends_of(tunnel.upstream.fd)[0].host)
+        self.rooms.join(tunnel, place)
 
     def _count(self, terms: TunnelTerms, change: int) -> None:
         if terms.is_websocket:
@@ -307,7 +331,7 @@ class Tunnels:
 
     def renew(self, tunnel: Tunnel) -> None:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""
-        if tunnel.key is not None:
+        if tunnel.key is not None and tunnel not in self.rooms.places:  # The node renews rooms.
             self.renew_pins(tunnel.key, tunnel.terms.ttl_s)
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:
@@ -331,6 +355,7 @@ class Tunnels:
         del self._open[tunnel]
         self._count(tunnel.terms, -1)
         self.carriers.pop(tunnel, None)
+        self.rooms.leave(tunnel)
         if not self._open:
             self._emptied.set()
         tunnel.terms.host.tunnel_ended()

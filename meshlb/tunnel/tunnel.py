@@ -78,6 +78,14 @@ BULKY_BYTES_MIN = READ_BYTES // 2
 """After a read of this size, the next bytes are spliced rather than copied through user space."""
 
 
+class Tap(Protocol):
+    """Stands between two ends while their WebSocket is being closed."""
+
+    def __call__(self, chunk: bytes) -> bytes:
+        """Return what to forward in place of one read."""
+        ...
+
+
 class TunnelEnd(ReactorStream):
     """One of the two ends of a tunnel; `peer` is the other one.
 
@@ -88,6 +96,7 @@ class TunnelEnd(ReactorStream):
         lost: the connection is gone, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
         shut: the peer's FIN has been forwarded to this end.
+        tap: gets each read from this end; usually None.
     """
 
     __slots__ = (
@@ -98,6 +107,7 @@ class TunnelEnd(ReactorStream):
         "moved_bytes",
         "peer",
         "shut",
+        "tap",
         "tunnel",
     )
 
@@ -105,11 +115,12 @@ class TunnelEnd(ReactorStream):
     tunnel: "Tunnel"
     is_bulky: bool
     moved_bytes: int
+    tap: Tap | None
 
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)
         self.ended = self.shut = self.is_bulky = self.deaf = self.lost = False
-        self.moved_bytes = 0
+        self.moved_bytes, self.tap = 0, None
 
     @classmethod
     def of(cls, reactor: Reactor, stream: ReactorStream) -> Self:
@@ -144,6 +155,7 @@ class TunnelEnd(ReactorStream):
             self._interest == READ
             and not (self.ended or self.shut or self.backlog or self.is_bulky or self.muted)
             and self.is_plain
+            and self.tap is None
         )
 
     def rest(self) -> int:
@@ -204,6 +216,7 @@ class TunnelEnd(ReactorStream):
             self.is_plain
             and self.peer.is_plain
             and not self.peer.backlog
+            and self.tap is None
             and self._reactor.pipe.works
         )
 
@@ -258,6 +271,8 @@ class TunnelEnd(ReactorStream):
             self._end()
 
     def _pass_on(self, chunk: bytes) -> None:
+        if self.tap is not None and not (chunk := self.tap(chunk)):
+            return
         if not self.peer.send(chunk):
             self.watch_reading(False)
 
@@ -345,6 +360,8 @@ class TunnelTerms:
     """The listener, which is notified once for each tunnel that has ended."""
     place: str = ""
     """Where the outcome is counted; empty: it has been counted already."""
+    rule: str = ""
+    """The `KeyRule.label` of the pins; empty if there are none, or if it is not known."""
 
 
 class TunnelHost(Hashable, Protocol):

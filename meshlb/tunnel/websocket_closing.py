@@ -3,11 +3,12 @@
 Owns when each client gets the Close frame, and what happens if a client does not answer. The client
 answers with a Close frame of its own, which is forwarded to the backend like all its bytes. The
 backend has therefore received everything that came before, and closes as if the client had wanted
-it. The client ignores what the backend still sends after our Close (RFC 6455 section 1.4).
+it. What the backend sends after our Close is dropped, as the client would (RFC 6455 section 1.4).
 
 Nothing on the way parses the frames. So a backend that has sent nothing for a while, and whose
 bytes have all been forwarded, is assumed to be between two frames. A backend that never pauses
-cannot be interrupted: its tunnel is cut at the end of the drain.
+is interrupted where `websocket_frames` finds the end of a message. If either guess is wrong, the
+client sees a frame that breaks off.
 """
 
 import math
@@ -19,6 +20,7 @@ import trio
 
 from meshlb.core.connection_line import EndedBy
 from meshlb.core.protocols.http.websocket import MASK_BYTES, CloseCode, close_frame
+from meshlb.core.protocols.http.websocket_frames import FrameSearch
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 
@@ -80,6 +82,8 @@ class WebSocketClosing:
             if turns <= 0:
                 break
             turns -= self.ask(tunnel, quiet_s=QUIET_S if passed < 1 else QUIET_LATE_S)
+            if passed >= 1 and self._spread_s:
+                self.interrupt(tunnel)
 
     @property
     def unanswered(self) -> int:
@@ -95,11 +99,33 @@ class WebSocketClosing:
         now = trio.current_time()
         if not _is_between_frames(tunnel.upstream, now, quiet_s):
             return False
+        tunnel.downstream.send(self._begin_closing(tunnel))
+        return True
+
+    def interrupt(self, tunnel: Tunnel) -> None:
+        """Send the Close frame after the next message whose end is found, even without a pause."""
+        if tunnel.closed or tunnel.upstream.tap is not None:
+            return
+        search = FrameSearch()
+
+        def tap(chunk: bytes) -> bytes:
+            size_bytes = search.feed(chunk)
+            return chunk[:size_bytes] + self._begin_closing(tunnel) if size_bytes else chunk
+
+        tunnel.upstream.tap = tap
+
+    def spare(self, tunnel: Tunnel) -> None:
+        """Undo `interrupt`, unless the Close frame has been sent."""
+        if not tunnel.closed and tunnel.upstream.tap is not _drop:
+            tunnel.upstream.tap = None
+
+    def _begin_closing(self, tunnel: Tunnel) -> bytes:
+        """Return the Close frame, which are the last bytes that the client gets."""
         self._told += 1
         tunnel.note_ended_by(EndedBy.NODE)
-        self._answers_due[tunnel] = now + ANSWER_S_MAX
-        tunnel.downstream.send(close_frame(self._code))
-        return True
+        self._answers_due[tunnel] = trio.current_time() + ANSWER_S_MAX
+        tunnel.upstream.tap = _drop
+        return close_frame(self._code)
 
     def end_unanswered(self) -> int:
         """End tunnels whose clients do not answer; return how many ended since the last call."""
@@ -108,14 +134,18 @@ class WebSocketClosing:
             if tunnel.closed:
                 del self._answers_due[tunnel]
             elif now >= due_at:
-                self._end(tunnel, now)
+                self.end(tunnel)
         return before - self.unanswered
 
-    def _end(self, tunnel: Tunnel, now: float) -> None:
+    def end(self, tunnel: Tunnel) -> None:
         """Send the Close frame to the backend in place of the client, which has not answered."""
-        if _is_between_frames(tunnel.downstream, now, QUIET_S):
+        if _is_between_frames(tunnel.downstream, trio.current_time(), QUIET_S):
             tunnel.upstream.send(close_frame(self._code, mask=os.urandom(MASK_BYTES)))
         tunnel.close()
+
+
+def _drop(chunk: bytes) -> bytes:
+    return b""
 
 
 def _is_between_frames(end: TunnelEnd, now: float, quiet_s: float) -> bool:

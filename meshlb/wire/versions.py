@@ -66,6 +66,8 @@ class Feature(enum.IntFlag):
     """This member opens the cookies of replaced secrets, and reports the secrets in its file."""
     ROTATION = 16777216
     """This member follows the rotations of admin tokens, the Redis password and the CA."""
+    ROOMS = 1073741824
+    """This member reports its connections with a shared key on request."""
 
 
 TERM_SHIFT: Final = 48
@@ -94,6 +96,7 @@ ALL_FEATURES: Final = (
     | Feature.RESIGNING
     | Feature.COOKIE_KEYS
     | Feature.ROTATION
+    | Feature.ROOMS
 )
 NO_FEATURES: Final = Feature(0)
 

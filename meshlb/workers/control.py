@@ -18,6 +18,7 @@ from meshlb.workers.messages import (
     Admitted,
     Certificates,
     CloseAfterResponse,
+    CloseRooms,
     CloseSurplus,
     CloseTunnels,
     DateCookies,
@@ -38,6 +39,7 @@ Notice = (
     | Admitted
     | CloseAfterResponse
     | KeepConnections
+    | CloseRooms
     | CloseSurplus
     | CloseTunnels
     | EarlierConnections
@@ -72,6 +74,8 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             address_draining.close_after_response(plane)
         case KeepConnections():
             address_draining.keep_connections(plane)
+        case CloseRooms(places):
+            plane.close_rooms(places)
         case CloseSurplus(tunnels, kind):
             plane.surplus.close(tunnels, ConnectionKind(kind))
         case CloseTunnels((pool, name), upto):

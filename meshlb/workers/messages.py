@@ -17,6 +17,7 @@ from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import WireError, WorkerError
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
+from meshlb.tunnel.room_register import RoomPlace, RoomReport
 from meshlb.upstream.backend import EndpointState
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec, pack
@@ -130,6 +131,12 @@ class DrainAddresses(NamedTuple):
 
 class KeepConnections(NamedTuple):
     """A command to keep connections open again, as before `CloseAfterResponse`."""
+
+
+class CloseRooms(NamedTuple):
+    """A command to end the connections at these places, because their pins are elsewhere."""
+
+    places: tuple[RoomPlace, ...]
 
 
 class CloseSurplus(NamedTuple):
@@ -379,9 +386,11 @@ Message = (
     | Logged
     | DateCookies
     | SampleReport
+    | RoomReport
+    | CloseRooms
 )
 
-News = Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport
+News = Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
 """Messages of a worker that concern more than itself."""
 
 _FORMS: Final = [PayloadCodec[Message](kind) for kind in get_args(Message)]

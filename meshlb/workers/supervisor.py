@@ -33,6 +33,7 @@ from meshlb.net import alarms
 from meshlb.proxy.data_plane.reload_preparation import ALONE, ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
+from meshlb.tunnel.room_register import RoomReport
 from meshlb.upstream.backend import Backend, Endpoint, probe_targets
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.pool import Among, Pool, pools_among
@@ -109,6 +110,7 @@ class Supervisor:
         self._cookie_clock = messages.DateCookies(0.0)
         self._splits = messages.OverrideSplits({})
         self.on_admitted: Callable[[Payload], None] = lambda payload: None
+        self.on_rooms: Callable[[WorkerSlot, RoomReport], None] = lambda slot, report: None
         self.known_admitted: Callable[[], Sequence[Payload]] = tuple
         self._ended = WorkerCounters()
         self._plane: DataPlane | None = None
@@ -195,6 +197,8 @@ class Supervisor:
                 self._relay_admitted(teller, news)
             case messages.SampleReport(sample) if self._plane is not None:
                 self._plane.samples.append(sample)
+            case RoomReport():
+                self.on_rooms(teller, news)
             case messages.ConnectFailed():
                 self._count_failure(news)
             case messages.IdentifyBackend():

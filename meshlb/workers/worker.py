@@ -415,6 +415,9 @@ class Worker:
         )
         for payload in self._plane.limits.news():
             self._channel.put(messages.Admitted(payload))
+        if not self._plane.table.is_paused:  # Otherwise the next process gets these.
+            for report in self._plane.tunnels.rooms.take_reports():
+                self._channel.put(report)
         for sample in self._plane.samples.take():
             self._channel.put(messages.SampleReport(sample))
         for logged in recent.take():

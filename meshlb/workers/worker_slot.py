@@ -17,8 +17,10 @@ from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError, WorkerGoneError
 from meshlb.logs.recent_events import recent
 from meshlb.net.loop_lag import LoopLag
+from meshlb.tunnel.room_register import RoomPlace, RoomReport
 from meshlb.workers import messages
 from meshlb.workers.channel import Channel
+from meshlb.workers.table import UNSENT_BYTES_MAX
 from meshlb.workers.table_server import TableServer
 from meshlb.workers.worker_process import WorkerProcess
 
@@ -180,6 +182,11 @@ class WorkerSlot:
                 )
                 self.kill()
 
+    def close_rooms(self, places: Sequence[RoomPlace]) -> None:
+        """Make the worker end its connections at these places, unless it is behind with reading."""
+        if self.channel is not None and self.channel.outbox_bytes < UNSENT_BYTES_MAX:
+            self.send(messages.CloseRooms(tuple(places)))
+
     def _answer(self, channel: Channel, answer: messages.ClaimResult) -> None:
         # A worker that does not read is killed by the next `send`.
         with contextlib.suppress(WorkerError):
@@ -193,6 +200,7 @@ class WorkerSlot:
         self.counters, self._reported = WorkerCounters(), None
         self.lag.note(0.0)
         self.restarts += 1
+        self._on_news(self, RoomReport(is_first=True, rows=()))
 
     def detach_table(self) -> None:
         """Ignore the worker's requests for the stick table from now on."""

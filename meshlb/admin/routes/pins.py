@@ -1,6 +1,7 @@
 """The routes that list, explain and delete pins."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final, Literal
 from urllib.parse import parse_qs
 
@@ -83,11 +84,20 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
 
 @route("GET", "/v1/explain", role=READ, query=SESSION, errors={404: "no_pin unknown_pool"})
 async def _explain(call: Call) -> Explanation:
-    """Explain the pin of a session, from this node's replica."""
+    """Explain the pin of a session, from this node's replica.
+
+    For a shared key, all nodes are asked where its connections are.
+    """
     pool, key = _pool_and_key(call)
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
         raise _no_pin(pool)
+    found = call.node.serving.plane.pools.get(PoolName(explanation.pool))
+    if found is not None and any(rule.is_shared for rule in found.rules):
+        room = await call.parts.monitor.rooms.view(SessionKey(bytes.fromhex(explanation.key)))
+        # The key may be that of another rule, whose connections nobody counts.
+        if all(rule.is_shared for rule in found.rules) or any(room.connections.values()):
+            return replace(explanation, room=room)
     return explanation
 
 

@@ -311,6 +311,7 @@ def explain(
     cookie's value, a header's value, an address), or the hash that `meshlb pins`, the dashboard
     or the access log shows. `-` reads it from standard input, where no other user sees it. With
     --url, shows the listener, the route with its filters and pool, and whether it runs compiled.
+    For a shared key, shows the connections at each node.
     At a forward proxy, KEY is 'CLIENT HOST:PORT', with an address or a user as CLIENT.
     For other listeners than HTTP, write tcp://HOST:PORT, udp://HOST:PORT or tls://NAME:PORT.
     """
@@ -349,6 +350,12 @@ def explain(
     if not answer["made_by"]:
         facts["pinned by"] = None
         facts["rank"] = "none: only the cookie names the backend, until it comes back"
+    room = answer.get("room") or {}
+    for node, counts in room.get("connections", {}).items():
+        places = (f"{count} to {backend}" for backend, count in sorted(counts.items()))
+        facts[f"connections at {node}"] = ", ".join(places) or "none"
+    for node, why in room.get("missing", {}).items():
+        facts[f"connections at {node}"] = f"unknown: {why}"
     show.facts(facts)
     for change in answer["history"]:
         plain_text.line(f"{plain_text.moment(change['at'])}  {change['what']}")

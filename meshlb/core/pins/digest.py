@@ -98,6 +98,7 @@ class Buckets:
             them.
         moves: see `core.affinity.table.StickTable`.
         moved: the indices in `moves` of the counters that have changed; a reader may clear it.
+        on_moved, on_restart: called just before a key gets another pin, or all keys may.
     """
 
     def __init__(self, sums: Iterable[int] = _NO_RECORDS) -> None:
@@ -105,11 +106,14 @@ class Buckets:
         self.changed: set[int] = set()
         self.moves = memoryview(array("Q", [0]) * MOVES_COUNTERS)
         self.moved: set[int] = set()
+        self.on_moved: Callable[[SessionKey], None] = lambda key: None
+        self.on_restart: Callable[[], None] = lambda: None
         self.restart(sums)
 
     def restart(self, sums: Iterable[int]) -> None:
         """Switch to another table, whose checksums are `sums`."""
         self.moves[0] += 1
+        self.on_restart()
         self._sums = array("Q", sums)
         assert len(self._sums) == BUCKETS
         self._total = functools.reduce(operator.xor, self._sums, 0)
@@ -144,6 +148,7 @@ class Buckets:
             place = place_of_moves(self.moves, key)
             self.moves[place] += 1
             self.moved.add(place)
+            self.on_moved(key)
         if old is not None:
             self.flip(key, old)
         self.flip(key, new)

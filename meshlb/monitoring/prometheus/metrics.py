@@ -196,6 +196,8 @@ counter meshlb_sticky_requests{pool, session}: Requests, TCP connections and UDP
   pool, whose session was `known` or `new`, or that were `keyless`.
 counter meshlb_sessions_moved{pool, reason}: Sessions that this node moved, because their backend
   was `down`, `unreachable`, `draining`, in `maintenance` or `removed`.
+gauge meshlb_connections_apart{pool}: Long-lived connections of this node that are at another
+  backend than their pin, for pools that have any. Sessions by meshlb's cookie are not counted.
 gauge meshlb_pins_live{pool, backend}: Live pins in this node's stick table.
 gauge meshlb_members{state}: Members in this node's view, including itself, by state.
 gauge meshlb_duty_given_up{duty}: 1 while this node is sick and leaves the duty to fitter ones,
@@ -565,6 +567,9 @@ def _of_addresses(node: "Node", doubled: Collection[str]) -> dict[str, Numbers]:
 def _of_pins(node: "Node", proxy: ProxyCounters) -> dict[str, Numbers]:
     store, made = node.store, node.mesh.counters.claims
     claims, healed = node.mesh.pins.claims.counters, node.mesh.pins.healed_partitions
+    apart: dict[str, int] = {}
+    for pool, _, count in node.serving.rooms.apart():
+        apart[pool] = apart.get(pool, 0) + count
     return {
         "meshlb_pins": {
             "hit": proxy.pins_hit + made["hit"],
@@ -575,6 +580,7 @@ def _of_pins(node: "Node", proxy: ProxyCounters) -> dict[str, Numbers]:
             "conflict": claims.conflicts,
         },
         **_of_sessions(proxy),
+        "meshlb_connections_apart": apart,
         "meshlb_pins_live": [
             (name, count) for name, count in store.counts().items() if not is_endpoint(name[1])
         ],

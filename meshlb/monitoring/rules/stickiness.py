@@ -1,6 +1,6 @@
-"""The rule for findings about sticky pools whose sessions do not stick."""
+"""The rules for findings about sticky pools whose sessions do not stick, or are split."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from meshlb.core.affinity.rule_check import RuleCheck
@@ -36,6 +36,35 @@ NOT_STICKY: Final = {
     )
     for flaw in RuleFlaw
 }
+
+SPLIT: Final = Trouble(
+    "split_rooms",
+    WARNING,
+    "{pool}",
+    text="Some connections of pool {pool} are at another backend than their pin",
+    detail="{count} at this node; if clients share the key {key}, as in a room or a document,"
+    " set shared = true in its sticky rule",
+)
+NOT_CLOSED: Final = SPLIT.stage(
+    WARNING, SPLIT.text, detail="{count} at this node could not be closed; look for a stuck process"
+)
+
+SPLIT_S: Final = 10.0
+"""How long connections may be apart as a routine, such as during `meshlb drain --move`."""
+
+NOT_CLOSED_S: Final = 90.0
+"""The same with `shared`, where a slow call of gRPC may still finish."""
+
+
+def of_split_rooms(apart: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:
+    """Yield a finding for each pool with connections apart from pins that clients may share."""
+    found: dict[str, Finding] = {}
+    for pool, rule, count in apart:
+        if rule.is_shared:
+            found[pool] = NOT_CLOSED(pool=pool, count=count, after_s=NOT_CLOSED_S)
+        elif not (rule.by in (KeySource.APP_COOKIE, KeySource.SOURCE_IP) or rule.is_by_certificate):
+            found[pool] = SPLIT(pool=pool, count=count, key=_key_of(rule), after_s=SPLIT_S)
+    yield from found.values()
 
 
 def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:

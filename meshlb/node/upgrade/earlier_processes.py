@@ -35,7 +35,9 @@ from meshlb.proxy.data_plane.cutting_off import CutOffServer
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.logs.request_counts import still_there
 from meshlb.proxy.upgrade.staying_connections import BackendPlace, Fingerprints, LoginTerms, judge
+from meshlb.tunnel.room_register import RoomPlace, RoomReport
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
+from meshlb.wire.topics import PayloadCodec, pack
 from meshlb.workers.upgrade.earlier_line import EarlierLine
 from meshlb.workers.upgrade.pin_questions import answer_questions, unpack_questions
 
@@ -61,6 +63,7 @@ to hang, and killed."""
 KEYS_PER_TURN_MAX: Final = 256
 """The most pins that are renewed before other tasks get their turn."""
 
+_ROOMS: Final = PayloadCodec(RoomReport)
 
 log = structlog.get_logger()
 
@@ -124,6 +127,11 @@ class EarlierProcessRecord:
         """Have the process ask for all verdicts again soon."""
         self.needs_review = True
 
+    def close_rooms(self, places: Sequence[RoomPlace]) -> None:
+        """Tell the process to end its connections at these places, unless it hangs."""
+        if self.line.has_room:
+            self.line.put("close_rooms", places=places)
+
     def stop(self, within_s: float) -> None:
         """Tell the process to end its connections."""
         self.gone_by = min(self.gone_by, time.monotonic() + within_s + EXIT_S_MAX)
@@ -150,6 +158,7 @@ class EarlierProcesses:
         has_had_any: whether there ever was one.
         watched_pid: the process that the supervisor watches in place of this one; 0: none.
         on_connections: called with the connections that they have at each listener, on a change.
+        on_rooms: called with the reports on their rooms.
     """
 
     def __init__(self, plane: DataPlane) -> None:
@@ -157,6 +166,7 @@ class EarlierProcesses:
         self._plane = plane
         self.all: list[EarlierProcessRecord] = []
         self.on_connections: Callable[[dict[str, int]], None] = lambda connections: None
+        self.on_rooms: Callable[[EarlierProcessRecord, RoomReport], None] = lambda *_: None
         self.has_had_any = False
         self.watched_pid = 0
         self._connections: dict[str, int] = {}
@@ -193,6 +203,7 @@ class EarlierProcesses:
     async def _serve(self, process: EarlierProcessRecord) -> None:
         await process.line.run(partial(self._handle, process))
         self.all.remove(process)
+        self.on_rooms(process, RoomReport(is_first=True, rows=()))
         self._count()
 
     async def _handle(self, process: EarlierProcessRecord, parcel: Parcel) -> None:
@@ -213,6 +224,8 @@ class EarlierProcesses:
                     self._plane.tunnels.renew_pins(SessionKey(key), ttl_s)
                     if number % KEYS_PER_TURN_MAX == 0:
                         await trio.lowlevel.checkpoint()
+            case "rooms":  # The codec checks the types.
+                self.on_rooms(process, _ROOMS.unpack(pack((facts["is_first"], facts["rows"]))))
             case "questions":
                 assert self._nursery is not None
                 questions = unpack_questions(facts["questions"])

@@ -24,6 +24,7 @@ from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSetting
 from meshlb.config.schema.sites import split_key
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import IssuedCertificates
+from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import Proposal
@@ -46,6 +47,8 @@ from meshlb.proxy.data_plane.reload_preparation import (
     ProcessRole,
 )
 from meshlb.proxy.exchange.event_stream_draining import end_event_streams
+from meshlb.proxy.exchange.exchange import Exchange
+from meshlb.proxy.exchange.room_streams import end_stream
 from meshlb.proxy.fast_path.loading import speed_up, speed_up_tls
 from meshlb.proxy.filters.rate_limit import contested
 from meshlb.proxy.listeners.forward_proxy import ForwardRoutes
@@ -61,7 +64,9 @@ from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import BackendClosing
-from meshlb.tunnel.registry import Tunnels
+from meshlb.tunnel.registry import Tunnels, tunnel_of
+from meshlb.tunnel.room_census import RoomCensus
+from meshlb.tunnel.room_register import RoomPlace
 from meshlb.tunnel.surplus_closing import SurplusClosing
 from meshlb.tunnel.websocket_closing import close_websockets
 from meshlb.upstream.backend import Backend, is_endpoint, probe_targets
@@ -193,6 +198,8 @@ class DataPlane:
         )
         self.surplus = SurplusClosing(self._reactor, self.tunnels, lambda: self.settings.listeners)
         self.backend_closing = BackendClosing(self._reactor, self.tunnels, self._end_streams)
+        self._census = RoomCensus(self.tunnels, self.table, self.table.now)
+        self.tunnels.rooms.find_rule = self._find_rule
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
         accepts = bool(self._role.accepts_max)
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
@@ -259,6 +266,7 @@ class DataPlane:
                 limits.apply()
                 self._nursery.start_soon(self.surplus.run)
                 self._nursery.start_soon(self.backend_closing.run)
+                self._nursery.start_soon(self._census.run)
                 resolved = self.backend_watch.inherit()
                 await self._nursery.start(self.backend_watch.run)
                 self._nursery.start_soon(self._access_logs.run)
@@ -381,6 +389,8 @@ class DataPlane:
         changed = pools_among(self.pools, change.among)
         for pool in changed:
             pool.replace(before.get(pool.name))
+            if pool.rules != before.get(pool.name, pool).rules:
+                self._census.hasten()
         for pool in pools_among(before, change.among):
             if pool.name not in self.pools:
                 pool.retire()
@@ -481,6 +491,30 @@ class DataPlane:
         """Reset all that this process has open at `server`."""
         self._reactor.catch_up()
         reset_connections(server, self.tunnels, self.clients.without_idle_in_c())
+
+    def _find_rule(self, name: PoolName, label: str) -> KeyRule | None:
+        """Return the rule of a connection. Without a label, only a pool's single rule can be it."""
+        rules = self.pools[name].rules if name in self.pools else ()
+        for rule in rules:
+            if rule.label == label or (not label and len(rules) == 1):
+                return rule
+        return None
+
+    def close_rooms(self, places: Iterable[RoomPlace]) -> None:
+        """End the tunnels and streams at these places, so that their clients reconnect."""
+        rooms = self.tunnels.rooms
+
+        def close(connection: Any) -> None:
+            if isinstance(connection, Exchange):
+                if rooms.places.get(connection) in ordered:  # It may have its next request by now.
+                    end_stream(connection)
+            elif (tunnel := tunnel_of(connection)) is not None:
+                self.backend_closing.close_quickly(tunnel)
+
+        ordered = set(places)
+        found: list[Any] = [each for place in ordered for each in rooms.connections_at(place)]
+        self._reactor.catch_up()
+        self._reactor.in_turns(found, close)
 
     def _end_streams(self, backend: Backend, upto: int) -> None:
         if backend.connections or backend.in_use:  # An earlier worker knows only the first.
@@ -645,6 +679,9 @@ class DataPlane:
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Seal, open and hash with other secrets from now on; see `__init__`."""
+        if key_secret != self._factory.key_secret:  # Each room gets another key, and another pin.
+            rooms = self.tunnels.rooms
+            self.close_rooms(p for p in rooms.places.values() if rooms.is_shared(p.pool, p.rule))
         self._factory.cookie_secrets, self._factory.key_secret = cookie_secrets, key_secret
         for pool in self.pools.values():
             pool.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
@@ -764,11 +801,13 @@ class DataPlane:
     def use_table(self, table: StickTable, table_now: Callable[[], float]) -> None:
         """Use another stick table from now on, also for the claims that wait."""
         self.table.use(table, table_now)
+        self.tunnels.rooms.start_over()
         self._forget_sessions()
 
     def pause_table(self) -> None:
         """Leave claims and look-ups to another process until `use_table` (`PinsDuringUpgrade`)."""
         self.table.pause()
+        self.tunnels.rooms.start_over()
         self._forget_sessions()
 
     def _forget_sessions(self) -> None:
@@ -778,6 +817,7 @@ class DataPlane:
     def stand_down(self) -> None:
         """Give up all but the TCP clients and their backends: another process is the node now."""
         self.backend_watch.stop()
+        self._census.hasten()
         self.listeners.end_latecomers()
         for listener in self.listeners:
             listener.acceptor.stop_accepting()

@@ -59,6 +59,7 @@ from meshlb.proxy.exchange.request_state import (
     RequestState,
 )
 from meshlb.proxy.exchange.retries import Retries
+from meshlb.proxy.exchange.room_streams import join_if_stream, leave_room
 from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.routing.route import Route
@@ -85,6 +86,7 @@ class Exchange(ResponseReceiver):
         kept: the backend connection on which this client has logged in, between its requests.
         upstream: the connection that has the request, in the phases 7 and 8.
         download: the response, if it is read ahead of the client.
+        is_in_room: whether it is in the `RoomRegister`; see `room_streams`.
     """
 
     kept: PrivateBackendConnection | None
@@ -100,6 +102,7 @@ class Exchange(ResponseReceiver):
         "connection",
         "context",
         "download",
+        "is_in_room",
         "kept",
         "state",
         "takes_chunks",
@@ -128,7 +131,7 @@ class Exchange(ResponseReceiver):
         self._scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
         self.upstream: Upstream | None = None
-        self.learns = self.wants_plain_body = False
+        self.learns = self.wants_plain_body = self.is_in_room = False
         self._expectation: ExpectContinue | None = None
         self._changed_body: ChangedBody | None = None
         self.download: BufferedResponse | None = None
@@ -266,6 +269,7 @@ class Exchange(ResponseReceiver):
         # A reload replaces the decisions, which must not learn one of the earlier settings.
         if self._decisions is context.cache.decisions and decision and state.route.pool:
             context.remember(self._session_key, state.route.pool, decision, upstream.backend)
+        join_if_stream(self)
         self._changed_body = None
         self.wants_plain_body = not self.takes_chunks
         if state.route.filters.change_body:
@@ -357,6 +361,7 @@ class Exchange(ResponseReceiver):
             self._resume_response(begun, begun.response, upstream)
         elif begun.unsent and not upstream.send(begun.unsent):
             self.connection.watch_reading(False)
+        join_if_stream(self)
 
     def _resume_response(
         self, begun: BegunExchange, response: BegunResponse, upstream: Upstream
@@ -522,6 +527,7 @@ class Exchange(ResponseReceiver):
         is_flowing = self.connection.write_head(response, added, body)
         if len(body) == response.body.length:
             return is_flowing
+        join_if_stream(self)
         return self._read_ahead(original, is_flowing=is_flowing)
 
     def _read_ahead(self, response: ResponseHead | None, *, is_flowing: bool) -> bool:
@@ -578,6 +584,8 @@ class Exchange(ResponseReceiver):
             expectation.close()
         self.state.enter(IDLE)
         self.upstream = self._expectation = None
+        if self.is_in_room:
+            leave_room(self)
         if upstream.talks_at_once and upstream.trailers:
             self.state.judge_trailers(upstream.trailers)
         if self.download is not None and self._await_download(
@@ -796,6 +804,8 @@ class Exchange(ResponseReceiver):
         if self._expectation is not None:
             self._expectation.close()
         self.upstream = self._expectation = None
+        if self.is_in_room:
+            leave_room(self)
         if self.state.buffered is not None:
             self.state.buffered.stop_sending()
 

@@ -13,6 +13,7 @@ from meshlb.config.schema.route import CONDITIONS
 from meshlb.core.affinity.issued_session_ids import PROTOCOLS, SESSION_STATUS
 from meshlb.model import KeySource
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext, recheck_s_of
+from meshlb.proxy.exchange.room_streams import IN_C_S_MAX
 from meshlb.proxy.fast_path import questions
 from meshlb.proxy.filters.cors import PREFLIGHT_FIELDS
 from meshlb.proxy.logs.access_line import TEMPLATES
@@ -64,11 +65,18 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         learning=tuple(_look_for_session(pool)),
         switching=(*_look_at_switch(pool), *draft.switch),
         response_s=math.inf if route.time_limit else pool.settings.response_timeout_s,
-        limit_s=route.time_limit.shortest_s if route.time_limit else math.inf,
+        limit_s=_limit_s(route),
         idle_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),  # Python may wait on.
         recheck_s=min(context.recheck_s, recheck_s_of(pool.needs)),
         log=log,
     )
+
+
+def _limit_s(route: Route) -> float:
+    """Return the age at which Python takes over an exchange of `route`."""
+    limit_s = route.time_limit.shortest_s if route.time_limit else math.inf
+    has_rooms = any(rule.is_shared for pool in route.pools for rule in pool.rules)
+    return min(limit_s, IN_C_S_MAX) if has_rooms else limit_s
 
 
 def _draft(context: ListenerContext, route: Route) -> PlanDraft:
@@ -160,9 +168,7 @@ def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
             _has_issued_id_in(route.pools),
         )
         yield Step(Do.LOOK_FOR_ID, facts.template_with_ids, places)
-    recheck_s = min(recheck_s_of(pool.needs) for pool in route.pools)
-    if route.time_limit is not None:
-        recheck_s = min(recheck_s, route.time_limit.shortest_s)
+    recheck_s = min(_limit_s(route), *(recheck_s_of(pool.needs) for pool in route.pools))
     if recheck_s < RECHECK_S_MAX:
         yield Step(Do.CHECK_WITHIN, recheck_s)
     if route.split is not None:

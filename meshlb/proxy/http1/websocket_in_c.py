@@ -69,12 +69,17 @@ class WebSocketPlan(TunnelPlan):
     __slots__ = ("_context", "_is_announced", "_pool_name", "shared")
 
     def __init__(
-        self, context: ListenerContext, route: Route, backend: Backend, ttl_s: float | None
+        self,
+        context: ListenerContext,
+        route: Route,
+        backend: Backend,
+        ttl_s: float | None,
+        rule: str,
     ) -> None:
         pool, tunnels = route.pool, context.clients.tunnels
         assert pool is not None
         idle_s, place = context.tunnel_idle_s(pool), place_of(pool, backend, route.name)
-        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place)
+        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, True, context.clients, place, rule)
         super().__init__(tunnels.owned, terms, backend, context.recorder.access_log is not None)
         self._context, self._pool_name = context, pool.name
         self.shared = tunnels.shared

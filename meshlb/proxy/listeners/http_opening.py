@@ -161,17 +161,19 @@ class HttpOpening:
         """Return the plan for a request that asks for a WebSocket; None: Python has to check it."""
         if self.context.gate.has_unchecked:
             return None
-        ttl_s = None if decision.rule is None else decision.rule.ttl_s
+        rule = decision.rule
+        ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         key = (
             route.name,
             route.pool,
             backend,
             backend.place,
             ttl_s,
+            label,
             self.context.recorder.access_log,
         )
         if (plan := self._websocket_plans.get(key)) is None:
-            plan = WebSocketPlan(self.context, route, backend, ttl_s)
+            plan = WebSocketPlan(self.context, route, backend, ttl_s, label)
             cache(self._websocket_plans, key, plan, PLANS_MAX)
         return plan
 

@@ -70,13 +70,15 @@ class TcpTunnelPlan(TunnelPlan):
 
     __slots__ = ("_context", "_is_announced", "_pool", "_retry")
 
-    def __init__(self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None) -> None:
+    def __init__(
+        self, tcp: "TcpPlan", pool: Pool, backend: Backend, ttl_s: float | None, rule: str
+    ) -> None:
         context = tcp.context
         self._context, self._pool, self._retry = context, pool, tcp.retry
         self._is_announced = context.settings.proxy_protocol
         tunnels = context.clients.tunnels
         idle_s, place = context.settings.timeouts.tunnel_idle_s, place_of(pool, backend)
-        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, False, context.clients, place)
+        terms = tunnels.terms_of(backend.whole, ttl_s, idle_s, False, context.clients, place, rule)
         super().__init__(tunnels.owned, terms, backend, context.recorder.connections.is_on)
         self.connect_s = pool.settings.connect_timeout_s / 2  # Python's attempt has the rest.
         if backend is not backend.whole:
@@ -166,7 +168,8 @@ class TcpPlan:
             backend = pool.connector.endpoints.find_now(decision)
         if backend is None or not backend.takes_pinned:
             return None
-        return self._plans(self, pool, backend, None if rule is None else rule.ttl_s)
+        ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
+        return self._plans(self, pool, backend, ttl_s, label)
 
     def _choose(
         self, client: bytes

@@ -170,6 +170,7 @@ class HandoverLoad:
                 "backend": terms.backend.name,
                 "address": _packed_address(terms.backend.address),
                 "key": tunnel.key,
+                "rule": terms.rule,
                 "ttl_s": terms.ttl_s,
                 "renew_every_s": terms.renew_every_s,
                 "idle_s": terms.idle_s,
@@ -276,6 +277,7 @@ def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: 
         idle_s=facts["idle_s"],
         is_websocket=facts["is_websocket"],
         host=listener.clients,
+        rule=facts.get("rule", ""),  # Releases up to 0.5.1 do not record it.
     )
     key = None if facts["key"] is None else SessionKey(facts["key"])
     shown = facts.get("admission")  # Releases up to 0.2.0.dev0 do not record it.

@@ -17,6 +17,7 @@ From the earlier process:
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_questions`
     sessions   keys                   [key, ttl_s] … of pins that are in use
+    rooms      is_first, rows         a `RoomReport`; missing up to 0.5.1
     judge      admissions             [listener, packed `Admission`] …
     answer     number, is_busy        to `long` or `leave`
 
@@ -32,6 +33,7 @@ From the current process:
                kind                   or tunnels of this kind, if `holding` has named it
     close      backend, upto          close tunnels to a drained backend, see `backend_closing`
     cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
+    close_rooms  places               end the connections at these places of `rooms`
     stop       within_s               end all connections in good order, and exit
     next                              has the line to use once this one closes, after an upgrade
 
@@ -76,6 +78,11 @@ class EarlierLine:
     def is_flushed(self) -> bool:
         """Whether no message waits to be sent."""
         return not self._waiting or self._scope.cancel_called
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a message that would be repeated anyway may join the queue."""
+        return self._waiting < UNSENT_MAX // 8
 
     def put(self, what: str, *sockets: socket.socket, **facts: Any) -> None:
         """Queue a message; `sockets` are closed once it has been sent."""

@@ -30,6 +30,7 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import BackendPlace, LoginTerms, StayingConnections
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.tunnel.room_register import RoomPlace
 from meshlb.workers.upgrade.earlier_line import EarlierLine
 from meshlb.workers.upgrade.pin_questions import note_answers, pack_questions
 
@@ -209,6 +210,7 @@ class EarlierProcess:
         self._line.put("hello", pid=os.getpid(), version=__version__, age_s=age_s)
         self._holding, self._renew_at = None, -math.inf
         self._asked.clear()
+        self._plane.tunnels.rooms.start_over()
         self._report()
 
     def _report(self) -> None:
@@ -229,6 +231,8 @@ class EarlierProcess:
         if holding != self._holding:
             self._holding = holding
             self._line.put("holding", **holding)
+        for report in self._plane.tunnels.rooms.take_reports():
+            self._line.put("rooms", is_first=report.is_first, rows=report.rows)
 
     def _report_counters(self) -> None:
         before, self._counts = self._counts, self._counters().pack()
@@ -292,6 +296,8 @@ class EarlierProcess:
             case "close":
                 if (backend := BackendPlace(*facts["backend"]).find(self._plane)) is not None:
                     self._plane.backend_closing.close(backend, facts["upto"])
+            case "close_rooms":
+                self._plane.close_rooms(map(RoomPlace._make, facts["places"]))
             case "cut_off":
                 self._cut_off(BackendPlace(*facts["backend"]), tuple(facts["ips"]))
             case "stop":

@@ -114,6 +114,16 @@ log_later(FastPath *self, Relay *relay)
 
 /* The end -------------------------------------------------------------------------------------- */
 
+/* Takes the tunnel out of the `RoomRegister`, if it is there. */
+static int
+leave_room(FastPath *self, Relay *relay)
+{
+    PyObject *in_rooms = AS(OwnedTunnels, relay->plan->owner)->in_rooms;
+    int is_there = PyDict_GET_SIZE(in_rooms) ? PyDict_Contains(in_rooms, (PyObject *)relay) : 0;
+    return is_there > 0 ? call(self, (PyObject *)relay->plan, "leave_room", (PyObject *)relay)
+                        : is_there;
+}
+
 static int
 end_relay(FastPath *self, Relay *relay, int resets)
 {
@@ -121,7 +131,7 @@ end_relay(FastPath *self, Relay *relay, int resets)
     count_open(relay->plan, -1);
     int failed = close_end(self, &relay->ends[CLIENT_END], resets) < 0 ||
                  close_end(self, &relay->ends[BACKEND_END], resets) < 0 ||
-                 count_evidence(self, relay) < 0 ||
+                 count_evidence(self, relay) < 0 || leave_room(self, relay) < 0 ||
                  leave_backend(self, relay->plan->backend, 0) < 0;
     return failed ? -1 : relay->plan->is_logged ? log_later(self, relay) : 0;
 }
@@ -139,7 +149,7 @@ give_up_relay(FastPath *self, Relay *relay, int side, PyObject *pending)
 {
     RelayEnd *down = &relay->ends[CLIENT_END], *up = &relay->ends[BACKEND_END];
     int fds[] = {down->fd, up->fd};
-    if (pending == NULL || sync_reactor(self) < 0) {
+    if (pending == NULL || sync_reactor(self) < 0 || leave_room(self, relay) < 0) {
         Py_XDECREF(pending);
         return -1;
     }
@@ -251,11 +261,18 @@ relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
 
 /* Time ----------------------------------------------------------------------------------------- */
 
+/* Returns whether the tunnel has to keep a pin alive; the node does that once for a whole room. */
+static int
+renews_pin(const Relay *relay)
+{
+    return relay->key != Py_None && !relay->plan->is_shared;
+}
+
 static double
 next_check_of(const Relay *relay)
 {
     double idle_at = relay->progress_at + relay->plan->idle_s;
-    return relay->key == Py_None ? idle_at : Py_MIN(idle_at, relay->renew_at);
+    return renews_pin(relay) ? Py_MIN(idle_at, relay->renew_at) : idle_at;
 }
 
 static int
@@ -267,7 +284,7 @@ check_relay(FastPath *self, Owned *client, double now)
     if (now >= relay->progress_at + relay->plan->idle_s)
         return relay_to_python(self, client);
     keep_backend_alive(relay);
-    int renews = relay->key != Py_None && now >= relay->renew_at;
+    int renews = renews_pin(relay) && now >= relay->renew_at;
     if (renews)
         relay->renew_at = now + relay->plan->renew_every_s;
     if (check_owned_at(client, next_check_of(relay)) < 0)
@@ -307,7 +324,8 @@ start_relay(FastPath *self, Relay *relay)
     relay->renew_at = self->now_s + plan->renew_every_s;
     double due_at = Py_MIN(next_check_of(relay), self->now_s + SILENT_S);
     if (move_owned(&relay->owned, (OwnedClients *)plan->tunnels, due_at) < 0 ||
-        PyDict_SetItem(AS(OwnedTunnels, plan->owner)->plans, (PyObject *)plan, Py_None) < 0)
+        PyDict_SetItem(AS(OwnedTunnels, plan->owner)->plans, (PyObject *)plan, Py_None) < 0 ||
+        (plan->is_shared && call(self, (PyObject *)plan, "join_room", (PyObject *)relay) < 0))
         return -1;
     return INTEGER(backend, failures, plan->backend) ? call(self, (PyObject *)plan, "reached", NULL)
                                                      : 0;
@@ -334,4 +352,12 @@ FastPath_relay(FastPath *self, PyObject *args)
     failed = failed && report_failure((PyObject *)relay) < 0;
     Py_DECREF(relay);
     return failed ? NULL : Py_NewRef(Py_None);
+}
+
+PyObject *
+FastPath_key_of(FastPath *Py_UNUSED(self), PyObject *tunnel)
+{
+    const Owned *client = (Owned *)tunnel;
+    int is_open = Py_IS_TYPE(tunnel, &Owned_Type) && client->kind == &RELAY && client->among;
+    return Py_NewRef(is_open ? ((Relay *)tunnel)->key : Py_None);
 }

@@ -53,5 +53,6 @@ int close_end(FastPath *self, RelayEnd *end, int resets);
 
 void clear_relay(Owned *client);
 
-/* `FastPath.relay`; see `net/reactor.py`. */
+/* `FastPath.key_of` and `FastPath.relay`; see `net/reactor.py`. */
+PyObject *FastPath_key_of(FastPath *self, PyObject *tunnel);
 PyObject *FastPath_relay(FastPath *self, PyObject *args);

@@ -8,6 +8,7 @@
     F(int, count) \
     F(int, websockets) \
     F(dict, plans) \
+    F(dict, in_rooms) \
     F(list, unlogged)
 STRUCT(OwnedTunnels);
 
@@ -20,6 +21,7 @@ STRUCT(OwnedTunnels);
     F(float, renew_every_s) \
     F(bool, is_websocket) \
     F(bool, is_logged) \
+    F(bool, is_shared) \
     F(int, up_bytes) \
     F(int, down_bytes) \
     F(int, connects) \

@@ -55,13 +55,17 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
         key, terms = None, Mock(is_websocket=False)
 
         def close(self) -> None:
-            closed.append(trio.current_time())
+            closed.append(self)
 
-    closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(LOOKS_MAX + 1)]))
+    closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(3 * LOOKS_MAX)]))
     closing.close(Mock(), POSITIONS)
     nursery.start_soon(closing.run)
-    await trio.sleep(ORDER_S)
-    assert (closed.count(closed[0]), len(closed)) == (LOOKS_MAX, LOOKS_MAX + 1)
+    seen = set()
+    for _ in range(10):
+        await trio.lowlevel.checkpoint()
+        seen.add(len(closed))
+    assert seen & {LOOKS_MAX, 2 * LOOKS_MAX}, "no other task had a turn meanwhile"
+    assert len(closed) == 3 * LOOKS_MAX
 
 
 EVENTS = b"HTTP/1.1 200 OK\r\nContent-Type: Text/Event-Stream\r\n"

@@ -27,7 +27,7 @@ async def draining(rig: Rig, *, timeout_s: float = PATIENCE_S) -> AsyncIterator[
 async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unhurried):
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
-        for number in range(20):  # With these it gets into the kernel, where it can.
+        for number in range(20):
             await backend.say(b"fro %d" % number)
             await client.hear(b"fro %d" % number)
             await client.say(b"to %d" % number)
@@ -38,8 +38,7 @@ async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unh
             await backend.hear(b"the last words" + ANSWER)
             await backend.say(GOING_AWAY)
             await backend.close()
-            await client.hear(GOING_AWAY)
-            await client.gone()
+            await client.ended()  # Nothing follows the Close frame.
             await client.close()
 
 

@@ -1,0 +1,231 @@
+"""Keeps the connections of each room at the backend of its pin, in all processes of a node.
+
+A room is a session key that many clients share. Suppose that its pin moves from s1 to s2 while two
+WebSockets are open at s1: the next client would be alone at s2. So each process reports where its
+connections are (`tunnel.room_register`). This module compares a room with its pin whenever either
+changes, and has the connections closed that are apart. Without `shared`, it only counts them.
+
+It also keeps the pins of these rooms alive, and claims a pin again that has expired in spite of
+that, as after a long stall. Must not know how processes are reached, nor how a connection ends.
+
+Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Protocol, TypeAlias
+
+import structlog
+import trio
+
+from meshlb.core.affinity.address_pins import code_of
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.pins.pin import LIFETIME_S_MAX, Pin, Proposal, endpoint_key
+from meshlb.errors import NoQuorumError
+from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.store import LmdbPins
+from meshlb.tunnel.registry import RENEWALS_PER_TTL
+from meshlb.tunnel.room_register import ROWS_MAX, RoomPlace, RoomReport
+from meshlb.upstream.pool import Among
+from meshlb.wire.messages import Rank
+
+GATHER_S: Final = 0.02
+"""How long changes are collected, so that a storm of clients causes few rounds."""
+
+REPEAT_S: Final = 0.25
+"""How often a room is reviewed while it has connections to close, or no agreed pin."""
+
+ROOMS_PER_TURN_MAX: Final = 128
+"""The most rooms that are reviewed before other tasks get their turn."""
+
+LOG_EVERY_S: Final = 10.0
+
+log = structlog.get_logger()
+
+
+class RoomProcess(Protocol):
+    """This process, a worker or an earlier process."""
+
+    def close_rooms(self, places: Sequence[RoomPlace]) -> None:
+        """End its connections at these places; an order that is lost is repeated."""
+
+
+_Room: TypeAlias = dict[tuple[RoomProcess, RoomPlace], int]
+"""The number of connections that each process has at each place."""
+
+
+class Rooms:
+    """The rooms that have connections at this node."""
+
+    def __init__(self, plane: DataPlane) -> None:
+        """Store the data plane of this process; the caller runs `run`."""
+        self._plane = plane
+        self._rooms: dict[SessionKey, _Room] = {}
+        self._apart: dict[SessionKey, _Room] = {}
+        self._due: set[SessionKey] = set()
+        self._unsettled: set[SessionKey] = set()
+        self._claiming: set[SessionKey] = set()
+        self._stored: Callable[[SessionKey], Pin | None] = lambda key: None
+        self._renew_at = self._repeat_at = math.inf
+        self._log_at = -math.inf
+        self._has_news = trio.Event()
+        plane.tunnels.rooms.on_news = self._wake
+
+    def follow(self, store: LmdbPins | None) -> None:
+        """Follow the pins in `store`; with None, release the store."""
+        self._stored = (lambda key: None) if store is None else store.get
+        if store is not None:
+            store.buckets.on_moved, store.buckets.on_restart = self._note_move, self.review_all
+
+    def connections_of(self, key: SessionKey) -> Counter[BackendName]:
+        """Return how many connections of a room are at each backend."""
+        found = Counter[BackendName]()
+        for (_, place), count in self._rooms.get(key, {}).items():
+            found[place.backend] += count
+        return found
+
+    def apart(self) -> list[tuple[PoolName, KeyRule, int]]:
+        """Return how many connections are apart from their pins, for each pool and rule."""
+        found = Counter[tuple[PoolName, str]]()
+        for room in self._apart.values():
+            for (_, place), count in room.items():
+                found[place.pool, place.rule] += count
+        find_rule = self._plane.tunnels.rooms.find_rule
+        return [(of[0], rule, count) for of, count in found.items() if (rule := find_rule(*of))]
+
+    # Changes
+
+    def receive(self, process: RoomProcess, report: RoomReport) -> None:
+        """Note where the connections of `process` are.
+
+        Raises:
+            ValueError: the report is malformed.
+        """
+        if not all(n >= 0 and 0 < place.ttl_s <= LIFETIME_S_MAX for place, n in report.rows):
+            raise ValueError("a number in the report of rooms is out of range")
+        known = self._rooms.values() if report.is_first else ()
+        gone = [(place, 0) for room in known for holder, place in room if holder is process]
+        for place, count in (*gone, *report.rows):
+            room = self._rooms.setdefault(place.key, {})
+            room[process, place] = count
+            if not count:
+                del room[process, place]
+            if not room:
+                del self._rooms[place.key]
+            self._due.add(place.key)
+            self._wake()
+
+    def review_all(self, among: Among = None) -> None:
+        """Review all rooms soon, or those of some pools."""
+        self._due.update(self._apart)
+        for key, room in self._rooms.items():
+            if among is None or any(place.pool in among for _, place in room):
+                self._due.add(key)
+                self._wake()
+
+    def _note_move(self, key: SessionKey) -> None:
+        for each in (key, endpoint_key(key)) if self._rooms else ():
+            if each in self._rooms:
+                self._due.add(each)
+                self._wake()
+
+    def _wake(self) -> None:
+        self._has_news.set()
+
+    # Reviews
+
+    async def run(self) -> None:
+        """Review rooms until cancelled."""
+        await self._plane.accepting.wait()  # Before that, the table may not be in sync.
+        while True:
+            with trio.move_on_at(min(self._renew_at, self._repeat_at)):
+                await self._has_news.wait()
+            await trio.sleep(GATHER_S)
+            self._collect_due()
+            self._has_news = trio.Event()
+            due, self._due = list(self._due), set()
+            for start in range(0, len(due), ROOMS_PER_TURN_MAX):
+                if self._plane.table.is_paused:  # If the upgrade fails, `review_all` follows.
+                    break
+                self._review_some(due[start : start + ROOMS_PER_TURN_MAX])
+                await trio.lowlevel.checkpoint()
+
+    def _collect_due(self) -> None:
+        if not self._plane.table.is_paused:  # Otherwise the next process gets the reports.
+            for report in self._plane.tunnels.rooms.take_reports():
+                self.receive(self._plane, report)
+        if trio.current_time() >= self._renew_at:
+            self._due.update(self._rooms)
+            self._renew_at = math.inf
+        if trio.current_time() >= self._repeat_at:
+            self._due |= self._unsettled
+            self._unsettled.clear()
+            self._repeat_at = math.inf
+
+    def _review_some(self, keys: Sequence[SessionKey]) -> None:
+        orders: dict[RoomProcess, list[RoomPlace]] = {}
+        for key in keys:
+            self._apart.pop(key, None)
+            if key in self._rooms and (apart := self._review(key, self._rooms[key])):
+                self._apart[key] = apart
+                for process, place in apart:
+                    if self._plane.tunnels.rooms.is_shared(place.pool, place.rule):
+                        orders.setdefault(process, []).append(place)
+                        self._repeat(key)
+                        self._log_closing(place)
+        for process, places in orders.items():
+            for start in range(0, len(places), ROWS_MAX):
+                process.close_rooms(places[start : start + ROWS_MAX])
+
+    def _review(self, key: SessionKey, room: _Room) -> _Room:
+        """Keep the pin of a room alive, and return the connections that are apart from it."""
+        table, (_, place) = self._plane.table, max(room, key=room.__getitem__)
+        self._plane.tunnels.renew_pins(key, place.ttl_s)
+        self._renew_at = min(self._renew_at, trio.current_time() + place.ttl_s / RENEWALS_PER_TTL)
+        pin, stored = table.look_up(key, table.now()), self._stored(key)
+        if pin is not None:
+            if pin.rank is Rank.PROVISIONAL and pin != stored:
+                self._repeat(key)  # A local pin ends without a change in the store.
+            return {each: count for each, count in room.items() if self._is_apart(each[1], pin)}
+        rule = self._plane.tunnels.rooms.find_rule(place.pool, place.rule)
+        if rule is None or not rule.is_shared:
+            return {}
+        if stored is not None and stored.is_tombstone:
+            return dict(room)
+        self._repeat(key)
+        if key not in self._claiming:
+            self._claiming.add(key)
+            proposal = Proposal(key, place.pool, place.backend, rule.by, rule.ttl_s, rule.max_age_s)
+            table.claim_soon(proposal, partial(self._end_claim, key))
+        return {}
+
+    def _end_claim(self, key: SessionKey, answer: Pin | NoQuorumError) -> None:
+        self._claiming.discard(key)
+
+    def _is_apart(self, place: RoomPlace, pin: Pin) -> bool:
+        """Return whether a client that joined the room now would get to another server."""
+        if pin.backend != place.backend:
+            return True
+        pool, table = self._plane.pools.get(place.pool), self._plane.table
+        if pool is None or (backend := pool.backends.get(place.backend)) is None:
+            return False  # The next client moves the pin, if there is one.
+        if str(backend.address) != place.address:
+            return True
+        of_ip = table.look_up(endpoint_key(place.key), table.now()) if backend.spreads else None
+        return of_ip is not None and bool(place.ip) and of_ip.backend != code_of(place.ip)
+
+    def _repeat(self, key: SessionKey) -> None:
+        self._unsettled.add(key)
+        self._repeat_at = min(self._repeat_at, trio.current_time() + REPEAT_S)
+
+    def _log_closing(self, place: RoomPlace) -> None:
+        if trio.current_time() >= self._log_at:
+            self._log_at = trio.current_time() + LOG_EVERY_S
+            log.info(
+                "closing connections whose shared pin has moved",
+                pool=place.pool,
+                backend=place.backend,
+            )

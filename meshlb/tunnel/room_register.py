@@ -1,0 +1,112 @@
+"""Knows which connections of one process belong to which room, and at which backend they are.
+
+A room is a session key that many clients share. When its pin moves, its connections have to be
+found without looking at all others. So each process keeps them by their `RoomPlace`, and reports
+their numbers to the node's main process, which compares them with the pins (`node.rooms`).
+
+The register has all tunnels and streams of rules with `shared`. Of other rules it has only the
+tunnels that `room_census` has found apart from their pins.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from meshlb.core.affinity.session_key import KeyRule
+from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.upstream.backend import Backend, Endpoint
+
+ROWS_MAX: Final = 1_024
+"""The most places in one message between two processes."""
+
+
+class RoomPlace(NamedTuple):
+    """A room, and the server at which some of its connections are; a part of `earlier_line`."""
+
+    key: SessionKey
+    pool: PoolName
+    rule: str
+    """The `KeyRule.label`; empty for a tunnel that a release up to 0.5.1 has opened."""
+    ttl_s: float
+    backend: BackendName
+    address: str
+    ip: str
+    """The IP address, if `address` has a host name."""
+
+    @classmethod
+    def at(cls, backend: Backend, key: SessionKey, rule: str, ttl_s: float) -> "RoomPlace":
+        """Return the place of a connection to `backend`, which may be an endpoint."""
+        whole, ip = backend.whole, backend.ip if isinstance(backend, Endpoint) else ""
+        return cls(key, whole.pool, rule, float(ttl_s), whole.name, str(whole.address), ip)
+
+
+class RoomReport(NamedTuple):
+    """The numbers of a process's connections at the places where some have come or gone."""
+
+    is_first: bool
+    """Whether all earlier reports of that process are void."""
+    rows: tuple[tuple[RoomPlace, int], ...]
+
+
+class RoomRegister:
+    """The register of one process.
+
+    Attributes:
+        places: the place of each connection; the C code reads it too.
+        find_rule: returns the current rule of a pool that has a label, if there is one.
+        on_news: called when `take_reports` has something again.
+    """
+
+    def __init__(self) -> None:
+        self.places: dict[object, RoomPlace] = {}
+        self.find_rule: Callable[[PoolName, str], KeyRule | None] = lambda pool, label: None
+        self.on_news: Callable[[], None] = lambda: None
+        self._connections: dict[RoomPlace, set[object]] = {}
+        self._changed: dict[RoomPlace, bool] = {}
+        """The places to report, each with whether its last report had any connections."""
+        self._is_first = False
+
+    def is_shared(self, pool: PoolName, label: str) -> bool:
+        """Return whether the rule with this label has `shared` now."""
+        return (rule := self.find_rule(pool, label)) is not None and rule.is_shared
+
+    def join(self, connection: object, place: RoomPlace) -> None:
+        """Enter a connection, unless it is there already."""
+        if connection not in self.places:
+            self._note_change(place)
+            others = self._connections.setdefault(place, set())
+            # Equal places share one object, which saves memory.
+            self.places[connection] = self.places[next(iter(others))] if others else place
+            others.add(connection)
+
+    def leave(self, connection: object) -> None:
+        """Remove a connection, if it is there."""
+        if (place := self.places.pop(connection, None)) is None:
+            return
+        self._note_change(place)
+        self._connections[place].remove(connection)
+        if not self._connections[place]:
+            del self._connections[place]
+            if not self._changed[place]:
+                del self._changed[place]
+
+    def connections_at(self, place: RoomPlace) -> list[object]:
+        """Return the tunnels and exchanges at `place`."""
+        return list(self._connections.get(place, ()))
+
+    def _note_change(self, place: RoomPlace) -> None:
+        if not self._changed:
+            self.on_news()
+        self._changed.setdefault(place, place in self._connections)
+
+    def start_over(self) -> None:
+        """Report everything again, because another process gets the reports from now on."""
+        self._changed, self._is_first = dict.fromkeys(self._connections, False), True
+        self.on_news()
+
+    def take_reports(self) -> Iterator[RoomReport]:
+        """Yield what has changed since the last call."""
+        while self._changed or self._is_first:
+            places = [self._changed.popitem()[0] for _ in range(min(ROWS_MAX, len(self._changed)))]
+            rows = tuple((place, len(self._connections.get(place, ()))) for place in places)
+            is_first, self._is_first = self._is_first, False
+            yield RoomReport(is_first, rows)
