@@ -252,7 +252,7 @@ class SecondOpinions:
             then(True)
 
     async def _call_roll(self, asked: list[NodeName]) -> None:
-        question = ReachQuestion(question_number(), PoolName(""), BackendName(""), "")
+        question = ReachQuestion(question_number(), PoolName("@"), BackendName(""), "")
         self._is_complete = len(await self._collect(asked, question)) >= len(asked)
         valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
         self._roll_valid_until = trio.current_time() + valid_s

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -63,6 +64,13 @@ def test_a_node_that_alone_lacks_the_backend_refuses_and_leaves_the_pin(site):
 
 def test_both_sides_of_a_partition_choose_alike_and_follow_a_crash(site):
     one, other = site.start(sticky=[ROOM], balance="least-sessions")
+
+    def is_balanced() -> bool:
+        pairs = [(get(one, uuid4()), get(one, uuid4())) for _ in range(20)]
+        return all(first != second for first, second in pairs)
+
+    wait_until(is_balanced, "rooms are not hashed while both nodes answer")
+    before = set(one.pins())
     site.network.cut([one.place], [other.place])
     homes = {room: get(one, room) for room in range(24)}
     assert {room: get(other, room) for room in reversed(homes)} == homes
@@ -70,6 +78,7 @@ def test_both_sides_of_a_partition_choose_alike_and_follow_a_crash(site):
     wait_until(lambda: len(alive(one)) == len(alive(other)) == 1, "each node is alone")
     site.servers[0].kill()
     wait_until(lambda: {get(one, room) for room in homes} == {"s2"}, "the rooms have left s1")
-    assert {pin[0] for pin in one.pins().values()} == {"s2"}, "connections follow the table"
+    stored = {pin[0] for key, pin in one.pins().items() if key not in before}
+    assert stored == {"s2"}, "connections follow the table, so a local pin is not enough"
     site.network.heal()
     wait_until(lambda: one.pins() == other.pins(), "the pins have converged")
