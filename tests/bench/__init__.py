@@ -16,6 +16,7 @@ run, unless another peer is named. `frame` says what a bench is.
   idle one with a pin 1,000 bytes.
 - When a node dies (`storm`): CPU of a reconnect, time until 99 % are back, and the worst delay of
   a client that stayed 1.0.
+- No event splits a room, and 60 rooms are spread over four backends within 15 ± 2 (`rooms`).
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s
   (`overload`).
 - Ingress objects (`ingresses`): a start with 1,000 and 3,000 takes 3 and 6 s of CPU, and a new one
@@ -43,6 +44,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
 
     make bench BENCH=http BENCH_ARGS="--browsers --rounds 3 --seconds 2"
     make bench BENCH=deployed                 # and with --sessions 100000, and with --workers 2
+    make bench BENCH=rooms                    # and with --proxies meshlb --workers 2
     make bench BENCH=https BENCH_ARGS="--rounds 3 --seconds 0.7"
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
     make bench BENCH=bodies BENCH_ARGS="--rounds 5 --seconds 1"

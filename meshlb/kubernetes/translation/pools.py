@@ -109,7 +109,7 @@ def _balance(asked: Annotations) -> Options:
     if rule := shared_rule(asked):
         for name in filter(asked.has, ("affinity", "upstream-hash-by", "load-balance")):
             asked.note(name, f"has no effect next to `{SHARED_KEY}`")
-        return {"sticky": [rule], "balance": "rendezvous"}
+        return {"sticky": [rule], "balance": "least-sessions"}
     pool: Options = {}
     if asked.text("affinity") == "cookie":
         pool["sticky"] = [_cookie(asked)]

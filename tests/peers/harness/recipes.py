@@ -11,6 +11,7 @@ from tests.peers.harness.ports import free_port
 
 PAGE = REPOSITORY / "docs" / "common-jobs.md"
 COMING_FROM = REPOSITORY / "docs" / "coming-from.md"
+ROOMS_PAGE = REPOSITORY / "docs" / "rooms.md"
 
 
 def code_blocks(section: str, language: str, page: Path = PAGE) -> list[str]:

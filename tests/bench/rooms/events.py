@@ -1,0 +1,164 @@
+"""The events that may split a room. Each returns its cell of the table."""
+
+from asyncio import create_task, gather, sleep, wait
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from tests.bench.rooms.clients import MOMENT_S, Rooms
+from tests.bench.rooms.sites import FOUR, SHORT_TTL_S, THREE, Site
+
+LACKING = "–"
+"""The cell of an operation that a proxy does not have."""
+
+
+async def first_joins(site: Site) -> str:
+    rooms = Rooms(site.alive)
+    await rooms.join(2)
+    return await rooms.verdict()
+
+
+async def backend_added(site: Site) -> str:
+    def record(title: str, spread: Counter[str | None]) -> None:
+        site.spreads[title] = "/".join(str(spread[name]) for name in FOUR)
+
+    rooms = await Rooms(site.alive).open()
+    await site.serve(FOUR)
+    await sleep(1)
+    await rooms.join()
+    later = await Rooms(site.alive).open()
+    record("30 rooms, a fourth backend, 30 more", rooms.spread() + later.spread())
+    later.leave()
+    cell = await rooms.verdict()
+    await sleep(1)
+    await rooms.join()
+    record("the first 30, emptied and reopened", rooms.spread())
+    rooms.leave()
+    await site.serve(THREE)
+    return cell
+
+
+async def backends_changed(pool: str, names: tuple[str, ...], pause_s: float, site: Site) -> str:
+    rooms = await Rooms(site.alive, pool).open()
+    await site.serve(names)
+    await sleep(pause_s)
+    await rooms.join()
+    cell = await rooms.verdict()
+    await site.serve(THREE)
+    return cell
+
+
+async def ordered(verb: str, site: Site, word: str = "room") -> str:
+    if verb not in site.ORDERS:
+        return LACKING
+    rooms = await Rooms(site.alive, word=word).open()
+    order = create_task(site.order(verb))
+    await wait([order], timeout=4)
+    await rooms.join()
+    await order
+    await rooms.join()
+    cell = await rooms.verdict()
+    await site.order("ready")
+    return cell
+
+
+async def unpinned(site: Site) -> str:
+    if "unpin" not in site.ORDERS:
+        return LACKING
+    rooms = await Rooms(site.alive).open()
+    for room in rooms.clients:
+        await site.order("unpin", room)
+    await rooms.join()
+    return await rooms.verdict()
+
+
+async def backend_fails(site: Site, *, refuses: bool = False, resets: bool = False) -> str:
+    rooms, backend = await Rooms(site.alive).open(), site.backends["s1"]
+    backend.health = 503
+    if refuses:
+        backend.listener.close()
+    for writer in [*backend.connections] if resets else ():
+        writer.transport.abort()
+    await sleep(4)
+    await gather(rooms.join(patience_s=0.5), sleep(1))
+    backend.health = 200
+    if refuses:
+        await backend.listen()
+    await site.wait_in_service()
+    await rooms.join()
+    return await rooms.verdict()
+
+
+async def full(site: Site) -> str:
+    rooms = await Rooms(site.alive, "small").open()
+    await rooms.join()
+    return await rooms.verdict(all_fit=False)
+
+
+async def spelled(spell: Callable[[str], str], site: Site) -> str:
+    rooms = await Rooms(site.alive).open()
+    await rooms.join(spell=spell)
+    return await rooms.verdict()
+
+
+async def upgraded(site: Site) -> str:
+    rooms = await Rooms(site.alive).open()
+    await gather(site.upgrade(), rooms.join())
+    await rooms.join()
+    return await rooms.verdict()
+
+
+async def unreachable(site: Site) -> str:
+    rooms, node = await Rooms(site.alive).open(), site.alive[0]
+    site.network.cut_one_way([node], [site.backends["s1"].host])
+    await sleep(1)
+    await gather(rooms.join(node=node, patience_s=4), sleep(5))
+    site.network.heal()
+    await site.wait_in_service()
+    await rooms.join()
+    return await rooms.verdict()
+
+
+async def partition(site: Site, *, are_old: bool) -> str:
+    rooms = await Rooms(site.alive).open() if are_old else Rooms(site.alive)
+    site.network.cut(site.alive[:1], site.alive[1:])
+    await sleep(4)
+    for node in site.alive[:2]:
+        await rooms.join(node=node)
+    await sleep(MOMENT_S + 1)
+    site.network.heal()
+    await sleep(6)
+    await rooms.join()
+    return await rooms.verdict()
+
+
+async def node_killed(site: Site) -> str:
+    rooms = await Rooms(site.alive).open()
+    site.kill_last_node()
+    await rooms.join()
+    return await rooms.verdict()
+
+
+EVENTS: dict[str, Callable[[Site], Awaitable[str]]] = {
+    "first joins at two nodes at once": first_joins,
+    "backend added": backend_added,
+    "backend added, room in the path": partial(backends_changed, "paths", FOUR, 1),
+    "backend removed from the file": partial(backends_changed, "app", THREE[1:], 0),
+    "drain": partial(ordered, "drain"),
+    "drain --move": partial(ordered, "move"),
+    "drain --move, 60 messages a second": partial(ordered, "move", word="busy"),
+    "maintenance": partial(ordered, "maintenance"),
+    "unpin": unpinned,
+    "backend crashes, is back after 5 s": partial(backend_fails, refuses=True, resets=True),
+    "backend fails its check for 5 s": backend_fails,
+    "backend refuses connections for 5 s": partial(backend_fails, refuses=True),
+    "max_connections reached": full,
+    "backend added, room beyond its ttl": partial(backends_changed, "short", FOUR, 2 * SHORT_TTL_S),
+    "key spelled with %3A": partial(spelled, lambda room: room.replace(":", "%3A")),
+    "key spelled in capitals": partial(spelled, str.upper),
+    "upgrade, or reload": upgraded,
+    "one node loses a backend for 6 s": unreachable,
+    "partition, rooms from before": partial(partition, are_old=True),
+    "partition, rooms that begin in it": partial(partition, are_old=False),
+    "node killed": node_killed,
+}
