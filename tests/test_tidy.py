@@ -68,7 +68,6 @@ UNMIRRORED = {
     "meshlb/node/upgrade/obstacles.py": "tests/peers/test_rolling_upgrade.py",
     "meshlb/node/upgrade/on_request.py": "tests/peers/test_rolling_upgrade.py",
     "meshlb/wire/upgrades.py": "tests/peers/test_rolling_upgrade.py",
-    "meshlb/config/releases.py": "tests/peers/test_release_options.py",
     "meshlb/node/config/push_effects.py": "tests/unit/node/config/test_pushing.py",
     "meshlb/cli/steer/credential_rotation.py": "tests/peers/test_credential_rotation.py",
     "meshlb/node/second_opinions.py": "tests/peers/test_unfit.py",

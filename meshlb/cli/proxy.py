@@ -228,6 +228,8 @@ def _introduction(
 def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], rule: str) -> str:
     """Return the configuration of the listener and of the pool."""
     listener, pool = [], ['health = { interval = "1s", rise = 1 }']
+    if rule == ROOM_RULE:
+        pool.append('balance = "least-sessions"')
     if origins[0].scheme == "https":
         # Certificates for this machine are self-signed, and loopback cannot be intercepted.
         is_here = all(each.is_here for each in origins)

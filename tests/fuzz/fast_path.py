@@ -48,6 +48,11 @@ SESSION_FACTS = [
     fact_of_rule(KeyRule(by, "c", 1.0)) for by in KeySource if by is not KeySource.SOAP
 ]
 SESSION_FACTS.append(Piece(Fact.FIELD, b"accept"))
+SESSION_FACTS += [
+    fact_of_rule(KeyRule(KeySource(by), name, 1.0, is_shared=True, regex=regex))
+    for by, name in (("path", ""), ("query", "c"), ("header", "host"))
+    for regex in (None, "[^/.]+")
+]
 
 REQUEST = (
     b"GET /page;c=1/7?n=8&c=2 HTTP/1.1\r\nHost: app.test\r\nConnection: keep-alive\r\n"

@@ -8,7 +8,7 @@ import json
 from collections.abc import Sequence
 
 COOKIE_RULE = '{ by = "cookie" }'
-ROOM_RULE = '{ by = "url-path", shared = true, ttl = "1m" }'
+ROOM_RULE = '{ by = "url-path", shared = true, ttl = "30s" }'
 
 
 def listener_and_pool(

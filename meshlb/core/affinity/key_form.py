@@ -45,6 +45,8 @@ def decode_parameter(text: bytes) -> bytes:
 
 def decode_path(text: bytes) -> bytes:
     """Decode a path, except for `%2F`, which separates no segments."""
+    if b"%" not in text:
+        return text
     return b"%2F".join(map(unquote_to_bytes, _split_at_escaped_slashes(text)))
 
 
@@ -68,7 +70,7 @@ class KeyForm:
         if self._expression is None:
             return self.normalize(text)
         if self._decode is not None:
-            text = self._decode(text)
+            text = self._decode(text[: len(b"%00") * (SEARCHED_BYTES_MAX + 1)])
         spans = self._expression.search(text, 0, min(len(text), SEARCHED_BYTES_MAX))
         start, end = spans[min(self._expression.groups, 1)]
         return self._fold(text[start:end])

@@ -6,6 +6,7 @@ from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.test_plans import by_python, exchange, route, warmed_up
 from tests.runtime.proxy.fast_path.test_sessions_in_c import questions_asked
 from tests.runtime.proxy.fast_path.test_websockets_in_c import BY_PYTHON, WEBSOCKET, switching, talk
+from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import scripted
 
@@ -53,6 +54,16 @@ async def test_a_known_room_stays_in_c_and_lends_its_decision_to_no_other(tmp_pa
         await client.head()
         await talk(client, backend)
         assert (len(rig.table.claims), by_python(rig)) == (2, {})
+
+
+@pytest.mark.parametrize("rule", ['by = "url-path"', SEGMENT, 'by = "header", name = "Host"'])
+async def test_clients_of_both_versions_of_http_meet(tmp_path, rule):
+    async with scripted(tmp_path, listener="http2 = true", pool=shared(rule)) as rig:
+        rig.record()
+        assert (await (await Http2Client.at(rig)).get("/d/%41?token=1")).status == 200
+        assert len(rig.table.claims) == 1
+        client = await rig.exchange(head(b"GET http://shop/d/a HTTP/1.1", b"Host: other"))
+        assert ((await client.message()).status, len(rig.table.claims)) == (200, 1)
 
 
 async def test_a_request_that_the_expression_does_not_match_stays_in_c_without_a_pin(tmp_path):
