@@ -1,0 +1,114 @@
+"""Which connections of a data plane count as those of a room, and how each kind is ended."""
+
+import pytest
+import trio
+
+from meshlb.model import POSITIONS
+from meshlb.tunnel import backend_closing
+from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.tunnels.test_backend_closing import CHUNKS, EVENTS
+from tests.runtime.proxy.tunnels.test_surplus_closing import COME_BACK
+from tests.runtime.proxy.upgrade.test_handover import tunnel
+
+BY_HOST = 'sticky = [{ by = "header", name = "Host", shared = true }]'
+MESSAGE = b"\x81\x03abc"
+
+
+@pytest.fixture
+def without_pauses(monkeypatch):
+    """A busy machine must not make the test's backend look silent."""
+    for name in ("QUIET_S", "QUIET_LATE_S"):
+        monkeypatch.setattr(backend_closing, name, 3_600)
+
+
+def reported(rig) -> list[int]:
+    return [count for each in rig.plane.tunnels.rooms.take_reports() for _, count in each.rows]
+
+
+def close_all_rooms(rig) -> None:
+    rig.plane.close_rooms(rig.plane.tunnels.rooms.places.values())
+
+
+async def test_a_room_is_reported_when_clients_come_and_go(tmp_path):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        first, second = await tunnel(rig), await tunnel(rig)
+        assert (reported(rig), reported(rig)) == ([2], [])
+        for end in first:
+            await end.close()
+        await eventually(lambda: len(rig.plane.tunnels) == 1)
+        assert len([*rig.plane.tunnels]) == 1  # This takes it from the C code.
+        assert reported(rig) == [1]
+        for end in second:
+            await end.close()
+        await eventually(lambda: not rig.plane.tunnels)
+        assert (reported(rig), rig.plane.tunnels.rooms.places) == ([0], {})
+
+
+async def test_a_drain_closes_a_busy_websocket_between_two_messages(tmp_path, without_pauses):
+    async with scripted(tmp_path) as rig:
+        client, backend = await tunnel(rig)
+        (drained,) = rig.plane.pools["app"].backends.values()
+        while True:
+            rig.plane.backend_closing.close(drained, POSITIONS)
+            await backend.say(MESSAGE[:4])
+            if (heard := await client.exactly(4)) != MESSAGE[:4]:
+                break
+            await backend.say(MESSAGE[4:])
+            await client.hear(MESSAGE[4:])
+            await trio.sleep(0.01)
+        assert heard == COME_BACK
+        await backend.close()
+        assert await client.remains() == b""
+
+
+async def test_a_websocket_that_stays_within_a_frame_is_cut(tmp_path, without_pauses):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        client, backend = await tunnel(rig)
+        await backend.say(MESSAGE[:3])
+        await client.hear(MESSAGE[:3])
+        while rig.plane.tunnels:
+            close_all_rooms(rig)
+            await trio.sleep(0.1)
+        assert await client.remains() == b""
+
+
+async def test_a_tcp_connection_of_a_room_is_closed(tmp_path):
+    sticky = 'sticky = [{ by = "source-ip", shared = true }]'
+    async with scripted(tmp_path, sticky=sticky, protocol="tcp") as rig:
+        for _ in range(2):  # The C code knows the second client.
+            client = await rig.exchange(b"hello")
+            backend = await rig.accept()
+            await backend.hear(b"hello")
+            await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
+            close_all_rooms(rig)
+            await client.ended()
+            await backend.ended()
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+@pytest.mark.parametrize("rest", [b"\n\n\r\n", b""], ids=["between chunks", "within a chunk"])
+async def test_an_event_stream_of_a_room_is_ended(tmp_path, is_known, rest):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        client, backend = await rig.asked(get())
+        for _ in range(2 * is_known):
+            await backend.answer(client)
+            await client.say(get())
+            await backend.message()
+        await backend.say(EVENTS + CHUNKS + b"data: 1" + rest)
+        await client.until(b"data: 1")
+        await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
+        close_all_rooms(rig)
+        await (client.until(b"\r\n0\r\n\r\n") if rest else client.broken())
+        await backend.gone()
+        assert not rig.plane.tunnels.rooms.places
+
+
+async def test_a_download_of_a_room_may_finish(tmp_path):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        client, backend = await rig.asked(get())
+        await backend.say(b"HTTP/1.1 200 OK\r\n" + CHUNKS + b"data: 1")
+        await client.until(b"data: 1")
+        close_all_rooms(rig)
+        await backend.say(b"23\r\n0\r\n\r\n")
+        await client.until(b"23\r\n0\r\n\r\n")
