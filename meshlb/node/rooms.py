@@ -62,17 +62,20 @@ class Rooms:
 
     def __init__(self, plane: DataPlane) -> None:
         """Store the data plane of this process; the caller runs `run`."""
-        self._plane = plane
+        self._plane, self._register = plane, plane.tunnels.rooms
         self._rooms: dict[SessionKey, _Room] = {}
         self._apart: dict[SessionKey, _Room] = {}
         self._due: set[SessionKey] = set()
         self._unsettled: set[SessionKey] = set()
         self._claiming: set[SessionKey] = set()
+        self._key_secret = b""
+        self._void: set[SessionKey] = set()
+        """The rooms whose keys were hashed with an earlier secret."""
         self._stored: Callable[[SessionKey], Pin | None] = lambda key: None
         self._renew_at = self._repeat_at = math.inf
         self._log_at = -math.inf
         self._has_news = trio.Event()
-        plane.tunnels.rooms.on_news = self._wake
+        self._register.on_news = self._wake
 
     def follow(self, store: LmdbPins | None) -> None:
         """Follow the pins in `store`; with None, release the store."""
@@ -93,7 +96,7 @@ class Rooms:
         for room in self._apart.values():
             for (_, place), count in room.items():
                 found[place.pool, place.rule] += count
-        find_rule = self._plane.tunnels.rooms.find_rule
+        find_rule = self._register.find_rule
         return [(of[0], rule, count) for of, count in found.items() if (rule := find_rule(*of))]
 
     # Changes
@@ -115,6 +118,7 @@ class Rooms:
                 del room[process, place]
             if not room:
                 del self._rooms[place.key]
+                self._void.discard(place.key)
             self._due.add(place.key)
             self._wake()
 
@@ -125,6 +129,12 @@ class Rooms:
             if among is None or any(place.pool in among for _, place in room):
                 self._due.add(key)
                 self._wake()
+
+    def note_key_secret(self, secret: bytes) -> None:
+        """Note the secret of session keys; with another one, each room gets another pin."""
+        if secret != self._key_secret:
+            self._key_secret, self._void = secret, set(self._rooms)
+            self.review_all()
 
     def _note_move(self, key: SessionKey) -> None:
         for each in (key, endpoint_key(key)) if self._rooms else ():
@@ -155,7 +165,7 @@ class Rooms:
 
     def _collect_due(self) -> None:
         if not self._plane.table.is_paused:  # Otherwise the next process gets the reports.
-            for report in self._plane.tunnels.rooms.take_reports():
+            for report in self._register.take_reports():
                 self.receive(self._plane, report)
         if trio.current_time() >= self._renew_at:
             self._due.update(self._rooms)
@@ -172,7 +182,7 @@ class Rooms:
             if key in self._rooms and (apart := self._review(key, self._rooms[key])):
                 self._apart[key] = apart
                 for process, place in apart:
-                    if self._plane.tunnels.rooms.is_shared(place.pool, place.rule):
+                    if self._register.is_shared(place.pool, place.rule):
                         orders.setdefault(process, []).append(place)
                         self._repeat(key)
                         self._log_closing(place)
@@ -186,27 +196,30 @@ class Rooms:
         self._plane.tunnels.renew_pins(key, place.ttl_s)
         self._renew_at = min(self._renew_at, trio.current_time() + place.ttl_s / RENEWALS_PER_TTL)
         pin, stored = table.look_up(key, table.now()), self._stored(key)
-        if pin is not None:
-            if pin.rank is Rank.PROVISIONAL and pin != stored:
-                self._repeat(key)  # A local pin ends without a change in the store.
-            return {each: count for each, count in room.items() if self._is_apart(each[1], pin)}
-        rule = self._plane.tunnels.rooms.find_rule(place.pool, place.rule)
-        if rule is None or not rule.is_shared:
-            return {}
-        if stored is not None and stored.is_tombstone:
-            return dict(room)
-        self._repeat(key)
+        rule = self._register.find_rule(place.pool, place.rule)
+        if pin is None and rule is not None and rule.is_shared:
+            if stored is not None and stored.is_tombstone:
+                return dict(room)
+            self._claim_again(Proposal(key, place.pool, place.backend, rule.by, rule.ttl_s, None))
+        elif pin is not None and pin.rank is Rank.PROVISIONAL and pin != stored:
+            self._repeat(key)  # A local pin ends without a change in the store.
+        return {each: count for each, count in room.items() if self._is_apart(each[1], pin)}
+
+    def _claim_again(self, proposal: Proposal) -> None:
+        self._repeat(key := proposal.key)
         if key not in self._claiming:
             self._claiming.add(key)
-            proposal = Proposal(key, place.pool, place.backend, rule.by, rule.ttl_s, rule.max_age_s)
-            table.claim_soon(proposal, partial(self._end_claim, key))
-        return {}
+            self._plane.table.claim_soon(proposal, partial(self._end_claim, key))
 
     def _end_claim(self, key: SessionKey, answer: Pin | NoQuorumError) -> None:
         self._claiming.discard(key)
 
-    def _is_apart(self, place: RoomPlace, pin: Pin) -> bool:
-        """Return whether a client that joined the room now would get to another server."""
+    def _is_apart(self, place: RoomPlace, pin: Pin | None) -> bool:
+        """Return whether a client that joined the room now might get to another server."""
+        if place.key in self._void or self._register.find_rule(place.pool, place.rule) is None:
+            return self._register.is_shared(place.pool, place.rule)  # It may get another key.
+        if pin is None:
+            return False
         if pin.backend != place.backend:
             return True
         pool, table = self._plane.pools.get(place.pool), self._plane.table

@@ -349,6 +349,7 @@ class Serving:
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Use other secrets from now on to seal, open and hash."""
         self._order(Secrets(cookie_secrets, key_secret))
+        self.rooms.note_key_secret(key_secret)
 
     def date_cookies(self, ahead_s: float) -> None:
         """Date cookies by a clock that is so far ahead of table time."""

@@ -45,6 +45,7 @@ class _ClosingTimes(NamedTuple):
     """How long the backend has to be silent."""
     interrupt_at: float
     cut_at: float
+    lapses_at: float
 
 
 class BackendClosing:
@@ -60,31 +61,28 @@ class BackendClosing:
         self._reactor, self._tunnels, self._end_streams = reactor, tunnels, end_streams
         self._closing = WebSocketClosing(CloseCode.SERVICE_RESTART)
         self._due: dict[Tunnel, _ClosingTimes] = {}
-        self._ordered_at = 0.0
         self._has_order = trio.Event()
 
     def close(self, backend: Backend, upto: int) -> None:
         """Close the tunnels to `backend` whose sessions have a position below `upto`."""
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
-        times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S)
+        times = _ClosingTimes(quiet_s, now + INTERRUPT_S, now + CUT_S, now + ORDER_S)
         self._reactor.catch_up()
         self._end_streams(backend, upto)
         for tunnel in self._tunnels.to(backend):
             if position(tunnel.key, tunnel) < upto:
-                self._due[tunnel] = self._due.get(tunnel, times)._replace(quiet_s=quiet_s)
-        self._note_order()
+                self._order(tunnel, times)
 
     def close_quickly(self, tunnel: Tunnel) -> None:
-        """Close a tunnel of a room that has moved, within `ROOM_CUT_S`."""
+        """Close a tunnel of a room that has moved, without waiting for a pause."""
         now = trio.current_time()
-        times = _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S)
-        if times.cut_at <= self._due.get(tunnel, times).cut_at:
-            self._due[tunnel] = times
-        self._note_order()
+        self._order(tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + ORDER_S))
 
-    def _note_order(self) -> None:
-        self._ordered_at = trio.current_time()
+    def _order(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
+        """Note an order; a repeated one postpones nothing but its lapse."""
+        earliest = _ClosingTimes._make(map(min, times, self._due.get(tunnel, times)))
+        self._due[tunnel] = earliest._replace(lapses_at=times.lapses_at)
         self._has_order.set()
 
     async def run(self) -> None:
@@ -98,8 +96,6 @@ class BackendClosing:
                     self._sweep()
                     await trio.lowlevel.checkpoint()
                 await trio.sleep(SWEEP_S)
-                while self._due and trio.current_time() > self._ordered_at + ORDER_S:
-                    self._closing.spare(self._due.popitem()[0])
             self._has_order = trio.Event()
 
     def _sweep(self) -> None:
@@ -108,20 +104,23 @@ class BackendClosing:
             try:
                 if not tunnel.terms.is_websocket:
                     tunnel.close()
-                elif not tunnel.closed:
+                elif self._closing.may_ask(tunnel):
                     self._close_websocket(tunnel, times)
             except Exception:
                 end_failed(tunnel)
 
     def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         closing, now = self._closing, trio.current_time()
-        if closing.may_ask(tunnel) and closing.ask(tunnel, quiet_s=times.quiet_s):
-            times = times._replace(cut_at=max(times.cut_at, now + ROOM_CUT_S))
+        if closing.ask(tunnel, quiet_s=times.quiet_s):
+            return
+        if now > times.lapses_at:
+            closing.spare(tunnel)
         elif now >= times.cut_at:
             closing.end(tunnel)
-        elif now >= times.interrupt_at:
-            closing.interrupt(tunnel)
-        self._due[tunnel] = times
+        else:
+            if now >= times.interrupt_at:
+                closing.interrupt(tunnel)
+            self._due[tunnel] = times
 
 
 def position(key: SessionKey | None, connection: object) -> int:

@@ -1,7 +1,7 @@
 """Looks now and then for tunnels that are apart from their pins, under rules without `shared`.
 
 It enters them into the `RoomRegister`, so that the node counts them. When a reload sets `shared`,
-it enters all tunnels of that rule. It leaves out meshlb's own cookie, which no two clients share.
+it enters all tunnels of the former rule. It leaves out meshlb's cookie, which clients do not share.
 """
 
 from collections.abc import Callable
@@ -9,7 +9,6 @@ from typing import Final
 
 import trio
 
-from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.clock.ticks import next_tick
 from meshlb.model import KeySource, SessionKey
@@ -46,29 +45,34 @@ class RoomCensus:
     async def _look_at_owned(self) -> None:
         owned = self._tunnels.owned
         for plan in [each for each in owned.plans if not each.is_shared]:
-            if (rule := self._rule_of(plan.terms)) is not None:
-                plan.is_shared = rule.is_shared
+            plan.is_shared = self._is_shared(plan.terms)
+            if plan.is_shared or self._is_counted(plan.terms):
                 for number, client in enumerate(list(plan.tunnels)):
                     if number % LOOKS_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                    if self._is_wanted(owned.key_of(client), plan.terms, rule):
+                    if plan.is_shared or self._seems_apart(owned.key_of(client), plan.terms):
                         plan.join_room(client)
 
     async def _look_at_others(self) -> None:
         for number, tunnel in enumerate(self._tunnels.outside_rooms()):
             if number % LOOKS_MAX == 0:
                 await trio.lowlevel.checkpoint()
-            rule = None if tunnel.closed else self._rule_of(tunnel.terms)
-            if rule is not None and self._is_wanted(tunnel.key, tunnel.terms, rule):
+            is_apart = self._is_counted(terms := tunnel.terms) and self._seems_apart(
+                tunnel.key, terms
+            )
+            if not tunnel.closed and (is_apart or self._is_shared(terms)):
                 self._tunnels.join_room(tunnel)
 
-    def _rule_of(self, terms: TunnelTerms) -> KeyRule | None:
-        rule = self._tunnels.rooms.find_rule(terms.backend.pool, terms.rule)
-        return None if rule is None or rule.by is KeySource.COOKIE or not terms.ttl_s else rule
+    def _is_shared(self, terms: TunnelTerms) -> bool:
+        return self._tunnels.rooms.is_shared(terms.backend.pool, terms.rule)
 
-    def _is_wanted(self, key: SessionKey | None, terms: TunnelTerms, rule: KeyRule) -> bool:
-        if key is None or rule.is_shared:
-            return key is not None
+    def _is_counted(self, terms: TunnelTerms) -> bool:
+        rule = self._tunnels.rooms.find_rule(terms.backend.pool, terms.rule)
+        return rule is not None and rule.by is not KeySource.COOKIE
+
+    def _seems_apart(self, key: SessionKey | None, terms: TunnelTerms) -> bool:
+        if key is None:
+            return False
         # An earlier process sees no pins, and a worker not all. The main process then decides.
         pin = self._table.look_up(key, self._table_now())
         return pin is None or pin.backend != terms.backend.name

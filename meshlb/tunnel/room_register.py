@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.upstream.backend import Backend, Endpoint
+from meshlb.upstream.pool import Pool
 
 ROWS_MAX: Final = 1_024
 """The most places in one message between two processes."""
@@ -52,22 +53,30 @@ class RoomRegister:
 
     Attributes:
         places: the place of each connection; the C code reads it too.
-        find_rule: returns the current rule of a pool that has a label, if there is one.
+        find_pool: returns the current pool with a name, if there is one.
         on_news: called when `take_reports` has something again.
     """
 
     def __init__(self) -> None:
         self.places: dict[object, RoomPlace] = {}
-        self.find_rule: Callable[[PoolName, str], KeyRule | None] = lambda pool, label: None
+        self.find_pool: Callable[[PoolName], Pool | None] = lambda name: None
         self.on_news: Callable[[], None] = lambda: None
         self._connections: dict[RoomPlace, set[object]] = {}
         self._changed: dict[RoomPlace, bool] = {}
         """The places to report, each with whether its last report had any connections."""
         self._is_first = False
 
-    def is_shared(self, pool: PoolName, label: str) -> bool:
-        """Return whether the rule with this label has `shared` now."""
-        return (rule := self.find_rule(pool, label)) is not None and rule.is_shared
+    def find_rule(self, name: PoolName, label: str) -> KeyRule | None:
+        """Return the rule of a connection; None if a reload has changed or removed it."""
+        pool = self.find_pool(name)
+        return next((rule for rule in pool.rules if rule.label == label), None) if pool else None
+
+    def is_shared(self, name: PoolName, label: str) -> bool:
+        """Return whether a connection may belong to a room: no other current rule has made it."""
+        if (pool := self.find_pool(name)) is None or not pool.has_rooms:
+            return False
+        rules = (*pool.rules, *pool.chooser.sessions.id_rules)
+        return all(rule.is_shared for rule in rules if rule.label == label)
 
     def join(self, connection: object, place: RoomPlace) -> None:
         """Enter a connection, unless it is there already."""

@@ -156,6 +156,11 @@ class Pool:
             self.connector.meter = before.connector.meter
 
     @property
+    def has_rooms(self) -> bool:
+        """Whether clients share the keys of one of its rules."""
+        return any(rule.is_shared for rule in self.rules)
+
+    @property
     def takes_connections(self) -> bool:
         """Whether a TCP or UDP listener uses the pool."""
         return self._made_for[1]

@@ -107,9 +107,10 @@ def test_a_finding_suggests_the_setting_and_a_reload_joins_the_room(start_node, 
     assert all(map(is_open, early))
     replace_in_file(node, ("shared = false", "shared = true"))
     assert meshlb(node, "reload").returncode == 0
-    assert [close_code(each) for each in early] == [1012] * 2
-    wait_until(lambda: connections(node, "split") == {"lb-1": {late.backend: 1}}, "one is left")
-    assert is_open(late)
+    assert [close_code(each) for each in (*early, late)] == [1012] * 3
+    again = join(node, "split")
+    wait_until(lambda: connections(node, "split") == {"lb-1": {late.backend: 1}}, "one is back")
+    assert is_open(again)
 
 
 def test_a_grpc_stream_ends_as_unavailable_and_a_unary_call_goes_on(start_node):

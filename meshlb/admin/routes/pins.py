@@ -93,7 +93,7 @@ async def _explain(call: Call) -> Explanation:
     if explanation is None:
         raise _no_pin(pool)
     found = call.node.serving.plane.pools.get(PoolName(explanation.pool))
-    if found is not None and any(rule.is_shared for rule in found.rules):
+    if found is not None and found.has_rooms:
         room = await call.parts.monitor.rooms.view(SessionKey(bytes.fromhex(explanation.key)))
         # The key may be that of another rule, whose connections nobody counts.
         if all(rule.is_shared for rule in found.rules) or any(room.connections.values()):

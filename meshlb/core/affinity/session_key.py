@@ -138,7 +138,8 @@ class KeyRule:
     quiet_s: float = field(init=False, repr=False, compare=False)
     """The remaining lifetime above which a pin need not be touched."""
     label: str = field(init=False, repr=False, compare=False)
-    """A text by which a connection finds this rule again, also after a reload or an upgrade."""
+    """All that decides which key the rule finds. Connections find their rule by it, also after an
+    upgrade, so a release that changed its form would make all clients of rooms reconnect."""
     reseal_s: float = field(init=False, repr=False, compare=False)
     """The time after which a load-balancer cookie is sealed again."""
     is_by_certificate: bool = field(init=False, repr=False, compare=False)
@@ -164,7 +165,8 @@ class KeyRule:
         token = (self.name if has_case else self.name.lower()).encode()
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
-        object.__setattr__(self, "label", f"{self.by} {token.decode()}")
+        label = f"{self.by} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
+        object.__setattr__(self, "label", label + (self.regex or ""))
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)
         object.__setattr__(self, "source", source)
         object.__setattr__(self, "pattern", re.compile(source.parameter % re.escape(token)))

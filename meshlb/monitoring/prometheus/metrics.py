@@ -196,7 +196,7 @@ counter meshlb_sticky_requests{pool, session}: Requests, TCP connections and UDP
   pool, whose session was `known` or `new`, or that were `keyless`.
 counter meshlb_sessions_moved{pool, reason}: Sessions that this node moved, because their backend
   was `down`, `unreachable`, `draining`, in `maintenance` or `removed`.
-gauge meshlb_connections_apart{pool}: Long-lived connections of this node that are at another
+gauge meshlb_connections_apart{pool}: WebSockets and TCP connections of this node at another
   backend than their pin, for pools that have any. Sessions by meshlb's cookie are not counted.
 gauge meshlb_pins_live{pool, backend}: Live pins in this node's stick table.
 gauge meshlb_members{state}: Members in this node's view, including itself, by state.

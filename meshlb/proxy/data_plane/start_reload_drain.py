@@ -24,7 +24,6 @@ from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSetting
 from meshlb.config.schema.sites import split_key
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.acme_schedule import IssuedCertificates
-from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import Proposal
@@ -48,7 +47,7 @@ from meshlb.proxy.data_plane.reload_preparation import (
 )
 from meshlb.proxy.exchange.event_stream_draining import end_event_streams
 from meshlb.proxy.exchange.exchange import Exchange
-from meshlb.proxy.exchange.room_streams import end_stream
+from meshlb.proxy.exchange.room_streams import end_stream, join_earlier_streams
 from meshlb.proxy.fast_path.loading import speed_up, speed_up_tls
 from meshlb.proxy.filters.rate_limit import contested
 from meshlb.proxy.listeners.forward_proxy import ForwardRoutes
@@ -199,7 +198,7 @@ class DataPlane:
         self.surplus = SurplusClosing(self._reactor, self.tunnels, lambda: self.settings.listeners)
         self.backend_closing = BackendClosing(self._reactor, self.tunnels, self._end_streams)
         self._census = RoomCensus(self.tunnels, self.table, self.table.now)
-        self.tunnels.rooms.find_rule = self._find_rule
+        self.tunnels.rooms.find_pool = lambda name: self.pools.get(name)
         self._idle_reaper = IdleReaper(self._reactor, self._backends)
         accepts = bool(self._role.accepts_max)
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
@@ -389,8 +388,6 @@ class DataPlane:
         changed = pools_among(self.pools, change.among)
         for pool in changed:
             pool.replace(before.get(pool.name))
-            if pool.rules != before.get(pool.name, pool).rules:
-                self._census.hasten()
         for pool in pools_among(before, change.among):
             if pool.name not in self.pools:
                 pool.retire()
@@ -415,6 +412,8 @@ class DataPlane:
         self.splits.keep_only(change.settings.splits)
         made.tracers.keep_only(change.settings.listeners)
         self._review(guards, change)
+        if any(p.has_rooms and p.rules != before.get(p.name, p).rules for p in changed):
+            self._find_new_rooms()
         if self.accepting.is_set():
             self._watch_failover(changed)
 
@@ -492,13 +491,10 @@ class DataPlane:
         self._reactor.catch_up()
         reset_connections(server, self.tunnels, self.clients.without_idle_in_c())
 
-    def _find_rule(self, name: PoolName, label: str) -> KeyRule | None:
-        """Return the rule of a connection. Without a label, only a pool's single rule can be it."""
-        rules = self.pools[name].rules if name in self.pools else ()
-        for rule in rules:
-            if rule.label == label or (not label and len(rules) == 1):
-                return rule
-        return None
+    def _find_new_rooms(self) -> None:
+        """Enter the connections that were open before a rule with `shared` came into force."""
+        self._census.hasten()
+        self._reactor.in_turns(self.clients.without_idle_in_c(), join_earlier_streams)
 
     def close_rooms(self, places: Iterable[RoomPlace]) -> None:
         """End the tunnels and streams at these places, so that their clients reconnect."""
@@ -679,9 +675,6 @@ class DataPlane:
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Seal, open and hash with other secrets from now on; see `__init__`."""
-        if key_secret != self._factory.key_secret:  # Each room gets another key, and another pin.
-            rooms = self.tunnels.rooms
-            self.close_rooms(p for p in rooms.places.values() if rooms.is_shared(p.pool, p.rule))
         self._factory.cookie_secrets, self._factory.key_secret = cookie_secrets, key_secret
         for pool in self.pools.values():
             pool.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)

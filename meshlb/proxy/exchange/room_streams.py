@@ -8,6 +8,7 @@ yet, because nothing tells it from a slow unary call; `response_timeout` limits 
 from typing import Final, Protocol
 
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.net.deadlines import Abortable
 from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange.timeouts import TimedExchange
 from meshlb.tunnel.room_register import RoomPlace
@@ -16,8 +17,11 @@ from meshlb.upstream.connections.http1 import Upstream
 IN_C_S_MAX: Final = 0.4
 """How long the C code carries an exchange of a pool with rooms; it cannot enter a stream."""
 
-UNARY_S_MAX: Final = 0.25
-"""How long the message of a unary call may take before the call is taken for a stream."""
+UNARY_S_MIN: Final = 0.25
+UNARY_S_MAX: Final = 30.0
+SLOW_BYTES_PER_S: Final = 16_000
+"""A call is taken for a stream once it has lasted longer than one message with all its bytes would
+need on a slow link, within these limits."""
 
 _UNAVAILABLE: Final = b"grpc-status: 14\r\ngrpc-message: the session has moved; call again\r\n"
 
@@ -30,15 +34,26 @@ class RoomExchange(TimedExchange, Protocol):
 
 def join_if_stream(exchange: RoomExchange) -> None:
     """Enter the exchange into the `RoomRegister` if it has a shared key, and may be a stream."""
+    decision = exchange.state.decision
+    if decision is not None and decision.rule is not None and decision.rule.is_shared:
+        _join(exchange)
+
+
+def join_earlier_streams(client: Abortable) -> None:
+    """Do the same for the exchanges of a client that have begun under other rules."""
+    for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
+        _join(exchange)
+
+
+def _join(exchange: RoomExchange) -> None:
     upstream, request, decision = exchange.upstream, exchange.state.request, exchange.state.decision
-    if decision is None or (rule := decision.rule) is None or not rule.is_shared:
+    if upstream is None or request is None or decision is None or request.upgrade:
         return
-    if upstream is None or request is None or decision.key is None or request.upgrade:
-        return
-    if is_conversation(request) or (upstream.sends_events and request.method == b"GET"):
+    rooms, key, rule = exchange.context.clients.tunnels.rooms, decision.key, decision.rule
+    may_last = is_conversation(request) or (upstream.sends_events and request.method == b"GET")
+    if may_last and key and rule and rooms.is_shared(upstream.backend.whole.pool, rule.label):
         exchange.is_in_room = True
-        place = RoomPlace.at(upstream.backend, decision.key, rule.label, rule.ttl_s)
-        exchange.context.clients.tunnels.rooms.join(exchange, place)
+        rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, rule.ttl_s))
 
 
 def leave_room(exchange: RoomExchange) -> None:
@@ -64,7 +79,9 @@ def end_stream(exchange: RoomExchange) -> None:
 def _end_call(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
     state, connection, is_answering = exchange.state, exchange.connection, upstream.answering
     since = state.answered_at if is_answering else state.forwarded_at
-    is_long = exchange.context.reactor.now >= since + UNARY_S_MAX
+    size_bytes = state.sent_bytes if is_answering else state.received_bytes
+    unary_s = min(UNARY_S_MAX, UNARY_S_MIN + size_bytes / SLOW_BYTES_PER_S)
+    is_long = exchange.context.reactor.now >= since + unary_s
     if not (is_long and (is_answering or connection.uploading)):
         return
     exchange.drop_upstream()

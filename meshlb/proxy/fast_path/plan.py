@@ -75,8 +75,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
 def _limit_s(route: Route) -> float:
     """Return the age at which Python takes over an exchange of `route`."""
     limit_s = route.time_limit.shortest_s if route.time_limit else math.inf
-    has_rooms = any(rule.is_shared for pool in route.pools for rule in pool.rules)
-    return min(limit_s, IN_C_S_MAX) if has_rooms else limit_s
+    return min(limit_s, IN_C_S_MAX) if any(pool.has_rooms for pool in route.pools) else limit_s
 
 
 def _draft(context: ListenerContext, route: Route) -> PlanDraft:

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from meshlb.model import POSITIONS
+from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, scripted
@@ -112,3 +113,20 @@ async def test_a_download_of_a_room_may_finish(tmp_path):
         close_all_rooms(rig)
         await backend.say(b"23\r\n0\r\n\r\n")
         await client.until(b"23\r\n0\r\n\r\n")
+
+
+@pytest.mark.parametrize(("size_bytes", "is_stream"), [(10, True), (500_000, False)])
+async def test_a_call_with_a_large_message_is_not_taken_for_a_stream(
+    tmp_path, size_bytes, is_stream
+):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        fields = b"Host: shop\r\nContent-Type: application/grpc-web\r\nContent-Length: 0\r\n"
+        client, backend = await rig.asked(b"POST / HTTP/1.1\r\n" + fields + b"\r\n")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(backend.say, b"HTTP/1.1 200 OK\r\n\r\n" + bytes(size_bytes) + b"!")
+            await client.until(b"!")
+        await trio.sleep(2 * UNARY_S_MIN)
+        await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
+        close_all_rooms(rig)
+        assert len(rig.plane.tunnels.rooms.places) == (not is_stream)
+        await backend.close()
