@@ -35,8 +35,9 @@ _NO_PINS: Final = NOT_STICKY + "no rule pins a whole URL: write one for its path
 
 _OF_ONE_CLIENT: Final = ("jsessionid", "phpsessid")
 _PARAMETER: Final = re.compile(
-    r"(?:[^=]*[^\w=\\-]|\\b)?(?P<name>[\w-]+)=(?P<value>\([^()]*\))[^=]*"
+    r"(?:[^=]*[^\w=\\/;-]|\\b)?(?P<name>[\w-]+)=(?P<value>\([^()]*\))[^=]*"
 )
+_BEFORE_QUERY: Final = re.compile(r"\^\(\[\^\\?\?\][*+]\)")
 _READS_QUERY: Final = re.compile(r"=|(?<![:|])\\\?(?![^\[]*\])")
 _TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(\?P?<(?P<name>\w+)>|\(\??")
 
@@ -68,7 +69,7 @@ class ForeignKey:
     @property
     def hash_by(self) -> str:
         """The `hash_by` of a pool that hashes this key; empty if it needs a rule."""
-        is_path = self.by == "url-path" and not (self.regex or self.ignore_case)
+        is_path = self.by == "url-path" and not self.regex
         return "path" if is_path else "target" if self.by == "target" else ""
 
     @property
@@ -95,9 +96,13 @@ class ForeignKey:
             key = replace(self, by="query", name=found["name"], note="")
             is_whole = re.fullmatch(r"\((?:\[\^[&#;]+\]|\.)[*+]\??\)", found["value"])
             regex = "" if is_whole else f"^{found['value']}"
+        elif self == TARGET and _BEFORE_QUERY.match(regex):
+            return PATH
         elif self.by == "target" and not (self.note or _READS_QUERY.search(regex)):
             key = replace(self, by="url-path")
         is_valid = not regex or fits("pool.*.sticky.*.regex", regex)
+        if key.by == "query" and re.search("%2[0Ff]", regex):  # The rule sees `+` and `/`.
+            is_valid = False
         if key.by not in ("header", "query", "url-path") or key.is_altered or not is_valid:
             return self.noting(WHOLE_VALUE)
         return replace(key, regex=regex)
@@ -161,7 +166,7 @@ def joined(parts: Sequence[Keys], *, has_text: bool = False) -> Keys:
         others = [part for part in parts if not all(key.is_host for key in part)]
         keys = [key for part in reversed(others) for key in part] or keys
         if any(key.by == "source-ip" for key in keys):
-            keys.sort(key=lambda key: key.by == "header")  # Many clients have one `User-Agent`.
+            keys = [key for key in keys if key.by != "header"]  # Many have one `User-Agent`.
         keys = [key.noting(_ONE_PART if others[1:] else _ANY_HOST) for key in keys]
     return either(replace(key, is_altered=True) if has_text or parts[1:] else key for key in keys)
 
@@ -172,7 +177,10 @@ def rules_for(
     """Return the rules that pin `keys` after the `earlier` ones, and add notes on their `line`."""
     rules = []
     has_cookie = any(rule["by"] == "cookie" for rule in earlier)
-    for key in keys or [UNKNOWN]:
+    ordered = sorted(keys, key=lambda key: key.by == "source-ip")  # Every client has an address.
+    if ordered != [*keys]:
+        notes.about(line, IN_ORDER)
+    for key in ordered or [UNKNOWN]:
         if note := _NO_PINS if key.by == "target" else key.note:
             notes.about(line, note)
         if key.is_shared and not has_cookie:
@@ -182,6 +190,8 @@ def rules_for(
             rules.append(key.rule(ttl))
             if key.is_decoded and key.is_shared:
                 notes.unsticks(line, "only a `shared` rule decodes keys: put it before the cookie")
+            elif key.is_shared:
+                notes.about(line, "if clients must meet, put this rule first, and set `shared`")
     return rules
 
 
@@ -199,4 +209,6 @@ def hash_url(
         pool.options |= {"balance": "rendezvous", "hash_by": keys[0].hash_by}
         for note in filter(None, (keys[0].note, AS_FOR_CACHES)):
             notes.about(line, note)
+        if keys[0].ignore_case or keys[0].is_decoded:
+            notes.unsticks(line, "`hash_by` tells spellings apart; a rule can ignore them")
     return True

@@ -1,7 +1,7 @@
 """The affinity of Ingress objects that reaches beyond their own hosts.
 
 As in ingress-nginx, a cookie with a domain is followed at all hosts of that domain, and
-`upstream-hash-by` by all newer objects with the same port of the Service. So is a shared key.
+`upstream-hash-by` by all newer objects with the same port of the Service. All follow a shared key.
 `translation.shared_affinity` applies it. Must not know routes or pools.
 """
 
@@ -31,7 +31,7 @@ class _Affinity(NamedTuple):
     def applies_to(self, host: str, age: tuple[str, Name]) -> bool:
         rule = self.options["sticky"][0]
         if rule["by"] != "cookie":
-            return self.age < age
+            return self.age < age or "shared" in rule
         return "domain" in rule and f".{host}".endswith(f".{rule['domain'].lower()}")
 
 

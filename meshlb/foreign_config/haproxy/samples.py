@@ -40,6 +40,7 @@ _KEEPS_KEYS_APART: Final = re.compile(
     r"base64|crc32|digest|djb2|hex$|hmac|sdbm|sha\d|ub64enc|url_enc|wt6|xxh"
 )
 _LAST_GROUP: Final = re.compile(r"(.*)\((?:\.\*|\[\^((?:\\.|[^]\\])+)\]\+)\)")
+_may_fail = re.compile(r"(?:req[._])?(?:cook|f?hdr|urlp|url_param)").match
 _ADDRESS: Final = ForeignKey("source-ip")
 _FORWARDED: Final = (
     "list the proxies in front in `trusted_proxies`: meshlb then uses the addresses of their "
@@ -99,7 +100,9 @@ def _assigned(words: Sequence[str], stored: Stored) -> Stored:
         case ("set-uri" | "set-pathq" | "replace-uri" | "replace-pathq", *_):
             return {"path": [PATH.noting(_CHANGED)], "query": [UNKNOWN]}
         case (action, text) if found := re.match(r"set-var(-fmt)?\(([^,)]+)", action):
-            return {f"var {found[2]}": (_of_format if found[1] else keys_of)(text, stored)}
+            place, keys = f"var {found[2]}", (_of_format if found[1] else keys_of)(text, stored)
+            # A fetch that finds nothing leaves the variable as it is.
+            return {place: either([*keys, *_at(place, stored)]) if _may_fail(text) else keys}
     return {}
 
 

@@ -29,6 +29,9 @@ from meshlb.foreign_config.session_keys import (
 
 _VARIABLE: Final = re.compile(r"\$\{?(\d|\w+)\}?", re.ASCII)
 _WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$(?:args|query_string)\b")
+_CUT_NAME: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
+"""Matches `$cookie_connect.sid`, in which nginx does not see the name that was meant."""
+
 _NAMED_GROUP: Final = re.compile(r"\(\?P?<(\w+)>")
 _TEST: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
 
@@ -78,6 +81,8 @@ class RequestVariables:
 
     def keys_of(self, text: str) -> Keys:
         """Return the keys for a text with variables."""
+        if _CUT_NAME.search(text):
+            return [UNKNOWN]
         text = _WITH_QUERY.sub("$request_uri", text)
         parts = [self._value(name) for name in dict.fromkeys(_VARIABLE.findall(text))]
         return joined(parts, has_text=bool(_VARIABLE.sub("", text)))

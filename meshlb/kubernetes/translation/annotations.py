@@ -89,8 +89,8 @@ _ROWS: Final = {
         "[sticky sessions](kubernetes.md#sticky-sessions)"
     ),
     "upstream-hash-by": _served(
-        "a rule for an address, host, header, cookie or argument, with which scaling moves no"
-        " client; [`hash_by`](configuration.md#poolnamehash_by) for `$uri` and `$request_uri`"
+        "a rule for an address, header, cookie or argument, with which scaling moves no"
+        " client; [`hash_by`](configuration.md#poolnamehash_by) for `$request_uri`"
     ),
     SHARED_KEY: _served("[one pod for each room](rooms.md#kubernetes); this is its whole name"),
     """load-balance backend-protocol proxy-ssl-verify proxy-ssl-name

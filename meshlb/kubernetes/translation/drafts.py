@@ -77,7 +77,14 @@ class HostObject:
         is_unplaced: it is rejected, and not all of its paths can be closed one by one.
     """
 
-    def __init__(self, ingress: HostIngress, asked: Annotations, rejected: Finding | None) -> None:
+    def __init__(
+        self,
+        ingress: HostIngress,
+        asked: Annotations,
+        rejected: Finding | None,
+        *,
+        is_reviewed: bool = False,
+    ) -> None:
         """Take `rejected` if the object is already known to be faulty."""
         self.ingress, self.name, self.asked, self.rejected = ingress, ingress.name, asked, rejected
         self.paths = list(locations.paths_in(ingress.spec))
@@ -86,6 +93,7 @@ class HostObject:
         self.snippets: dict[str, list[Options]] = {}
         self.inherited: dict[tuple[str, str] | None, Options] = {}
         self.is_unplaced = False
+        self._is_reviewed = is_reviewed
         self._uses_regex = asked.flag("use-regex")
 
     def rewrites(self, text: str) -> bool:
@@ -99,7 +107,7 @@ class HostObject:
     @cached_property
     def pool(self) -> Options:
         """The options of its pools."""
-        return pool_of(self.asked)
+        return pool_of(self.asked, is_reviewed=self._is_reviewed)
 
     def pool_at(self, path: IngressPath) -> Options:
         """Return the options of the pool for one of its paths."""

@@ -93,7 +93,7 @@ def _read(host: Host, ingress: HostIngress, rejected: Finding | None) -> None:
         else:
             host.canaries.append(HostObject(ingress, asked, None))
         return
-    each = HostObject(ingress, asked, rejected)
+    each = HostObject(ingress, asked, rejected, is_reviewed=host.surroundings.is_reviewed)
     host.objects.append(each)
     try:
         _read_annotations(host, each)

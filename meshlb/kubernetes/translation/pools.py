@@ -1,5 +1,6 @@
 """Translates the annotations about the pods of a Service into the options of a pool."""
 
+import re
 from typing import Final
 
 from meshlb.config.schema import PoolSettings
@@ -8,7 +9,6 @@ from meshlb.core.affinity.session_key import SOURCES
 from meshlb.foreign_config.draft import HASHED_TTL_S
 from meshlb.foreign_config.nginx.key_variables import RequestVariables
 from meshlb.foreign_config.notes import NOT_STICKY
-from meshlb.foreign_config.session_keys import KEYS_MAX
 from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import (
     SERVICE_UPSTREAM,
@@ -35,9 +35,9 @@ _TIMEOUTS: Final = {
 }
 
 
-def pool_of(asked: Annotations) -> Options:
+def pool_of(asked: Annotations, *, is_reviewed: bool = False) -> Options:
     """Return the options for the pools of an object, without their backends."""
-    pool = {**_protocol(asked), **_balance(asked)}
+    pool = {**_protocol(asked), **_balance(asked, is_reviewed=is_reviewed)}
     for name, option in _TIMEOUTS.items():
         if seconds := asked.number(name):
             pool[option] = _duration(asked, name, option, seconds)
@@ -104,7 +104,7 @@ def _unverified_name(asked: Annotations) -> Options:
     return {}
 
 
-def _balance(asked: Annotations) -> Options:
+def _balance(asked: Annotations, *, is_reviewed: bool) -> Options:
     """Return how pods are chosen: by a shared key, or else a cookie, a hash or the method."""
     if rule := shared_rule(asked):
         for name in filter(asked.has, ("affinity", "upstream-hash-by", "load-balance")):
@@ -118,7 +118,7 @@ def _balance(asked: Annotations) -> Options:
         asked.note("affinity", "expected cookie; ignored")
     if pool and asked.has("upstream-hash-by"):
         asked.note("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
-    if asked.text("upstream-hash-by") and not pool and (hashed := _hash(asked)):
+    if not pool and (hashed := _hash(asked, is_reviewed=is_reviewed)):
         return {"balance": "rendezvous", **hashed}
     if (method := asked.text("load-balance")) in ("ewma", "least_conn"):
         pool["balance"] = "least-connections"
@@ -127,10 +127,17 @@ def _balance(asked: Annotations) -> Options:
     return pool
 
 
-def _hash(asked: Annotations) -> Options:
-    """Return the options for `upstream-hash-by`; empty if a pool cannot hash that key."""
-    text = asked.text("upstream-hash-by")
-    keys = RequestVariables({}).keys_of(text) if text.count("$") <= KEYS_MAX else ()
+def _hash(asked: Annotations, *, is_reviewed: bool) -> Options:
+    """Return the options for `upstream-hash-by`; empty if a pool cannot hash that key.
+
+    Only an import, which `is_reviewed`, takes the host, the path and combinations. At a running
+    node they would move the clients of objects that are served without them.
+    """
+    if not (text := asked.text("upstream-hash-by")):
+        return {}
+    is_plain = re.fullmatch(r"\w+", name := text.strip("${}"), re.ASCII)
+    is_served = is_reviewed or (is_plain and name not in ("document_uri", "host", "uri"))
+    keys = RequestVariables({}).keys_of(f"${name}" if is_plain else text) if is_served else ()
     if not keys or any(
         key.note.startswith(NOT_STICKY) or (key.name and not _is_valid_name(key.by, key.name))
         for key in keys

@@ -50,6 +50,7 @@ HASHES = {
     haproxy("balance uri"): "path",
     haproxy("balance uri whole"): "target",
     haproxy("balance hash path,sha1"): "path",
+    haproxy("balance hash url,field(1,?)"): "path",
     haproxy("balance hash pathq"): "target",
     nginx("hash $uri consistent"): "path",
     nginx("hash $uri$is_args$args"): "target",

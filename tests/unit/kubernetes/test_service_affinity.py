@@ -46,3 +46,13 @@ def test_an_older_host_is_not_hashed_because_of_a_newer_one(tmp_path: Path) -> N
     cluster.ingress("web", "www.shop.test", BY_USER)
     cluster.settings()
     assert pools_at(cluster, "api.test") == {"shop_app_80"}
+
+
+def test_an_older_host_follows_the_shared_key_of_a_newer_one(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path)
+    cluster.ingress("api", "api.test")
+    cluster.ingress("web", "www.shop.test")
+    annotations = cluster.objects.ingresses[named("web")]["annotations"]
+    annotations["meshlb.io/shared-key"] = 'by = "query", name = "room"'
+    cluster.settings()
+    assert pools_at(cluster, "api.test") == {"shop_app_80_room"}

@@ -20,8 +20,7 @@ def test_an_external_name_is_reached_at_its_target_port() -> None:
         ({"affinity": "cookie", "session-cookie-max-age": "999999"}, "is shortened to 7d"),
         ({"affinity": "cookie", "session-cookie-name": "a b"}, "not a valid name"),
         ({"backend-protocol": "HTTPS", "proxy-ssl-secret": "ca"}, "shows pods no certificate"),
-        ({"upstream-hash-by": "$arg_a$uri"}, "expected one variable"),
-        ({"upstream-hash-by": "$host$uri"}, "the host is no longer part of the key"),
+        ({"upstream-hash-by": "$host$uri"}, "expected one variable"),
     ],
 )
 def test_a_value_that_a_pool_cannot_have_is_noted(says: dict[str, str], note: str) -> None:
