@@ -90,7 +90,7 @@ class _Opinion:
     kept_until: float | None = None
     """Until when pins stay; None if the backend is at fault."""
     stalled_at: float = -math.inf
-    """For rooms: since when no member has been known to reach the backend."""
+    """For rooms: since when no member has been known to reach the backend; else infinity."""
     waiting: list[Callable[[bool], None]] = field(default_factory=list)
 
     @property
@@ -200,10 +200,14 @@ class SecondOpinions:
     ) -> None:
         answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
-        is_down = of_rooms is not None and not of_rooms.healthy
+        is_down = of_rooms is not None and not (
+            of_rooms.healthy or self._watch.prober.rests(of_rooms)
+        )
         is_reached = any(answers) and (is_down or not await self._passes(question))
         if of_rooms is not None:
-            await self._judge_rooms(of_rooms, opinion, is_reached=is_reached)
+            await self._judge_rooms(
+                of_rooms, opinion, is_reached=is_reached, lacks_answer=len(answers) < len(asked)
+            )
         elif not is_reached:
             opinion.kept_until = None
         elif opinion.kept_until is None or trio.current_time() > opinion.at + FORGET_S:
@@ -213,15 +217,21 @@ class SecondOpinions:
         for then in waiting:
             then(opinion.may_move)
 
-    async def _judge_rooms(self, backend: Backend, opinion: _Opinion, *, is_reached: bool) -> None:
+    async def _judge_rooms(
+        self, backend: Backend, opinion: _Opinion, *, is_reached: bool, lacks_answer: bool
+    ) -> None:
         """Decide until when the rooms of `backend` stay there."""
         now, mesh = trio.current_time(), self._mesh
         changed_at = now - (time.monotonic() - backend.state_since)
-        if is_reached or (backend.healthy and now > opinion.at + STALL_S_MAX):
-            opinion.stalled_at = now
-        is_blind = not (is_reached or await answer_of(self.call_roll))
+        if is_reached:
+            opinion.kept_until = opinion.stalled_at = math.inf
+            return
+        if now > opinion.at + KEPT_S_MAX:  # The last opinion may be about another fault.
+            opinion.stalled_at = now if backend.healthy or lacks_answer else changed_at
+        opinion.stalled_at = min(opinion.stalled_at, now)
+        is_blind = not await answer_of(self.call_roll)
         is_empty = not is_blind and (backend.is_cut_off or not self._is_in_use(backend.whole))
-        if not is_reached and (is_empty or await _refuses(backend)):
+        if is_empty or await _refuses(backend):
             opinion.kept_until = None
         elif is_blind and not mesh.is_quorate and mesh.count > 2:
             opinion.kept_until = math.inf  # The majority may well reach it.
@@ -262,26 +272,36 @@ class SecondOpinions:
 
     async def _passes(self, question: ReachQuestion) -> bool:
         """Return whether a backend passes a probe; unless it has rooms, the recent ones too."""
-        pool = self._pools().get(question.pool)
-        has_rooms = pool is not None and any(rule.is_shared for rule in pool.rules)
+        has_rooms = self._has_rooms(question.pool)
         backend = self._find(question.pool, question.backend, is_room=has_rooms)
-        # A room is at the backend of that name, by whichever address a node reaches it.
-        if backend is None or not (
-            has_rooms or describe_address(backend.address) == question.address
-        ):
+        if backend is None or describe_address(backend.address) != question.address:
             return False
         if has_rooms or not self._watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
                 return not await self._watch.probe_now(backend, self._pools()[question.pool])
         return False
 
+    def _has_rooms(self, pool: PoolName) -> bool:
+        return pool in self._pools() and any(rule.is_shared for rule in self._pools()[pool].rules)
+
+    async def _serves_rooms(self, question: ReachQuestion) -> bool:
+        """Return whether this node can use the backend of that name, by whichever address."""
+        backend = self._find(question.pool, question.backend, is_room=True)
+        if backend is None or self._watch.prober.rests(backend):
+            return False
+        with trio.move_on_after(ANSWER_S_MAX / 2):
+            return not await self._watch.probe_now(backend, self._pools()[question.pool])
+        # A slow check is not a failed one. Answer by the last probe, and bring the next forward.
+        self._watch.prober.report_failure(backend)
+        return any(each.healthy and not each.reason for each in backend.endpoints or (backend,))
+
     def _receive_question(self, sender: NodeName, question: ReachQuestion) -> None:
         if self._nursery is not None and len(self._nursery.child_tasks) < OPINIONS_MAX:
             self._nursery.start_soon(self._answer, sender, question)
 
     async def _answer(self, sender: NodeName, question: ReachQuestion) -> None:
-        answer = question.number, await self._passes(question)
-        self._mesh.best_effort.post(ANSWER, answer, to=sender)
+        passes = self._serves_rooms if self._has_rooms(question.pool) else self._passes
+        self._mesh.best_effort.post(ANSWER, (question.number, await passes(question)), to=sender)
 
     def _receive_answer(self, sender: NodeName, answer: tuple[int, bool]) -> None:
         number, passes = answer

@@ -28,6 +28,9 @@ WAVE_PART: Final = 0.25
 """The part of the waiting claims in one wave. Even if all nodes make the same choice, a backend
 gets at most this part of a burst too much; a claim of the burst waits four waves on average."""
 
+WAITING_MAX: Final = 4_096
+"""How many claims of a pool wait for a wave. Further ones keep the backend that they propose."""
+
 
 @dataclass(slots=True)
 class _Burst:
@@ -59,8 +62,11 @@ class SessionBalancer:
         balance = pool and pool.settings.balance
         if balance == "least-sessions" or (proposal.is_shared and balance == "least-connections"):
             burst = self._bursts.setdefault(proposal.pool, _Burst())
-            burst.waiting.append((proposal, on_done))
-            self._send_waves(proposal.pool, burst)
+            if len(burst.waiting) < WAITING_MAX:
+                burst.waiting.append((proposal, on_done))
+                self._send_waves(proposal.pool, burst)
+            else:
+                self._send(proposal, on_done)
         elif proposal.is_shared:
             self._send(proposal, on_done)
         else:

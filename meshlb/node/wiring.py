@@ -600,6 +600,7 @@ class Node:
             if cluster is not None and not cluster.witness:
                 for each in (self.usage, self._limits, self.lost_clients, self._sensors):
                     nursery.start_soon(each.run)
+            if cluster is None or not cluster.witness:
                 nursery.start_soon(self._opinions.run)
             self._follow_shared_files(nursery)
             nursery.start_soon(

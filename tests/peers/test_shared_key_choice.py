@@ -1,6 +1,7 @@
 """Which backend a shared key gets: in a burst, in a partition, and when its backend fails."""
 
 import asyncio
+import re
 import signal
 import socket
 from collections import Counter
@@ -11,9 +12,12 @@ from uuid import uuid4
 
 import pytest
 
+from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.live import Tunnel
-from tests.peers.harness.mesh import alive, replace_in_file
+from tests.peers.harness.mesh import Node, Plan, alive, replace_in_file
+from tests.peers.harness.ports import free_port
+from tests.peers.harness.upgrades import node_is_ready
 from tests.peers.test_unfit import Site, get
 
 ROOM = '{ by = "header", name = "X-Session", shared = true }'
@@ -40,10 +44,17 @@ def test_a_burst_fills_a_new_backend_and_no_more(start_node):
     assert asyncio.run(burst(range(30, 60))) == {"s1": 2, "s2": 2, "s3": 2, "s4": 24}
 
 
-def test_a_stalled_backend_keeps_its_room_and_a_crashed_one_does_not(start_node, start_backends):
+def test_a_stalled_backend_keeps_its_room_and_a_crashed_one_does_not(
+    tmp_path, start_backends, request
+):
     servers = {each.name: each for each in start_backends("mirror", 2)}
-    health = 'path = "/"'
-    node = start_node(backends=list(servers.values()), sticky=[ROOM], health=health)
+    node = Node("lb-1", tmp_path / "lb-1")
+    node.write_config(Plan(backends=list(servers.values()), sticky=[ROOM], health='path = "/"'), ())
+    without_cluster = re.sub(r"(?s)\[cluster].*(?=\[admin])", "", node.config.read_text())
+    node.config.write_text(without_cluster)
+    node.start()
+    request.addfinalizer(node.kill)
+    wait_until(lambda: node_is_ready(node), "the node is ready")
     home = get(node, "room")
     with socket.create_connection(node.door) as client:
         servers[home].signal(signal.SIGSTOP)
@@ -82,3 +93,18 @@ def test_both_sides_of_a_partition_choose_alike_and_follow_a_crash(site):
     assert stored == {"s2"}, "connections follow the table, so a local pin is not enough"
     site.network.heal()
     wait_until(lambda: one.pins() == other.pins(), "the pins have converged")
+
+
+def test_a_room_leaves_a_backend_that_passes_its_probes_and_fails_its_requests(
+    tmp_path, request, start_mesh
+):
+    port = free_port()
+    http = f"server {{ listen 127.0.0.1:{port}; return 500; }}"
+    servers = [backends.nginx_with(http, "s1", tmp_path, port), backends.nginx("s2", tmp_path)]
+    for server in servers:
+        request.addfinalizer(server.kill)
+    backends.start(servers)
+    own = {"s2": "backup = true"}
+    mesh = start_mesh(size=2, backends=servers, own=own, sticky=[ROOM], health="failures = 2")
+    assert get(mesh.nodes[0], "room") == 500
+    wait_until(lambda: get(mesh.nodes[0], "room") == "s2", "the room has moved")

@@ -314,6 +314,10 @@ class Prober:
         watches = self._watches_of(backend) if is_down else ()
         return is_down and all(w.failing_since < math.inf and not w.is_resting for w in watches)
 
+    def rests(self, backend: Backend) -> bool:
+        """Return whether `backend` is down for failed requests, which probes do not show."""
+        return not backend.healthy and any(each.is_resting for each in self._watches_of(backend))
+
     def has_ever_passed(self, backend: Backend) -> bool:
         """Return whether `backend` has passed a probe since this process began to watch it."""
         return any(each.passed_at > -math.inf for each in self._watches_of(backend))
