@@ -134,6 +134,18 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
                     "matches every client by its address; put that rule last"
                 )
                 break
+            if rule.source is StickyBy.URL_PATH and rule.regex is None:
+                yield (
+                    f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
+                    "matches every path; give that rule a `regex`, or put it last"
+                )
+                break
+            is_personal = rule.source in (StickyBy.APP_COOKIE, StickyBy.CERTIFICATE)
+            if is_personal and not rule.shared and any(r.shared for r in pool.sticky[index:]):
+                yield (
+                    f"pool.{name}.sticky[{index}]: keeps each client at its own backend, so those "
+                    "of a `shared` key do not meet; put the `shared` rule first"
+                )
 
 
 def _splits_before_login(settings: Settings) -> Iterator[str]:

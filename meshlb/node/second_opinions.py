@@ -30,7 +30,7 @@ from meshlb.net.sockets.connecting import connect_tcp, describe_address
 from meshlb.node.sensors.pools import is_shared
 from meshlb.outcomes import Reason
 from meshlb.records import dataclass
-from meshlb.upstream.backend import Backend, is_endpoint
+from meshlb.upstream.backend import ASKS_FOR_DRAIN, Backend, is_endpoint
 from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.pool import Pool
 from meshlb.wire.topics import Topic
@@ -278,7 +278,8 @@ class SecondOpinions:
             return False
         if has_rooms or not self._watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
-                return not await self._watch.probe_now(backend, self._pools()[question.pool])
+                fault = await self._watch.probe_now(backend, self._pools()[question.pool])
+                return fault in ("", ASKS_FOR_DRAIN)
         return False
 
     def _has_rooms(self, pool: PoolName) -> bool:

@@ -373,8 +373,14 @@ class Backend:
     @property
     def is_ready(self) -> bool:
         """Whether it takes new sessions, or would if `close_backups` did not cut it off."""
+        return self.is_in_service and not self.asks_for_drain
+
+    @property
+    def is_in_service(self) -> bool:
+        """Whether it `is_ready`, or would be if it did not ask for a drain."""
         return (
-            self.state is BackendState.UP
+            self._healthy
+            and self.admin_state is BackendState.UP
             and self.weight > 0
             and not (self._retired or self.is_falling)
         )

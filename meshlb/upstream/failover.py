@@ -54,7 +54,7 @@ class _Failover:
 
     def review(self, backend: Backend) -> None:
         """Handle a probe of `backend`, or a change of its state."""
-        tier = backend.precedence[0] if backend.is_ready else math.inf
+        tier = backend.precedence[0] if backend.is_in_service else math.inf
         if backend is self._leader and tier > self._tier:
             self._rank()
         elif self._pool.settings.close_backups and tier < self._tier and not self._is_due:
@@ -68,7 +68,7 @@ class _Failover:
         if not self._pool.chooser.is_notified:
             return  # A reload has replaced the pool.
         backends = self._pool.backends.values()
-        ready = (each for each in backends if each.is_ready and each.reason != NOT_PROBED)
+        ready = (each for each in backends if each.is_in_service and each.reason != NOT_PROBED)
         self._leader = min(ready, key=lambda each: each.precedence, default=None)
         self._tier = math.inf if self._leader is None else self._leader.precedence[0]
         for backend in backends:

@@ -90,7 +90,7 @@ class RollingDeployment:
             if steering.is_foreign(backends[name]):
                 self._narrator.warn(f"{name} is skipped, as an operator has taken it out")
                 continue
-            is_up = backends[name]["state"] == "up" and not is_failing(backends[name])
+            is_up = order_of(backends[name]) == "up" and not is_failing(backends[name])
             ranks[name] = name != self._progress.current, name in steering.spares, is_up
         return sorted(ranks, key=ranks.__getitem__)
 

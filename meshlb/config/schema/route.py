@@ -228,7 +228,8 @@ class LimitSettings(Table):
     there are any; for IPv6 it is the whole /64, which one customer usually has. `"session"` is a
     session known to one of the pool's `sticky` rules. `"header"` is the value of the header field
     `name`, such as an API key; clients can invent values, so the backend must validate them. A
-    client without a session or without the field is identified by its address."""
+    client without a session or without the field is identified by its address, and so is one whose
+    key is `shared` or from `url-path`."""
 
     name: Annotated[str, _HEADER] | None = unset("none")
     """The name of the header field, for `by = "header"`."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from meshlb.core.expressions import ExpressionError, expression_of, path_expression_of
+from meshlb.core.expressions import Expression, ExpressionError, expression_of
 
 SEARCHED_BYTES_MAX: Final = 4_096
 """How much of a text a rule's expression searches; a key behind that is not found.
@@ -25,17 +25,29 @@ SEARCH_WORK_MAX: Final = 1_000_000
 configuration is refused if an expression may need more."""
 
 _split_at_escaped_slashes = re.compile(rb"%2[Ff]").split
+_replace_pairs_and_escapes = re.compile(r"\\[^%]|\\?(%[0-9A-Fa-f]{2})").sub
 
 
 def check_expression(text: str) -> None:
     """Raise `ExpressionError` unless a rule can use `text`, whatever its other options are."""
-    for compile_text in (expression_of, path_expression_of):
+    for decode in (None, decode_path, decode_parameter, unquote_to_bytes):
         for flags in ("", "(?i)"):
-            if compile_text(flags + text).most_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
+            if _compile(flags + text, decode).most_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
                 raise ExpressionError(
                     "expected an expression that is quick for any request, but this one may take"
                     " too long; write `+` in place of counts such as `{1,200}`, or divide it"
                 )
+
+
+def _compile(regex: str, decode: Callable[[bytes], bytes] | None) -> Expression:
+    """Compile `regex` so that an escape in it, such as `%20`, matches its decoded form."""
+    if decode is None:
+        return expression_of(regex)
+
+    def decoded(found: re.Match[str]) -> str:
+        return "".join(rf"\x{it:02X}" for it in decode(found[1].encode())) if found[1] else found[0]
+
+    return expression_of(_replace_pairs_and_escapes(decoded, regex))
 
 
 def decode_parameter(text: bytes) -> bytes:
@@ -59,8 +71,7 @@ class KeyForm:
         self, decode: Callable[[bytes], bytes] | None, regex: str | None, *, ignores_case: bool
     ) -> None:
         self._decode, self._ignores_case = decode, ignores_case
-        compile_text = expression_of if decode is None else path_expression_of
-        self._expression = compile_text("(?i)" * ignores_case + regex) if regex else None
+        self._expression = _compile("(?i)" * ignores_case + regex, decode) if regex else None
         self.is_verbatim = not (decode or regex or ignores_case)
 
     def key_in(self, text: bytes) -> bytes:

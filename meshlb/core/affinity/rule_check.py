@@ -87,8 +87,10 @@ class RuleCheck:
         """Begin without evidence; `fault` is one that an earlier process has found."""
         self.rules, self.fault, self.sampled_at = rules, fault, now
         self._app_cookies = {rule.name for rule in rules if rule.by is KeySource.APP_COOKIE}
-        self._of_rooms = {rule.by for rule in rules if rule.is_shared or rule.is_by_url_path}
+        self._of_rooms: set[KeySource | None] = {r.by for r in rules if not r.identifies_client}
         """The sources of keys that stand for no client: one may use many of them, or none."""
+        if rules and not any(rule.identifies_client for rule in rules):
+            self._of_rooms.add(None)
         self._sessions: dict[int, _AppSession] = {}
         self._visits: dict[int, tuple[float, int]] = {}
         self._flawed: dict[int, int] = {}
@@ -107,7 +109,7 @@ class RuleCheck:
         self.sampled_at = now = sample.at
         if sample.relayed_for:
             self._testify(sample, sample.relayed_for, RuleFault(RuleFlaw.SHARED_ADDRESS))
-        elif self._of_rooms and (sample.by is None or sample.by in self._of_rooms):
+        elif sample.by in self._of_rooms:
             self._known_since += sample.is_known
             return
         elif sample.is_known:

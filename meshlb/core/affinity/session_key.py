@@ -171,6 +171,11 @@ class KeyRule:
         object.__setattr__(self, "source", source)
         object.__setattr__(self, "pattern", re.compile(source.parameter % re.escape(token)))
 
+    @property
+    def identifies_client(self) -> bool:
+        """Whether a key stands for one client, and not for a room or a page."""
+        return not (self.is_shared or self.is_by_url_path)
+
 
 def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes | None:
     """Return the raw session key that `rule` finds, in the form in which it is hashed.

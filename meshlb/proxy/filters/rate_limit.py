@@ -142,7 +142,7 @@ def _session_key(
     for pool in pools:
         sessions = pool.chooser.sessions
         if (session := sessions.find(request, client, now)) and sessions.has_begun(session, now):
-            return session.key
+            return session.key if session.rule.identifies_client else None
     return None
 
 

@@ -33,7 +33,6 @@ def kept_by_panic(pool: Pool) -> list[Backend]:
     # One good address is enough: many a name has an IPv6 address on which nothing listens.
     passing = {each.whole for each in targets if not has_failed(each)}
     counted = {each.whole for each in targets if each.whole.admin_state is BackendState.UP}
-    counted -= {each for each in passing if each.asks_for_drain}
     if len(passing & counted) >= threshold * len(counted):
         return []
     return [each for each in targets if each.whole not in passing]

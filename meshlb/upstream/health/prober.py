@@ -367,19 +367,20 @@ class Prober:
     async def probe_now(self, backend: Backend, pool: Pool) -> str:
         """Probe `backend` once more, without changing its state; return its fault, if any.
 
-        Of a host name, every address that gets clients has to pass.
+        Of a host name, every address that gets clients has to pass. `ASKS_FOR_DRAIN` is returned if
+        there is no other fault: a release that takes no sessions must not pass a rollout.
         """
         targets, faults = list(probe_targets([backend])), list[str]()
 
         async def look(target: Backend) -> None:
             fault = await self._probe(target, pool)
-            fault = "" if fault == ASKS_FOR_DRAIN else fault
             faults.append("the node is out of file descriptors" if fault is None else fault)
 
         async with trio.open_nursery() as nursery:
             for target in [each for each in targets if each.healthy] or targets:
                 nursery.start_soon(look, target)
-        return max(faults, default="its host name has no address")
+        others = [each for each in faults if each not in ("", ASKS_FOR_DRAIN)]
+        return max(others or faults, default="its host name has no address")
 
     async def _probe_once(self, backend: Backend, pool: Pool) -> None:
         reason = await self._probe(backend, pool)

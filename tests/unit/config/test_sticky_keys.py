@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.releases import unknown_options
+from tests.unit.config.test_advice import COOKIE, advice
 from tests.unit.config.test_checks import FORWARD, UDP
 from tests.unit.config.test_loader import MINIMAL, faults_of
 
@@ -41,6 +42,12 @@ REFUSED = {
 def test_a_senseless_combination_is_refused(expected: str) -> None:
     (fault,) = faults_of(MINIMAL + REFUSED[expected])
     assert expected in fault
+
+
+def test_a_rule_that_hides_a_later_one_gets_a_warning() -> None:
+    assert "matches every path" in advice("http", ROOM, COOKIE)[0]
+    assert "do not meet" in advice("http", '{ by = "app-cookie", name = "a" }', ROOM)[0]
+    assert advice("http", PART, COOKIE) == []
 
 
 def test_udp_flows_and_parents_share_no_keys() -> None:

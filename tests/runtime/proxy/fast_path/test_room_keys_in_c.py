@@ -66,6 +66,14 @@ async def test_clients_of_both_versions_of_http_meet(tmp_path, rule):
         assert ((await client.message()).status, len(rig.table.claims)) == (200, 1)
 
 
+async def test_a_limit_for_sessions_gives_a_client_no_allowance_for_each_room(tmp_path):
+    limited = route('limit = { requests = 1, per = "1h", by = "session" }')
+    async with scripted(tmp_path, pool=shared(SEGMENT), **limited) as rig:
+        rig.record()
+        for status in (200, 429):
+            assert (await (await rig.exchange(get(b"/d/a"))).message()).status == status
+
+
 async def test_a_request_that_the_expression_does_not_match_stays_in_c_without_a_pin(tmp_path):
     async with scripted(tmp_path, pool=shared(SEGMENT)) as rig:
         await exchange(*await warmed_up(rig, get(b"/a"), ok()), get(b"/b"))

@@ -9,8 +9,9 @@ import trio
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.model import BackendState
 from meshlb.upstream.backend import EndpointState, endpoint_states, set_addresses, use_endpoints
+from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.health.prober import Prober
-from tests.runtime.proxy.rig import eventually
+from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.upstream.test_expectations import pool_of
 
 CHECK = {"interval": "50ms", "timeout": "1m", "path": "/", "drain_status": "404", "expect": "200"}
@@ -38,13 +39,28 @@ async def test_a_backend_drains_for_as_long_as_it_asks_for_it(host: str) -> None
         await prober.probe_new([added])
         assert [each.backends["s0"].state for each in pools] == [BackendState.DRAINING] * 3
         assert (backend.takes_pinned, backend.takes_new) == (True, False)
-        assert not await prober.probe_now(backend, pool)
+        assert await prober.probe_now(backend, pool) == "its health check asks for a drain"
         assert not prober.has_failed_lately(backend)
         for answer, state in ((200, "up"), (404, "draining"), (500, "down"), (200, "up")):
             status = answer
             await eventually(lambda state=state: backend.state == state)
             assert backend.takes_new == (state == "up")
         nursery.cancel_scope.cancel()
+
+
+async def test_a_backend_that_drains_itself_starts_no_panic() -> None:
+    pool = pool_of(["127.0.0.1:1", "127.0.0.1:2"], panic_below="50%")
+    pool.backends["s0"].asks_for_drain, pool.backends["s1"].reason = True, "answered 500"
+    assert not kept_by_panic(pool)
+
+
+async def test_a_primary_that_drains_itself_keeps_its_backup_closed(tmp_path) -> None:
+    own = {"s2": "backup = true"}
+    async with scripted(tmp_path, "s1", "s2", pool="close_backups = true", own=own) as rig:
+        await eventually(lambda: rig.backend("s2").is_cut_off)
+        rig.backend().asks_for_drain = True
+        rig.backend().set_healthy(True)
+        assert rig.backend("s2").is_cut_off
 
 
 async def test_the_other_addresses_of_a_host_name_take_the_new_clients() -> None:

@@ -32,6 +32,8 @@ HOST = KeyRule(KeySource.HEADER, "Host", 60)
         (replace(QUERY, is_shared=False), "/?id=A%20b", "A%20b"),
         (replace(QUERY, regex=r"/(\d+)$"), "/?id=files%2F7&t=/8", "7"),
         (replace(HOST, regex="^[^.]+"), "http://b.example/", "b"),
+        (replace(QUERY, regex="a%20b%2F(.)"), "/?id=a%20b%2F7 /?id=a+b/7", "7"),
+        (replace(PATH, regex="a%20b%2f(.)"), "/a%20b%2F7 /a%20b%2f7", "7"),
         (HOST, "/ http://b.example/", "a"),
     ],
 )
