@@ -23,7 +23,7 @@ from tests.bench.tunnel_load import open_tunnel, receive_message, start_echo
 from tests.bench.usage import running_s
 from tests.peers.harness.mesh import Mesh
 
-ROUNDS = 31
+ROUNDS = 11
 AT_A_TIME = 50
 
 _clients: dict[socket.socket, int] = {}
@@ -98,6 +98,7 @@ def bench(
         print(f"opening {tunnels:,} WebSockets with shared = {flag}", flush=True)
         rule = f'{{ by = "query", name = "room", ttl = "{ttl}", shared = {flag} }}'
         sites[f"shared = {flag}"] = Site(root / flag, rule, tunnels, rooms)
+    print(f"measuring for {seconds} s, and then {ROUNDS} rounds of messages", flush=True)
     time.sleep(15)  # New tunnels are judged once.
     before = {name: site.cpu_s() for name, site in sites.items()}
     time.sleep(seconds)
