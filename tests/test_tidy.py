@@ -55,6 +55,10 @@ EXPLAINED = re.compile(
 
 # Modules that no test file of their own folder imports, and where they are tested instead.
 UNMIRRORED = {
+    "meshlb/monitoring/facts/room_survey.py": "tests/peers/test_following_pins.py",
+    "meshlb/node/rooms.py": "tests/peers/test_following_pins.py",
+    "meshlb/tunnel/room_census.py": "tests/peers/test_following_pins.py",
+    "meshlb/tunnel/room_register.py": "tests/runtime/proxy/tunnels/test_room_register.py",
     "meshlb/cli/setup/theft.py": "tests/peers/test_rotation.py",
     "meshlb/config/secrets_file.py": "tests/runtime/cluster/test_replacing_secrets.py",
     "meshlb/cluster/membership/retirements.py": "tests/peers/test_joining.py",

@@ -350,15 +350,19 @@ def explain(
     if not answer["made_by"]:
         facts["pinned by"] = None
         facts["rank"] = "none: only the cookie names the backend, until it comes back"
-    room = answer.get("room") or {}
+    show.facts(facts | _facts_of_room(answer.get("room") or {}))
+    for change in answer["history"]:
+        plain_text.line(f"{plain_text.moment(change['at'])}  {change['what']}")
+
+
+def _facts_of_room(room: Any) -> dict[str, str]:
+    facts = {}
     for node, counts in room.get("connections", {}).items():
         places = (f"{count} to {backend}" for backend, count in sorted(counts.items()))
         facts[f"connections at {node}"] = ", ".join(places) or "none"
     for node, why in room.get("missing", {}).items():
         facts[f"connections at {node}"] = f"unknown: {why}"
-    show.facts(facts)
-    for change in answer["history"]:
-        plain_text.line(f"{plain_text.moment(change['at'])}  {change['what']}")
+    return facts
 
 
 def _explanation(client: AdminClient, pool: str | None, key: str) -> Any:
