@@ -101,8 +101,6 @@ class ForeignKey:
         elif self.by == "target" and not (self.note or _READS_QUERY.search(regex)):
             key = replace(self, by="url-path")
         is_valid = not regex or fits("pool.*.sticky.*.regex", regex)
-        if key.by == "query" and re.search("%2[0Ff]", regex):  # The rule sees `+` and `/`.
-            is_valid = False
         if key.by not in ("header", "query", "url-path") or key.is_altered or not is_valid:
             return self.noting(WHOLE_VALUE)
         return replace(key, regex=regex)

@@ -69,8 +69,8 @@ class Rooms:
         self._unsettled: set[SessionKey] = set()
         self._claiming: set[SessionKey] = set()
         self._key_secret = b""
-        self._void: set[SessionKey] = set()
-        """The rooms whose keys were hashed with an earlier secret."""
+        self._void: dict[SessionKey, bytes] = {}
+        """The rooms whose keys were hashed with an earlier secret, each with that secret."""
         self._stored: Callable[[SessionKey], Pin | None] = lambda key: None
         self._renew_at = self._repeat_at = math.inf
         self._log_at = -math.inf
@@ -118,7 +118,7 @@ class Rooms:
                 del room[process, place]
             if not room:
                 del self._rooms[place.key]
-                self._void.discard(place.key)
+                self._void.pop(place.key, None)
             self._due.add(place.key)
             self._wake()
 
@@ -133,7 +133,9 @@ class Rooms:
     def note_key_secret(self, secret: bytes) -> None:
         """Note the secret of session keys; with another one, each room gets another pin."""
         if secret != self._key_secret:
-            self._key_secret, self._void = secret, set(self._rooms)
+            used = dict.fromkeys(self._rooms, self._key_secret) | self._void
+            self._void = {key: each for key, each in used.items() if each != secret}
+            self._key_secret = secret
             self.review_all()
 
     def _note_move(self, key: SessionKey) -> None:

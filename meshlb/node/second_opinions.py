@@ -200,9 +200,7 @@ class SecondOpinions:
     ) -> None:
         answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
-        is_down = of_rooms is not None and not (
-            of_rooms.healthy or self._watch.prober.rests(of_rooms)
-        )
+        is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))
         is_reached = any(answers) and (is_down or not await self._passes(question))
         if of_rooms is not None:
             await self._judge_rooms(
@@ -216,6 +214,12 @@ class SecondOpinions:
         waiting, opinion.waiting = opinion.waiting, []
         for then in waiting:
             then(opinion.may_move)
+
+    def _rest_counts(self, backend: Backend) -> bool:
+        """Return whether requests that failed only at this node may move the rooms of `backend`."""
+        pool = self._pools().get(backend.whole.pool)
+        # With `close_backups` the other nodes would move them back at once.
+        return self._watch.prober.rests(backend) and not (pool and pool.settings.close_backups)
 
     async def _judge_rooms(
         self, backend: Backend, opinion: _Opinion, *, is_reached: bool, lacks_answer: bool
@@ -283,7 +287,7 @@ class SecondOpinions:
         return False
 
     def _has_rooms(self, pool: PoolName) -> bool:
-        return pool in self._pools() and any(rule.is_shared for rule in self._pools()[pool].rules)
+        return pool in self._pools() and self._pools()[pool].has_rooms
 
     async def _serves_rooms(self, question: ReachQuestion) -> bool:
         """Return whether this node can use the backend of that name, by whichever address."""
@@ -291,7 +295,8 @@ class SecondOpinions:
         if backend is None or self._watch.prober.rests(backend):
             return False
         with trio.move_on_after(ANSWER_S_MAX / 2):
-            return not await self._watch.probe_now(backend, self._pools()[question.pool])
+            fault = await self._watch.probe_now(backend, self._pools()[question.pool])
+            return fault in ("", ASKS_FOR_DRAIN)
         # A slow check is not a failed one. Answer by the last probe, and bring the next forward.
         self._watch.prober.report_failure(backend)
         return any(each.healthy and not each.reason for each in backend.endpoints or (backend,))

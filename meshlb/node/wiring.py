@@ -584,11 +584,7 @@ class Node:
             if self.voting is not None:
                 nursery.start_soon(self.voting.run)
                 nursery.start_soon(self._replace_if_restored, self.voting.shared.memory_restored)
-            nursery.start_soon(keep_store, self.store, self.mesh)
-            nursery.start_soon(forget_expired_pins, self.mesh)
-            nursery.start_soon(keep_overrides, self.mesh)
-            nursery.start_soon(keep_events, parts.directory.path)
-            nursery.start_soon(keep_temporary, self.parts.directory)
+            self._start_upkeep(nursery)
             nursery.start_soon(watch_dates, lambda: self.reloader.dates)
             nursery.start_soon(self.certificate_watch.run)
             cluster = self.settings.cluster
@@ -626,6 +622,13 @@ class Node:
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
         return successor
+
+    def _start_upkeep(self, nursery: trio.Nursery) -> None:
+        nursery.start_soon(keep_store, self.store, self.mesh)
+        nursery.start_soon(forget_expired_pins, self.mesh)
+        nursery.start_soon(keep_overrides, self.mesh)
+        nursery.start_soon(keep_events, self.parts.directory.path)
+        nursery.start_soon(keep_temporary, self.parts.directory)
 
     def _follow_shared_files(self, nursery: trio.Nursery) -> None:
         if self.pushing is not None and self.rotator is not None:

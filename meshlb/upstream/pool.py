@@ -450,6 +450,7 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             ttl_s=s.ttl_s,
             max_age_s=s.max_age_s,
             is_shared=s.shared,
+            shared_before=sum(each.shared for each in settings.sticky[:number]),
             regex=s.regex,
             ignores_case=s.ignore_case,
             persistent=s.persistent,
@@ -465,7 +466,7 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             outlives_pin=isinstance(s, PersistenceSettings) and s.outlives_pin,
             old_key_length=settings.old_proxy.key_length if settings.old_proxy else None,
         )
-        for s in settings.sticky
+        for number, s in enumerate(settings.sticky)
     ]
 
 

@@ -52,7 +52,7 @@ def is_open(client) -> bool:
 
 def connections(node: Node, room: str) -> dict[str, dict[str, int]]:
     status, answer = node.ask(f"/v1/explain?pool=app&key={room}")
-    return answer["room"]["connections"] if status == 200 else {}
+    return answer["room"]["connections"] if status == 200 and answer["room"] else {}
 
 
 @pytest.mark.parametrize(("workers", "has_tls"), [(0, False), (2, True)])
@@ -86,10 +86,10 @@ def test_websockets_follow_their_pin_in_every_process(tmp_path, start_mesh, join
 
 
 def test_a_room_keeps_its_backend_through_a_stall_that_outlasts_its_pin(start_node, join):
-    node = start_node(echo=2, sticky=[SHARED.replace("shared", 'ttl = "1s", shared')], workers=0)
+    node = start_node(echo=2, sticky=[SHARED.replace("shared", 'ttl = "3s", shared')], workers=0)
     client = join(node, "lasts")
     node.signal(signal.SIGSTOP)
-    time.sleep(2)
+    time.sleep(4.5)
     node.signal(signal.SIGCONT)
     expected = {"lb-1": {client.backend: 1}}
     wait_until(lambda: connections(node, "lasts") == expected, "the pin is back")
@@ -111,6 +111,19 @@ def test_a_finding_suggests_the_setting_and_a_reload_joins_the_room(start_node, 
     again = join(node, "split")
     wait_until(lambda: connections(node, "split") == {"lb-1": {late.backend: 1}}, "one is back")
     assert is_open(again)
+
+
+def test_a_shared_rule_in_front_of_a_cookie_closes_the_websockets_that_it_may_take(
+    start_node, join
+):
+    node = start_node(echo=2, sticky=['{ by = "cookie" }'])
+    early = join(node, "new")
+    replace_in_file(node, ("sticky = [", f"sticky = [{SHARED}, "))
+    assert meshlb(node, "reload").returncode == 0
+    assert close_code(early) == 1012
+    by_cookie, again = join(node, ""), join(node, "new")
+    wait_until(lambda: connections(node, "new") == {"lb-1": {again.backend: 1}}, "it is back")
+    assert (is_open(by_cookie), is_open(again)) == (True, True)
 
 
 def test_a_grpc_stream_ends_as_unavailable_and_a_unary_call_goes_on(start_node):

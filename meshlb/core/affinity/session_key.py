@@ -133,6 +133,8 @@ class KeyRule:
     ignores_case: bool = False
     """Whether keys that differ only in letter case are the same."""
     form: KeyForm = field(init=False, repr=False, compare=False)
+    shared_before: int = 0
+    """How many rules with shared keys come before this one, and so may take its clients."""
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
@@ -166,7 +168,7 @@ class KeyRule:
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
         label = f"{self.by} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
-        object.__setattr__(self, "label", label + (self.regex or ""))
+        object.__setattr__(self, "label", f"{label}{self.shared_before} {self.regex or ''}")
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)
         object.__setattr__(self, "source", source)
         object.__setattr__(self, "pattern", re.compile(source.parameter % re.escape(token)))

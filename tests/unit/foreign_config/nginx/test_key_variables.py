@@ -37,7 +37,6 @@ LOST = [
     site(),
     site("$args"),
     site("$cookie_connect.sid"),
-    site(http="map $arg_src $k { ~files%2F(.+) $1; }"),
     site(http="map $request_uri $k { ~^/doc/id=(.+) $1; }"),
     site(server="location /a { set $k $remote_addr; proxy_pass http://a; }", here="set $k $arg_a;"),
     site("$arg_a$arg_b"),
