@@ -19,21 +19,24 @@ async def first_joins(site: Site) -> str:
 
 
 async def backend_added(site: Site) -> str:
+    """Also record the spread, in a pool in which no rooms of earlier events count."""
+
     def record(title: str, spread: Counter[str | None]) -> None:
         site.spreads[title] = "/".join(str(spread[name]) for name in FOUR)
 
     rooms = await Rooms(site.alive).open()
+    first = await Rooms(site.alive, "short").open()
     await site.serve(FOUR)
     await sleep(1)
     await rooms.join()
-    later = await Rooms(site.alive).open()
-    record("30 rooms, a fourth backend, 30 more", rooms.spread() + later.spread())
+    later = await Rooms(site.alive, "short").open()
+    record("30 rooms, a fourth backend, 30 more", first.spread() + later.spread())
+    first.leave()
     later.leave()
-    cell = await rooms.verdict()
-    await sleep(1)
-    await rooms.join()
-    record("the first 30, emptied and reopened", rooms.spread())
-    rooms.leave()
+    cell, _ = await gather(rooms.verdict(), sleep(2 * SHORT_TTL_S))
+    await first.join()
+    record("the first 30, reopened after their ttl", first.spread())
+    first.leave()
     await site.serve(THREE)
     return cell
 
