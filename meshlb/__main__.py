@@ -1,7 +1,7 @@
 """The command `meshlb`, also as `python -m meshlb`.
 
 Owns what cannot wait until the commands are imported, which takes a part of a second: signals that
-a node obeys later, and settings that make imports cheaper.
+a node obeys later, settings that make imports cheaper, and the check for FIPS mode.
 """
 
 import atexit
@@ -29,6 +29,10 @@ def main() -> None:
     from meshlb.files.lean_libraries import skip_unused_imports
 
     skip_unused_imports()
+    from meshlb.cli.fips_mode import why_unusable
+
+    if reason := why_unusable():
+        sys.exit(f"meshlb: {reason}")
     from meshlb.cli.commands import main as read
 
     read(prog_name="meshlb")

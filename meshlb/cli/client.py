@@ -45,6 +45,16 @@ class ApiResponse(dict[str, object]):
         raise NodeRefusedError(f"not a meshlb admin API: its response has no `{name}`")
 
 
+def under_policy(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Restrict a new context to what this machine allows, or raise `CommandUsageError`."""
+    from meshlb.config.certificates.tls_policy import restricted
+
+    try:
+        return restricted(context)
+    except ValueError as error:
+        raise CommandUsageError(str(error)) from None
+
+
 class ClientTls(NamedTuple):
     """The files for an admin API with TLS; without `ca`, the public CAs are trusted."""
 
@@ -57,10 +67,10 @@ class ClientTls(NamedTuple):
         if self.ca is None:
             import certifi
 
-            context = ssl.create_default_context()
+            context = under_policy(ssl.create_default_context())
             context.load_verify_locations(certifi.where())
         else:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context = under_policy(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if self.ca or self.cert:
             from meshlb.config.certificates.loading import Authorities, load_certificate  # Slow.
 

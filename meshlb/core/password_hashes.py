@@ -134,14 +134,14 @@ _SHA: Final[dict[bytes, tuple[Callable[[bytes], "hashlib._Hash"], tuple[tuple[in
 
 def _md5_crypt(password: bytes, salt: bytes, magic: bytes) -> Generator[None, None, bytes]:
     size = len(password)
-    inner = hashlib.md5(password + salt + password).digest()
+    inner = hashlib.md5(password + salt + password, usedforsecurity=False).digest()
     start = password + magic + salt + _stretched(inner, size)
     while size:
         start += b"\0" if size & 1 else password[:1]
         size >>= 1
-    digest = hashlib.md5(start).digest()
+    digest = hashlib.md5(start, usedforsecurity=False).digest()
     for n in range(MD5_ROUNDS):
-        digest = hashlib.md5(_mixed(n, digest, password, salt)).digest()
+        digest = hashlib.md5(_mixed(n, digest, password, salt), usedforsecurity=False).digest()
         if not n % ROUNDS_PER_STEP:
             yield
     return _written(digest, _MD5_ORDER)

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from meshlb.config.certificates.formats import FoundKey, certificates_in, key_in
+from meshlb.config.certificates.tls_policy import restricted, trial_context
 from meshlb.files.memory_files import file_with
 
 PEM_BYTES_MAX: Final = 1 << 20
@@ -109,7 +110,7 @@ def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> 
         )
     if context is None and is_usual:
         return chain
-    return _load(context or ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), path, chain, private)
+    return _load(context or trial_context(), path, chain, private)
 
 
 def _is_surely_strong(certificate: x509.Certificate) -> bool:
@@ -232,9 +233,9 @@ def trusting(ca_file: Path | None) -> ssl.SSLContext:
     """Return a context for a client that trusts the CAs in `ca_file`, or else the system's.
 
     Raises:
-        ValueError: the file cannot be used; the message names it.
+        ValueError: the file cannot be used, or the machine allows no cipher.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Python's default since 3.13.
     if ca_file is None:
         context.load_default_certs()

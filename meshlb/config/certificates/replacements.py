@@ -24,6 +24,7 @@ from meshlb.config.certificates import loading, tls_faults
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.issuer import Issuer
 from meshlb.config.certificates.loading import Authorities, Certificates, issuer_of, subject_of
+from meshlb.config.certificates.tls_policy import trial_context
 from meshlb.config.certificates.trust import TrustPeriods
 from meshlb.config.certificates.trust_reading import read_trust
 from meshlb.config.kept_files import kept_path, tables_of
@@ -126,7 +127,7 @@ class Replacements:
             raise ValueError("the file is cut short; copy it again")
 
     def _check_pair(self, cert: Path, key: Path, *, serves: bool) -> None:
-        trial = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        trial = trial_context()
         loading.read_key(self._new(key))
         new = loading.load_certificate(trial, self._new(cert), self._new(key))
         old = loading.read_certificates(cert)

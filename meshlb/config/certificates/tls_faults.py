@@ -33,6 +33,7 @@ from meshlb.config.certificates.loading import (
     server_names,
     subject_of,
 )
+from meshlb.config.certificates.tls_policy import allowed_terms, trial_context
 
 if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
     from meshlb.config.paths import OptionPath
@@ -61,6 +62,7 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
             if isinstance(table, Mapping):
                 yield from _own_port(place, table, directory)
     yield from _acme(document, directory)
+    yield from _forbidden_by_machine(document)
     yield from _names_are_unique(document)
     yield from _pools_are_known(document)
     for place, table in paths.find(document, "pool.*.tls"):
@@ -79,6 +81,17 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 
 # Tables ------------------------------------------------------------------------------------
+
+
+def _forbidden_by_machine(document: Document) -> Iterator[str]:
+    for owner in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
+        for place, table in paths.find(document, f"{owner}.tls"):
+            if isinstance(table, Mapping):
+                needs_1_3 = owner == "cluster" or table.get("min_version") == "1.3"
+                try:
+                    allowed_terms("1.3" if needs_1_3 else "1.2", is_server=owner != "pool.*")
+                except ValueError as error:
+                    yield f"{paths.show(place)}: {error}"
 
 
 def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Iterator[str]:
@@ -249,7 +262,7 @@ def _pair(
         shown = paths.show(place, "key")
         yield f'{shown} = "{table["key"]}": is not the key of the certificate in {table["cert"]}'
         return chain
-    trial = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trial = trial_context()
     try:
         return load_certificate(trial, directory / table["cert"], directory / table["key"])
     except ValueError as error:

@@ -15,6 +15,7 @@ from typing import Final, Literal, NoReturn, Self
 
 import trio
 
+from meshlb.config.certificates.tls_policy import restricted
 from meshlb.errors import ConfigError
 from meshlb.net.tls.channel import anchor_of
 from meshlb.net.tls.client_chains import chain_of, verify_again
@@ -44,10 +45,10 @@ class MutualTls:
         contexts = []
         for purpose in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
             context = ssl.SSLContext(purpose)
-            context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.check_hostname = False  # a peer is known by its node's name, not its address
             context.verify_mode = ssl.CERT_REQUIRED
             try:
+                restricted(context, "1.3")
                 authorities = Authorities(ca)
                 authorities.load(context)
                 load_certificate(context, cert, key)

@@ -24,9 +24,6 @@ from meshlb.net.tls import openssl, ssl_internals
 
 log = structlog.get_logger()
 
-TLS_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
-"""TLS versions by their names in the configuration."""
-
 RECORD_BYTES: Final = 16_384
 """The most data in one record."""
 

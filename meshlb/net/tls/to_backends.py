@@ -22,6 +22,7 @@ import trio
 
 from meshlb.bounded import cache
 from meshlb.config.certificates.dates import SOON, notice
+from meshlb.config.certificates.tls_policy import restricted
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
@@ -29,7 +30,6 @@ from meshlb.net import own_time
 from meshlb.net.scheduler import Scheduler, Stage
 from meshlb.net.sockets.connecting import First, connect_tcp, describe_address
 from meshlb.net.tls.channel import (
-    TLS_VERSIONS,
     TlsChannel,
     handshake_fault,
     verified_until,
@@ -292,10 +292,9 @@ def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     from meshlb.config.certificates.loading import Authorities, load_certificate
 
     authorities = None if settings.ca is None else Authorities(settings.ca)
-    context = _BackendContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = restricted(_BackendContext(ssl.PROTOCOL_TLS_CLIENT), settings.min_version)
     if is_http2:
         context.set_alpn_protocols(["h2"])
-    context.minimum_version = TLS_VERSIONS[settings.min_version]
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Python 3.11.2 sets this option itself: a truncated response would pass as complete.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 lacks it.

@@ -5,7 +5,7 @@ broken file leaves those in use alone; those of sites are made on demand. Must n
 clients are, nor what they send.
 
 The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption; no renegotiation,
-no compression, no early data.
+no compression, no early data. The machine's policy may allow less, see `tls_policy`.
 """
 
 import functools
@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from meshlb.bounded import keep_newest
+from meshlb.config.certificates.tls_policy import allowed_terms, restricted
 from meshlb.config.schema import CertificateSettings, TlsSettings
 from meshlb.config.schema.client_checks import ChecksByHost, CheckTerms, terms_of
 from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
@@ -44,7 +45,7 @@ from meshlb.core.protocols.tls.names_and_tickets import TicketKeys
 from meshlb.errors import ConfigError
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.stream import SocketChannel
-from meshlb.net.tls.channel import TLS_VERSIONS, TlsChannel, openssl_of_python, verified_digests
+from meshlb.net.tls.channel import TlsChannel, openssl_of_python, verified_digests
 from meshlb.net.tls.client_chains import certificate_of, chain_of, verify_in_handshakes
 from meshlb.net.tls.client_checks import VERIFIED_MAX, ClientCheck, client_check_of
 from meshlb.net.tls.openssl import Callbacks, Hello, OpenSsl
@@ -56,9 +57,6 @@ from meshlb.outcomes import Reason
 
 if TYPE_CHECKING:
     from meshlb.config.certificates.loading import Certificates
-
-CIPHERS_1_2: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
-"""Ciphers of TLS 1.2; those of TLS 1.3 are all good and not restricted."""
 
 TICKETS: Final = 1
 """How many tickets a client gets after a full handshake.
@@ -488,7 +486,9 @@ class ServerTls:
 
     def _completed(self, context: TicketContext) -> TicketContext:
         """Apply the listener's settings to a context that has its certificate."""
-        context.minimum_version = TLS_VERSIONS[self._settings.min_version]
+        context.minimum_version = allowed_terms(
+            self._settings.min_version, is_server=True
+        ).versions[0]
         if self._protocols:
             _speak(context, self._protocols, self._compiled)
         self._check.load(context)
@@ -576,8 +576,7 @@ def _bare_context(pair: CertificateSettings) -> TicketContext:
 
 
 def _empty_context() -> TicketContext:
-    context = TicketContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_ciphers(CIPHERS_1_2)
+    context = restricted(TicketContext(ssl.PROTOCOL_TLS_SERVER))
     # All ciphers are good, and the client knows which one is fast on its processor.
     context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
     context.options |= ssl.OP_NO_RENEGOTIATION

@@ -3,6 +3,7 @@
 import ssl
 from functools import partial
 
+from meshlb.cli.client import under_policy
 from meshlb.cli.drill.options import DrillOptions, TrafficKind
 from meshlb.cli.drill.traffic.probe import visit_by_command
 from meshlb.cli.drill.traffic.raw import visit_datagram, visit_stream
@@ -14,7 +15,7 @@ from meshlb.cli.drill.traffic.web import visit_page, visit_websocket
 
 def visit_for(plan: DrillOptions) -> Visit:
     """Return the function that sends the sessions' requests."""
-    trust = ssl.create_default_context()
+    trust = under_policy(ssl.create_default_context())
     match plan.kind:
         case TrafficKind.HTTP:
             return partial(visit_page, plan, trust)

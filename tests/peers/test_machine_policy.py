@@ -1,0 +1,117 @@
+"""The machine's policy on ciphers, and FIPS mode. OpenSSL reads its policy once in a process."""
+
+import json
+import os
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.fakes.certificates import Authority
+
+POLICY = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n"
+
+CONTEXTS = """
+import json, ssl, sys, time
+from pathlib import Path
+
+def like_upstream_python(cls, protocol, new=ssl.SSLContext.__new__):
+    context = new(cls, protocol)
+    context.set_ciphers("@SECLEVEL=2:ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:!aNULL:!eNULL:!SHA1")
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    return context
+
+if sys.argv[2] == "upstream":
+    ssl.SSLContext.__new__ = like_upstream_python
+
+from meshlb.cli import client
+from meshlb.config import load
+from meshlb.config.certificates.loading import trusting
+from meshlb.net.tls.to_backends import ClientTls
+from meshlb.net.tls.to_clients import ServerTls
+
+settings = load(Path(sys.argv[1]))
+tls = settings.listeners[0].tls
+contexts = [
+    ServerTls(tls, listener="web", protocols=(), secrets=[b"s"], now=time.time)._default,
+    ClientTls(settings.pools["app"].tls, pool="app").context,
+    trusting(None),
+    client.ClientTls().context(),
+]
+older = lambda it: [each["name"] for each in it.get_ciphers() if each["protocol"] != "TLSv1.3"]
+print(json.dumps([(it.minimum_version, it.security_level, older(it)) for it in contexts]))
+"""
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Path:
+    files = Authority(tmp_path).sign("localhost")
+    (path := tmp_path / "node.toml").write_text(f"""
+[[listener]]
+name = "web"
+bind = "127.0.0.1:8443"
+pool = "app"
+tls = {{ cert = "{files.cert}", key = "{files.key}" }}
+[pool.app]
+tls = {{ verify = false }}
+backend = [{{ name = "s1", address = "127.0.0.1:9001" }}]
+""")
+    return path
+
+
+def python(folder: Path, policy: str, *words: str | Path) -> subprocess.CompletedProcess[str]:
+    (folder / "openssl.cnf").write_text(policy)
+    env = os.environ | {"OPENSSL_CONF": str(folder / "openssl.cnf")}
+    return subprocess.run(
+        [sys.executable, *words], env=env, capture_output=True, text=True, check=False
+    )
+
+
+def contexts(config: Path, lines: str, build: str) -> list[tuple[int, int, list[str]]]:
+    """Return the lowest version, the security level and the ciphers of each kind of context."""
+    done = python(config.parent, POLICY + lines, "-c", CONTEXTS, config, build)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def test_forbidden_ciphers_are_left_out_even_if_python_ignores_the_policy(config: Path) -> None:
+    for version, _, ciphers in contexts(config, "CipherString = ECDHE+AES256+AESGCM", "upstream"):
+        assert version == ssl.TLSVersion.TLSv1_2
+        assert {*ciphers} == {f"ECDHE-{key}-AES256-GCM-SHA384" for key in ("RSA", "ECDSA")}
+
+
+@pytest.mark.parametrize("line", ["MinProtocol = TLSv1.3", "CipherString = eNULL"])
+def test_a_policy_can_leave_only_tls_1_3(config: Path, line: str) -> None:
+    assert {each[0] for each in contexts(config, line, "upstream")} == {ssl.TLSVersion.TLSv1_3}
+
+
+def test_a_lax_policy_weakens_nothing(config: Path) -> None:
+    found = contexts(config, "MinProtocol = TLSv1\nCipherString = ALL:eNULL:@SECLEVEL=0", "own")
+    for version, level, ciphers in found:
+        assert (version, level) == (ssl.TLSVersion.TLSv1_2, 2)
+        assert not [name for name in ciphers if "NULL" in name or "ADH" in name]
+    assert all(it.startswith("ECDHE") and ("GCM" in it or "POLY" in it) for it in found[0][2])
+
+
+def test_a_policy_that_leaves_nothing_is_an_error_of_the_configuration(config: Path) -> None:
+    policy = POLICY + "MaxProtocol = TLSv1.2\nCipherString = AES256-SHA"
+    done = python(config.parent, policy, "-m", "meshlb", "check", config)
+    assert done.returncode == 2
+    assert "this machine's policy allows none" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("policy", "patch"),
+    [
+        ("", "import hashlib; hashlib.blake2b = lambda data=b'': None"),
+        ("openssl_conf = a\n[a]\nalg_section = b\n[b]\ndefault_properties = fips=yes", "pass"),
+    ],
+    ids=["Red Hat's hashlib", "OpenSSL"],
+)
+def test_fips_mode_gets_one_line(config: Path, policy: str, patch: str) -> None:
+    program = f"{patch}; from meshlb.__main__ import main; main()"
+    done = python(config.parent, policy, "-c", program, "check", config)
+    assert (done.returncode, len(done.stderr.splitlines())) == (1, 1), done.stderr
+    assert "FIPS mode" in done.stderr
