@@ -70,7 +70,7 @@ def open_own(bind: Address | UnixPath) -> AdminSocket | None:
 
 
 def _listen_tcp(bind: Address) -> socket.socket:
-    sock = bind_tcp(bind)
+    sock = bind_tcp(bind, may_be_absent=True)
     try:
         sock.listen(BACKLOG_CONNECTIONS)
     except OSError as error:

@@ -2,10 +2,12 @@
 
 import functools
 import math
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
 
 import click
 from click.core import ParameterSource
@@ -15,6 +17,7 @@ from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeUnreachableError
 from meshlb.cli.own_node import CERT_AND_KEY, NAMED_IN, stated
 from meshlb.cli.setup.new_node import next_step
+from meshlb.cli.setup.node_files import CONFIG, HOME
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.saved_files import text_of
 
@@ -173,6 +176,22 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
             source = click.get_current_context().get_parameter_source("admin")
             if source is not ParameterSource.DEFAULT and admin != stated().get("MESHLB_ADMIN"):
                 raise
-            raise NodeUnreachableError(f"{error}; {next_step()}") from None
+            raise NodeUnreachableError(
+                f"{error}; {_absent_address(admin) or next_step()}"
+            ) from None
 
     return wrapper
+
+
+def _absent_address(admin: object) -> str:
+    """Return advice if this machine lacks the address of its own node's admin API."""
+    from meshlb.model import Address
+    from meshlb.net.sockets.tcp import can_bind, is_ip
+
+    host = urlsplit(str(admin)).hostname or ""
+    if not (is_ip(host) and os.path.exists(HOME / CONFIG)) or can_bind(Address(host, 0)):
+        return ""
+    return (
+        f"this machine does not have the address {host}, but its node may still serve clients;"
+        " see `systemctl status meshlb`"
+    )

@@ -68,6 +68,7 @@ from meshlb.model import (
 from meshlb.net import alarms
 from meshlb.net.loop_lag import own_lag
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.tcp import can_bind
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file, members_file, overrides_file
 from meshlb.wire.handshake import Identity
@@ -501,6 +502,7 @@ class ClusterMember:
             refusals=refusals,
             draw=secrets.token_bytes,
             tls=cluster.tls,
+            awaited=None if can_bind(address) else address,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -32,6 +32,7 @@ from meshlb.monitoring.messages.webhook import Webhook
 from meshlb.monitoring.pool_views import PoolViews
 from meshlb.monitoring.prometheus.exposition import collect
 from meshlb.monitoring.prometheus.metrics import FAMILIES, numbers
+from meshlb.monitoring.rules.absent_addresses import of_absent_addresses
 from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.left_behind import LeftBehind
 from meshlb.monitoring.rules.stickiness import of_split_rooms, of_stickiness
@@ -69,6 +70,7 @@ class Monitor:
             ),
             LeftBehind(node.mesh.overrides, lambda: node.serving.plane.pools).findings,
             lambda _: fallback_findings(),
+            lambda _: of_absent_addresses(node.absent.hosts(), node.reloader.settings),
             lambda _: of_stickiness(self._rule_checks.failing()),
             lambda _: of_split_rooms(node.serving.rooms.apart()),
             lambda _: self.webhook.findings(),

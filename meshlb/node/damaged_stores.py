@@ -25,7 +25,6 @@ from meshlb.cluster.peer_copies import PeerSurvey, why_incomplete
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.model import NodeName
-from meshlb.node.listening import SILENCE_S_MAX
 from meshlb.node.supervision import sd_notify
 from meshlb.store import LmdbPins, Owner
 from meshlb.store.directory import set_store_aside, stores_set_aside
@@ -50,6 +49,9 @@ ASK_EVERY_S: Final = 2.0
 
 CHECK_S_MAX: Final = 3_600.0
 """How long the supervisor is asked to wait for the check of a large store on a slow disk."""
+
+SILENCE_S_MAX: Final = 30.0
+"""The longest interval between messages to the supervisor while a node waits."""
 
 log = structlog.get_logger()
 

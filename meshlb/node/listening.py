@@ -6,19 +6,13 @@ changed the address of a socket, the socket is closed and a new one is bound. Wh
 addresses overlap, the new socket shares the port with that of the earlier process, which may yet
 resume.
 
-Also owns the wait for addresses that a machine gets late: by DHCP, from a VPN, or after IPv6
-duplicate address detection.
+A node that starts also binds the addresses that its machine lacks, see `absent_addresses`. An
+upgrade refuses such an address only if it is new, as it is then probably mistyped.
 """
 
-import errno
-import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from socket import AF_UNIX, SOCK_DGRAM, SOCK_STREAM, SocketKind, socket
-from typing import Final
-
-import structlog
-import trio
 
 from meshlb.admin.listening import AdminSocket
 from meshlb.cluster.transport.datagrams import bind_ports
@@ -27,68 +21,17 @@ from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.errors import ListenError
 from meshlb.model import Address
 from meshlb.net.fd_passing import Parcel
+from meshlb.net.sockets.binds import binds_of, may_be_absent, missing_addresses
 from meshlb.net.sockets.shared_ports import port_shared
 from meshlb.net.sockets.tcp import (
     BACKLOG_CONNECTIONS,
+    NO_SUCH_ADDRESS,
     address_of,
     bind_tcp,
     bind_udp,
     describe,
-    family_of,
+    is_tentative,
 )
-from meshlb.node.supervision import sd_notify
-
-ADDRESS_POLL_S: Final = 0.5
-"""How often to look for a missing address."""
-
-SILENCE_S_MAX: Final = 30.0
-"""The longest interval between messages to the supervisor while a node waits."""
-
-log = structlog.get_logger()
-
-
-async def wait_for_addresses(
-    settings: Settings, on_wait: Callable[[], None] = lambda: None
-) -> bool:
-    """Wait until this machine has all addresses that the node binds; False if told to stop.
-
-    `on_wait` is called first, unless there is nothing to wait for.
-
-    Raises:
-        ListenError: an address that is present cannot be bound, so waiting would not help.
-    """
-    missing = missing_addresses(settings)
-    if not missing:
-        return True
-    for address, kind in binds_of(settings):
-        if address.host not in missing:
-            bind = bind_tcp if kind is SOCK_STREAM else bind_udp
-            bind(address, floats=settings.floats(address)).close()
-    on_wait()
-    is_here = False
-
-    async def leave_when_told(scope: trio.CancelScope) -> None:
-        async for _ in signals:
-            scope.cancel()
-
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(leave_when_told, nursery.cancel_scope)
-            told: list[str] = []
-            while missing:
-                reason = f"waiting until this machine has the address {', '.join(missing)}"
-                if missing != told:
-                    told = missing
-                    log.warning(
-                        "waiting until this machine has the addresses to listen on", missing=missing
-                    )
-                sd_notify.tell_waiting(reason, again_s=SILENCE_S_MAX)
-                await trio.sleep(ADDRESS_POLL_S)
-                missing = missing_addresses(settings)
-            is_here = True
-            nursery.cancel_scope.cancel()
-    sd_notify.tell_waited()
-    return is_here
 
 
 def try_out(settings: Settings) -> None:
@@ -100,7 +43,7 @@ def try_out(settings: Settings) -> None:
     with ExitStack() as bound:
         for address, kind in binds_of(settings):
             bind = bind_tcp if kind is SOCK_STREAM else bind_udp
-            sock = bound.enter_context(bind(address, floats=settings.floats(address)))
+            sock = bound.enter_context(bind(address, may_be_absent=settings.floats(address)))
             if kind is SOCK_STREAM:
                 try:
                     sock.listen()
@@ -116,46 +59,9 @@ def unusable_new_ports(old: Settings, new: Settings) -> Iterator[str]:
         if address.port not in known:
             bind = bind_tcp if kind is SOCK_STREAM else bind_udp
             try:
-                bind(address, floats=new.floats(address)).close()
+                bind(address, may_be_absent=may_be_absent(address, old, new)).close()
             except ListenError as error:
                 yield str(error)
-
-
-def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
-    """Yield each address that a node binds, with the type of its socket."""
-    if settings.cluster is not None:
-        yield settings.cluster.bind, SOCK_STREAM
-        yield settings.cluster.bind, SOCK_DGRAM
-    for bind in () if settings.dns is None else settings.dns.bind:
-        yield bind, SOCK_STREAM
-        yield bind, SOCK_DGRAM
-    if settings.redis_clients is not None:
-        yield settings.redis_clients.bind, SOCK_STREAM
-    if isinstance(settings.admin.bind, Address):
-        yield settings.admin.bind, SOCK_STREAM
-    for listener in settings.listeners:
-        yield listener.bind, SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM
-
-
-def missing_addresses(settings: Settings) -> list[str]:
-    """Return the addresses that this machine does not have, or may not use yet.
-
-    Floating addresses are left out: they arrive once the node runs, and its listeners can be bound
-    to them before.
-    """
-    hosts = {address.host: address for address, _ in binds_of(settings)}
-    hosts = {host: address for host, address in hosts.items() if not settings.floats(address)}
-    return [host for host, address in hosts.items() if not can_bind(address)]
-
-
-def can_bind(address: Address) -> bool:
-    """Return whether the kernel allows binding this address, at any port."""
-    try:
-        with socket(family_of(address.host), SOCK_DGRAM) as sock:
-            sock.bind((address.host, 0))
-    except OSError as error:
-        return error.errno != errno.EADDRNOTAVAIL
-    return True
 
 
 class ListeningSockets:
@@ -183,6 +89,8 @@ class ListeningSockets:
         self.dns: list[socket] = []
         self.redis: socket | None = None
         try:
+            if inherited is not None:
+                left.refuse_new_absent_addresses(settings)
             if settings.cluster is not None:
                 bind = settings.cluster.bind
                 self.cluster = left.cluster(bind) or _bind_ports(bind, left)
@@ -242,6 +150,14 @@ class _InheritedSockets:
         self.admin = sockets[-1] if sockets else None
         self._sockets, self._untaken = sockets, set(sockets)
 
+    def refuse_new_absent_addresses(self, settings: Settings) -> None:
+        """Raise `ListenError` for an absent address that the earlier process has not bound."""
+        known = {address_of(sock).host for sock in self._sockets if sock.family is not AF_UNIX}
+        new = {*missing_addresses(settings)} - known
+        for address, _ in binds_of(settings):
+            if address.host in new and not is_tentative(address.host):
+                raise ListenError(f"cannot listen on {address}: {NO_SUCH_ADDRESS}")
+
     def beside(self, bind: Address) -> list[socket]:
         """Return the sockets of the earlier process whose address overlaps with `bind`."""
         internet = [sock for sock in self._sockets if sock.family is not AF_UNIX]
@@ -258,7 +174,7 @@ class _InheritedSockets:
         make = bind_tcp if kind is SOCK_STREAM else bind_udp
         former = self.beside(bind)
         with port_shared(former) as bound:
-            sock = make(bind, shares_port=bool(former))
+            sock = make(bind, may_be_absent=True, shares_port=bool(former))
             bound.append(sock)
             if former and kind is SOCK_STREAM:
                 sock.listen(BACKLOG_CONNECTIONS)

@@ -30,7 +30,7 @@ from meshlb.net.memory import keep_memory
 from meshlb.net.reactor import Reactor
 from meshlb.node.damaged_files import set_damaged_files_aside
 from meshlb.node.kubernetes import NodeKubernetes
-from meshlb.node.listening import ListeningSockets, wait_for_addresses
+from meshlb.node.listening import ListeningSockets
 from meshlb.node.serving import workers_wanted
 from meshlb.node.startup import ADMIN_API, MONITORING, keep_program, load, serve_operators
 from meshlb.node.supervision import sd_notify
@@ -154,10 +154,8 @@ async def _run(
 
 
 async def _wait_to_start(settings: Settings) -> bool:
-    """Wait for the machine's addresses and for usable stores; return False if told to stop."""
+    """Wait for usable stores; return False if told to stop."""
     node, on_wait = settings.node, partial(keep_program, kept_program.complete)
-    if not await wait_for_addresses(settings, on_wait):
-        return False
     if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
         return True
     from meshlb.node.damaged_stores import replace_damaged_stores

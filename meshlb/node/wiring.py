@@ -47,6 +47,7 @@ from meshlb.monitoring.history_files import keep_events, restore_events
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
+from meshlb.node.addresses.absent_addresses import AbsentAddresses
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
 from meshlb.node.backend_usage import BackendUsage
@@ -222,6 +223,7 @@ class Node:
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
         self.certificate_watch = CertificateWatch(self.reloader)
+        self.absent = AbsentAddresses(lambda: self.reloader.settings)
         self.names = self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
         self.pushing, self.upgrades_on_request = self._new_pushing(values), self._new_upgrades()
@@ -443,7 +445,7 @@ class Node:
 
     def why_unfit(self) -> str:
         """Return why clients should use other nodes although this one is ready; empty if not."""
-        return why_unfit(self.mesh)
+        return self.absent.why_unreachable() or why_unfit(self.mesh)
 
     def _patience_s(self) -> float:
         """Return how long an address that moves on purpose may wait for long requests."""
@@ -454,13 +456,18 @@ class Node:
 
     def _new_names(self) -> DelegatedNames:
         self.mesh.fitness.offer(
-            Duty.DNS, lambda: self.readiness()[0] and not self._leaving.is_set()
+            Duty.DNS,
+            lambda: (
+                self.readiness()[0]
+                and not (self._leaving.is_set() or self.absent.why_unreachable())
+            ),
         )
         return DelegatedNames(
             lambda: self.reloader.settings,
             self.mesh,
             self.parts.listening.dns,
             floating=self.addresses,
+            absent=self.absent.hosts,
             texts=self.certificates.text_records,
             why_closed=lambda: why_closed(self.mesh, self.serving),
             lacks=lambda: self.lacks() or self.why_unfit(),

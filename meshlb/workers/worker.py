@@ -206,7 +206,9 @@ class Worker:
         given, self._given = self._given, {}
         return given
 
-    def _bind(self, listener: ListenerSettings, floats: bool, shares_port: bool) -> socket.socket:
+    def _bind(
+        self, listener: ListenerSettings, may_be_absent: bool, shares_port: bool
+    ) -> socket.socket:
         sock = self._given.pop(listener.name, None)
         if sock is None:
             raise ListenError(f"the main process passed no socket for {listener.bind}")

@@ -23,7 +23,8 @@ from meshlb.config.loader import read_content
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
-from meshlb.node.listening import binds_of, can_bind, missing_addresses
+from meshlb.net.sockets.binds import binds_of, missing_addresses
+from meshlb.net.sockets.tcp import can_bind
 from meshlb.text.saved_files import text_of
 
 

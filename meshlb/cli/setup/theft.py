@@ -8,9 +8,7 @@ nodes themselves drop the stolen secrets: see `meshlb.cluster.secrets`.
 Decision: docs/adr/0007-secrets-rotate-and-the-hash-key-stays.md.
 """
 
-import errno
 import os
-import socket
 import zlib
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -26,8 +24,9 @@ from meshlb.config.drafts import NewFile, drafts, recover
 from meshlb.config.schema import ClusterSettings, Table
 from meshlb.config.secrets_file import Theft, theft_in, with_secrets
 from meshlb.core.affinity.cookie import cookie_key_of
-from meshlb.errors import ConfigError
+from meshlb.errors import ConfigError, ListenError
 from meshlb.model import CLUSTER_SECRET_BYTES, Address
+from meshlb.net.sockets.tcp import bind_udp
 from meshlb.store.files import KEYRING_FILE, keyring_file
 from meshlb.wire.limits import KEYRING_SECRETS_MAX
 from meshlb.wire.seal import cluster_label, derive, key_id_of
@@ -237,10 +236,8 @@ def _write(config: Path, files: Mapping[Path, NewFile]) -> None:
 
 def _is_bound(address: Address) -> bool:
     """Return whether a node has its cluster port; an admin API that is silent proves nothing."""
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as sock:
-        try:
-            sock.bind((address.host, address.port))
-        except OSError as error:
-            return error.errno != errno.EADDRNOTAVAIL
+    try:
+        bind_udp(address, may_be_absent=True).close()
+    except ListenError:
+        return True
     return False

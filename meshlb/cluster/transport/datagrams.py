@@ -249,9 +249,9 @@ def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:
     for attempt in range(1, PORT_ATTEMPTS_MAX + 1):
         with contextlib.ExitStack() as opened:
             try:
-                stream = opened.enter_context(bind_tcp(bind))
-                port = stream.getsockname()[1]
-                datagrams = opened.enter_context(bind_udp(Address(bind.host, port)))
+                stream = opened.enter_context(bind_tcp(bind, may_be_absent=True))
+                address = Address(bind.host, stream.getsockname()[1])
+                datagrams = opened.enter_context(bind_udp(address, may_be_absent=True))
                 stream.listen(BACKLOG)
             except (ListenError, OSError) as error:
                 if bind.port or attempt == PORT_ATTEMPTS_MAX:

@@ -18,6 +18,7 @@ Spec: protocol/spec/handshake.md; protocol/spec/sealing.md, K5 and K6.
 """
 
 import enum
+import errno
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -39,6 +40,7 @@ from meshlb.model import Address, NodeName
 from meshlb.net import own_time
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.strangers import Strangers
+from meshlb.net.sockets.tcp import NO_SUCH_ADDRESS, can_bind
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls
 from meshlb.records import dataclass
 from meshlb.wire.codec import encode_message
@@ -170,11 +172,14 @@ class Links:
         refusals: "RefusalLog",
         draw: Callable[[int], bytes],
         tls: MutualTls | None = None,
+        awaited: Address | None = None,
     ) -> None:
         """Store the dependencies.
 
         `draw` returns random bytes suitable for keys; without `tls`, streams are plain TCP.
+        `awaited` is this node's address if the machine lacks it; dials fail until it appears.
         """
+        self._awaited = awaited
         self._reactor = reactor
         self._credentials = credentials
         self._events = events
@@ -294,6 +299,9 @@ class Links:
         return outcome
 
     async def _connect(self, address: Address) -> trio.SocketStream:
+        if self._awaited is not None and not can_bind(self._awaited):
+            # By another route, a copy of a member's machine would pass for that member.
+            raise OSError(errno.EADDRNOTAVAIL, NO_SUCH_ADDRESS)
         with own_time.fail_after(CONNECT_S):
             stream = await trio.open_tcp_stream(address.host, address.port)
         self._events.dial_accepted(address)

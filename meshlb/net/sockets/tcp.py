@@ -97,6 +97,32 @@ _FREEBIND: Final = {
 }
 """IP_FREEBIND (ip(7)) and IPV6_FREEBIND, which Python does not define."""
 
+_TENTATIVE: Final = 0x40
+_DAD_FAILED: Final = 0x08
+"""Flags of an IPv6 address, from <linux/if_addr.h>."""
+
+NO_SUCH_ADDRESS: Final = "this machine has no such address"
+
+
+def can_bind(address: Address) -> bool:
+    """Return whether the kernel allows binding this address, at any port."""
+    try:
+        with socket.socket(family_of(address.host), socket.SOCK_DGRAM) as sock:
+            sock.bind((address.host, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
+
+
+def is_tentative(host: str) -> bool:
+    """Return whether `host` is an IPv6 address that awaits duplicate address detection here."""
+    with contextlib.suppress(OSError):
+        digits = socket.inet_pton(socket.AF_INET6, host).hex().encode()
+        with open("/proc/thread-self/net/if_inet6", "rb") as lines:
+            flags = (int(line.split()[4], 16) for line in lines if line.startswith(digits))
+            return any(each & (_TENTATIVE | _DAD_FAILED) == _TENTATIVE for each in flags)
+    return False
+
 
 def address_of(sock: socket.socket) -> Address:
     """Return the address that an Internet socket is bound to."""
@@ -105,12 +131,16 @@ def address_of(sock: socket.socket) -> Address:
 
 
 def _bind(
-    kind: socket.SocketKind, address: Address, *, floats: bool = False, shares_port: bool = False
+    kind: socket.SocketKind,
+    address: Address,
+    *,
+    may_be_absent: bool = False,
+    shares_port: bool = False,
 ) -> socket.socket:
     """Return a non-blocking socket that is bound and does not listen yet; the caller owns it.
 
-    With `floats` the machine need not have the address yet. With `shares_port` the socket may share
-    its port with others, see `meshlb.net.sockets.shared_ports`.
+    With `may_be_absent` the machine need not have the address yet. With `shares_port` the socket
+    may share its port with others, see `meshlb.net.sockets.shared_ports`.
 
     Raises:
         ListenError: the address cannot be bound; the message says why.
@@ -125,8 +155,9 @@ def _bind(
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if sock.family is socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        if floats:
-            sock.setsockopt(*_FREEBIND[sock.family], 1)
+        if may_be_absent or is_tentative(address.host):
+            with contextlib.suppress(OSError):  # Some sandboxes lack the option.
+                sock.setsockopt(*_FREEBIND[sock.family], 1)
         if shares_port:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         sock.bind((address.host, address.port))
@@ -136,7 +167,7 @@ def _bind(
         if error.errno == errno.EACCES:
             reason += "; a port below 1024 needs CAP_NET_BIND_SERVICE"
         elif error.errno == errno.EADDRNOTAVAIL:
-            reason = "this machine has no such address"
+            reason = NO_SUCH_ADDRESS
         raise ListenError(f"cannot listen on {address}: {reason}") from error
     return sock
 

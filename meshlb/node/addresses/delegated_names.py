@@ -51,6 +51,7 @@ class DelegatedNames:
         why_closed: Callable[[], str],
         lacks: Callable[[], str],
         texts: Callable[[], Mapping[str, Sequence[str]]] = dict,
+        absent: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         """Store the dependencies, and create the name server if the settings have one.
 
@@ -62,6 +63,7 @@ class DelegatedNames:
             why_closed: returns why this node accepts no clients; empty if it does.
             lacks: returns why clients should prefer other nodes; empty if there is no reason.
             texts: returns the TXT records by name, in a new mapping after each change.
+            absent: returns the addresses that this node binds, but its machine lacks.
         """
         self.outcomes: Mapping[str, int] = {}
         if settings().dns is None:
@@ -72,7 +74,7 @@ class DelegatedNames:
 
         self._settings, self._mesh, self._sockets = settings, mesh, sockets
         self._floating, self._why_closed, self._lacks = floating, why_closed, lacks
-        self._is_leaving = False
+        self._absent, self._is_leaving = absent, False
         self._new_zones, self._texts, self._known_texts = Zones, texts, texts()
         self._made_of: DnsSettings | None = None
         self._server = NameServer(
@@ -108,7 +110,8 @@ class DelegatedNames:
             return MemberAddresses(NodeStanding.CLOSED, ())
         is_ready = self._mesh.is_quorate and not self._floating.is_away and not self._lacks()
         standing = NodeStanding.READY if is_ready else NodeStanding.SERVES
-        return MemberAddresses(standing, self._settings().client_addresses)
+        own, absent = self._settings().client_addresses, self._absent()
+        return MemberAddresses(standing, tuple(each for each in own if each not in absent))
 
     def _best(self, version: int) -> Sequence[str]:
         """Return the best addresses for clients, of IPv4 or IPv6."""

@@ -97,9 +97,9 @@ def _probe(pools: Iterable[Pool]) -> HealthSource:
     return Prober(pools)
 
 
-def _bind(listener: ListenerSettings, floats: bool, shares_port: bool) -> socket.socket:
+def _bind(listener: ListenerSettings, may_be_absent: bool, shares_port: bool) -> socket.socket:
     bind = bind_udp if listener.protocol == "udp" else bind_tcp
-    return bind(listener.bind, floats=floats, shares_port=shares_port)
+    return bind(listener.bind, may_be_absent=may_be_absent, shares_port=shares_port)
 
 
 def _plain(pool: PoolName, settings: BackendSettings) -> Backend:
@@ -129,8 +129,8 @@ class ProcessRole:
     bind: Callable[[ListenerSettings, bool, bool], socket.socket] = _bind
     """Returns a listener's socket, bound and non-blocking, or raises `ListenError`.
 
-    The arguments say whether the address floats, and whether the port is shared with a socket that
-    is about to leave it.
+    The arguments say whether the address may be absent, and whether the port is shared with a
+    socket that is about to leave it.
     """
 
     number: int = 0

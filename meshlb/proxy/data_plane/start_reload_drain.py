@@ -33,6 +33,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.binds import may_be_absent
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
@@ -258,7 +259,7 @@ class DataPlane:
                 limits = self.limits.plan(contested(self._settings.listeners))
                 for settings in self._settings.listeners:
                     sock = self._given.pop(settings.name, None) or self._role.bind(
-                        settings, self._settings.floats(settings.bind), False
+                        settings, True, False
                     )
                     pools = self._pools_of(settings, limits)
                     self.listeners.current.append(self._make_listener(settings, sock, pools))
@@ -351,7 +352,8 @@ class DataPlane:
         for sock in self._given.values():
             if listener.scope and address_of(sock) == listener.bind:
                 return sock.dup()
-        return self._role.bind(listener, settings.floats(listener.bind), shares)
+        is_known = may_be_absent(listener.bind, self._settings, settings)
+        return self._role.bind(listener, is_known, shares)
 
     def _close_given(self) -> None:
         while self._given:
