@@ -55,6 +55,7 @@ EXPLAINED = re.compile(
 
 # Modules that no test file of their own folder imports, and where they are tested instead.
 UNMIRRORED = {
+    "meshlb/cli/fips_mode.py": "tests/peers/test_machine_policy.py",
     "meshlb/monitoring/facts/room_survey.py": "tests/peers/test_following_pins.py",
     "meshlb/node/rooms.py": "tests/peers/test_following_pins.py",
     "meshlb/tunnel/room_census.py": "tests/peers/test_following_pins.py",

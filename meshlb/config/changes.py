@@ -13,13 +13,20 @@ from typing import Any, Final
 from meshlb.config import paths
 from meshlb.config.paths import OptionPath
 from meshlb.config.redaction import redact
-from meshlb.config.schema import BackendSettings, ListenerSettings, PoolSettings, Settings, Table
+from meshlb.config.schema import (
+    BackendSettings,
+    ListenerSettings,
+    PoolSettings,
+    Settings,
+    Table,
+    binds_of,
+)
 from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.config.schema.node import AdminTokenSettings
 from meshlb.config.schema.sites import Site, Sites, differing, patched, split_key
 from meshlb.config.values.kinds import ValueKind
 from meshlb.config.values.pool_weights import PoolWeights
-from meshlb.model import PoolName
+from meshlb.model import Address, PoolName
 from meshlb.records import dataclass
 
 CHANGEABLE: Final[tuple[OptionPath, ...]] = (
@@ -276,3 +283,13 @@ def _shown(name: str, value: Any) -> str:
             return f"{value}B"
         case _:
             return redact(str(value))
+
+
+def may_be_absent(address: Address, old: Settings, new: Settings) -> bool:
+    """Return whether a change of settings may bind `address` although the machine lacks it.
+
+    Any other absent address is probably mistyped, so the change is refused.
+    """
+    return new.floats(address) or any(
+        each.host == address.host and not old.floats(each) for each, _ in binds_of(old)
+    )

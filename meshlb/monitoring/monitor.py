@@ -32,11 +32,11 @@ from meshlb.monitoring.messages.webhook import Webhook
 from meshlb.monitoring.pool_views import PoolViews
 from meshlb.monitoring.prometheus.exposition import collect
 from meshlb.monitoring.prometheus.metrics import FAMILIES, numbers
-from meshlb.monitoring.rules.absent_addresses import of_absent_addresses
 from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.left_behind import LeftBehind
 from meshlb.monitoring.rules.stickiness import of_split_rooms, of_stickiness
 from meshlb.monitoring.rules.tracing import of_tracing
+from meshlb.monitoring.rules.unserved import of_absent_addresses
 from meshlb.monitoring.status import member_views, status_view, sync_views, unserved_at
 from meshlb.monitoring.views import EventView, FindingView, MemberView, StatusView
 

@@ -6,22 +6,30 @@ changed the address of a socket, the socket is closed and a new one is bound. Wh
 addresses overlap, the new socket shares the port with that of the earlier process, which may yet
 resume.
 
-A node that starts also binds the addresses that its machine lacks, see `absent_addresses`. An
-upgrade refuses such an address only if it is new, as it is then probably mistyped.
+Also owns the addresses that a machine gets late: by DHCP, from a VPN, when a port gets its link, or
+after IPv6 duplicate address detection. Their sockets are bound like those at floating addresses, so
+the kernel serves them once they appear. An upgrade refuses an absent address only if it is new, as
+it is then probably mistyped.
 """
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from socket import AF_UNIX, SOCK_DGRAM, SOCK_STREAM, SocketKind, socket
+from typing import Final
+
+import structlog
+import trio
 
 from meshlb.admin.listening import AdminSocket
 from meshlb.cluster.transport.datagrams import bind_ports
 from meshlb.config import Settings, UnixPath
+from meshlb.config.changes import may_be_absent
+from meshlb.config.schema import binds_of
 from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.errors import ListenError
 from meshlb.model import Address
 from meshlb.net.fd_passing import Parcel
-from meshlb.net.sockets.binds import binds_of, may_be_absent, missing_addresses
 from meshlb.net.sockets.shared_ports import port_shared
 from meshlb.net.sockets.tcp import (
     BACKLOG_CONNECTIONS,
@@ -29,9 +37,15 @@ from meshlb.net.sockets.tcp import (
     address_of,
     bind_tcp,
     bind_udp,
+    can_bind,
     describe,
     is_tentative,
 )
+
+FRESH_S: Final = 1.0
+"""How long the kernel's answer is used, because each DNS query needs it."""
+
+log = structlog.get_logger()
 
 
 def try_out(settings: Settings) -> None:
@@ -62,6 +76,54 @@ def unusable_new_ports(old: Settings, new: Settings) -> Iterator[str]:
                 bind(address, may_be_absent=may_be_absent(address, old, new)).close()
             except ListenError as error:
                 yield str(error)
+
+
+def missing_addresses(settings: Settings) -> list[str]:
+    """Return the addresses that this machine does not have, or may not use yet.
+
+    Floating addresses are left out: they arrive once the node runs, and its listeners can be bound
+    to them before.
+    """
+    hosts = {address.host: address for address, _ in binds_of(settings)}
+    hosts = {host: address for host, address in hosts.items() if not settings.floats(address)}
+    return [host for host, at in hosts.items() if not (at.is_wildcard or can_bind(at))]
+
+
+class AbsentAddresses:
+    """Asks the kernel on demand, and logs each change."""
+
+    def __init__(self, settings: Callable[[], Settings]) -> None:
+        """Look for the first time; `settings` returns those in force."""
+        self._settings, self._stale_at = settings, -math.inf
+        self._hosts: tuple[str, ...] = ()
+        self.hosts()
+
+    def hosts(self) -> tuple[str, ...]:
+        """Return the absent addresses, without floating ones."""
+        if (now := trio.current_time()) >= self._stale_at:
+            self._stale_at = now + FRESH_S
+            before, self._hosts = self._hosts, tuple(missing_addresses(self._settings()))
+            if self._hosts != before:
+                self._report()
+        return self._hosts
+
+    def why_unreachable(self) -> str:
+        """Return why no listener can get clients; empty if one can."""
+        if absent := self.hosts():
+            hosts = {each.bind.host for each in self._settings().listeners}
+            if hosts and hosts.issubset(absent):
+                return f"this machine lacks the listeners' address {', '.join(sorted(hosts))}"
+        return ""
+
+    def _report(self) -> None:
+        if not self._hosts:
+            log.info("this machine has all addresses to listen on")
+            return
+        log.warning(
+            "waiting until this machine has the addresses to listen on",
+            missing=[*self._hosts],
+            reason=f"{NO_SUCH_ADDRESS}; if it is mistyped, correct `bind`",
+        )
 
 
 class ListeningSockets:

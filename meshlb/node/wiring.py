@@ -47,7 +47,6 @@ from meshlb.monitoring.history_files import keep_events, restore_events
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
-from meshlb.node.addresses.absent_addresses import AbsentAddresses
 from meshlb.node.addresses.delegated_names import DelegatedNames
 from meshlb.node.addresses.floating_addresses import client_ports, floating_addresses
 from meshlb.node.backend_usage import BackendUsage
@@ -56,7 +55,7 @@ from meshlb.node.config.certificate_watch import CertificateWatch
 from meshlb.node.config.reloading import Reloader, ReloadFailure
 from meshlb.node.config.warnings import advise, watch_dates
 from meshlb.node.kubernetes import NodeKubernetes
-from meshlb.node.listening import ListeningSockets
+from meshlb.node.listening import AbsentAddresses, ListeningSockets
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
 from meshlb.node.readiness import why_closed, why_not_ready, why_unfit
@@ -223,8 +222,7 @@ class Node:
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
         self.certificate_watch = CertificateWatch(self.reloader)
-        self.absent = AbsentAddresses(lambda: self.reloader.settings)
-        self.names = self._new_names()
+        self.absent, self.names = AbsentAddresses(lambda: self.reloader.settings), self._new_names()
         self.earlier_outcomes = parts.state.port_outcomes or {}
         self.pushing, self.upgrades_on_request = self._new_pushing(values), self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
@@ -467,7 +465,7 @@ class Node:
             self.mesh,
             self.parts.listening.dns,
             floating=self.addresses,
-            absent=self.absent.hosts,
+            absent=lambda: self.absent.hosts(),
             texts=self.certificates.text_records,
             why_closed=lambda: why_closed(self.mesh, self.serving),
             lacks=lambda: self.lacks() or self.why_unfit(),

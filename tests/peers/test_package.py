@@ -159,6 +159,7 @@ def test_what_is_installed_again_is_as_its_operator_left_it(
     configure(machine, ('"0.0.0.0:80"', '"10.77.0.99:80"'))
     machine.says("systemctl", "enable", "--now", "--no-block", "meshlb")
     wait_until(lambda: "10.77.0.99" in machine.output(), "it waits")
+    wait_until(lambda: machine.tries("systemctl", "is-active", "meshlb"), "it runs all the same")
     waiting = main_process(machine)
     install(machine, later_version(built_package(), machine.folder, "1.1"))
     wait_until(lambda: main_process(machine) not in (0, waiting), "the next program waits")

@@ -142,8 +142,7 @@ def _is_active() -> bool:
 def _check_ports(settings: "Settings") -> None:
     """Refuse addresses that this machine does not have, and ports that are in use."""
     from meshlb.errors import ListenError
-    from meshlb.net.sockets.binds import missing_addresses
-    from meshlb.node.listening import try_out
+    from meshlb.node.listening import missing_addresses, try_out
 
     try:
         try_out(settings)

@@ -20,11 +20,12 @@ from meshlb.config import Settings, load
 from meshlb.config.drafts import DraftPath
 from meshlb.config.file import ConfigFile
 from meshlb.config.loader import read_content
+from meshlb.config.schema import binds_of
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
-from meshlb.net.sockets.binds import binds_of, missing_addresses
 from meshlb.net.sockets.tcp import can_bind
+from meshlb.node.listening import missing_addresses
 from meshlb.text.saved_files import text_of
 
 

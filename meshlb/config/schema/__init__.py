@@ -7,7 +7,8 @@ that involve several options. Opens no socket, and no file except error pages, w
 of the settings (see `config.values.error_pages`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from socket import SOCK_DGRAM, SOCK_STREAM, SocketKind
 from types import MappingProxyType
 from typing import Annotated, NamedTuple
 
@@ -176,3 +177,19 @@ class Settings(Table):
         if self.dns is None or self.dns.addresses or self.cluster is None:
             return () if self.dns is None else self.dns.addresses
         return ((self.cluster.advertise or self.cluster.bind).host,)
+
+
+def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
+    """Yield each address that a node binds, with the type of its socket."""
+    if settings.cluster is not None:
+        yield settings.cluster.bind, SOCK_STREAM
+        yield settings.cluster.bind, SOCK_DGRAM
+    for bind in () if settings.dns is None else settings.dns.bind:
+        yield bind, SOCK_STREAM
+        yield bind, SOCK_DGRAM
+    if settings.redis_clients is not None:
+        yield settings.redis_clients.bind, SOCK_STREAM
+    if isinstance(settings.admin.bind, Address):
+        yield settings.admin.bind, SOCK_STREAM
+    for listener in settings.listeners:
+        yield listener.bind, SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM

@@ -8,8 +8,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
+from meshlb.config.schema import Settings, binds_of
 from meshlb.model import BackendState
-from meshlb.monitoring.findings.finding import ERROR, Finding, Trouble
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
 from meshlb.monitoring.views import BackendView, DiscoveryView, FloatingAddressView, iso_time
 
 if TYPE_CHECKING:  # Commands start sooner without these.
@@ -70,6 +71,13 @@ UNROUTED: Final = Trouble(
     detail="no route matches their requests; {count:,} {requests} got 404, none was routed",
 )
 """This is reported only in an outage, because scanners cause it."""
+ADDRESS_ABSENT: Final = Trouble(
+    "address_absent",
+    ERROR,
+    "{host}",
+    text="The machine does not have the address {host}",
+    detail="nobody can reach {binds} until it appears; check the network port, or correct `bind`",
+)
 
 
 def why_pool(
@@ -179,3 +187,11 @@ def why_node(
         yield LISTENER_FULL(listener=listener, why=reason)
     for listener, count in unrouted.items():
         yield UNROUTED(listener=listener, count=count, requests="request" + "s" * (count != 1))
+
+
+def of_absent_addresses(hosts: Iterable[str], settings: Settings) -> Iterator[Finding]:
+    """Yield a finding for each absent address; a warning if only the admin API is there."""
+    for host in hosts:
+        if binds := {address for address, _ in binds_of(settings) if address.host == host}:
+            severity = WARNING if binds == {settings.admin.bind} else ERROR
+            yield ADDRESS_ABSENT(severity=severity, host=host, binds=sorted(map(str, binds)))

@@ -15,7 +15,6 @@ from typing import Final, Literal, NoReturn, Self
 
 import trio
 
-from meshlb.config.certificates.tls_policy import restricted
 from meshlb.errors import ConfigError
 from meshlb.net.tls.channel import anchor_of
 from meshlb.net.tls.client_chains import chain_of, verify_again
@@ -41,6 +40,7 @@ class MutualTls:
             ConfigError: one of them cannot be used.
         """
         from meshlb.config.certificates.loading import Authorities, load_certificate
+        from meshlb.config.certificates.tls_policy import restricted
 
         contexts = []
         for purpose in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):

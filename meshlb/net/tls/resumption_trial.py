@@ -7,7 +7,6 @@ before they are used. No socket is opened.
 import ssl
 from typing import Final
 
-from meshlb.config.certificates.tls_policy import restricted
 from meshlb.net.tls.client_sessions import ClientSession, offer_session, save_session
 
 _ROUNDS_MAX: Final = 10
@@ -15,6 +14,8 @@ _ROUNDS_MAX: Final = 10
 
 def resumes_at(begin: ssl.SSLContext, resume: ssl.SSLContext) -> bool:
     """Return whether a session of one server context can be resumed in another one."""
+    from meshlb.config.certificates.tls_policy import restricted
+
     client = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     client.check_hostname = False
     client.verify_mode = ssl.CERT_NONE

@@ -22,7 +22,6 @@ import trio
 
 from meshlb.bounded import cache
 from meshlb.config.certificates.dates import SOON, notice
-from meshlb.config.certificates.tls_policy import restricted
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
@@ -290,6 +289,7 @@ def _files_of_system_cas() -> Iterator[os.stat_result]:
 
 def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     from meshlb.config.certificates.loading import Authorities, load_certificate
+    from meshlb.config.certificates.tls_policy import restricted
 
     authorities = None if settings.ca is None else Authorities(settings.ca)
     context = restricted(_BackendContext(ssl.PROTOCOL_TLS_CLIENT), settings.min_version)

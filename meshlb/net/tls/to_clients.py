@@ -22,7 +22,6 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from meshlb.bounded import keep_newest
-from meshlb.config.certificates.tls_policy import allowed_terms, restricted
 from meshlb.config.schema import CertificateSettings, TlsSettings
 from meshlb.config.schema.client_checks import ChecksByHost, CheckTerms, terms_of
 from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
@@ -486,9 +485,10 @@ class ServerTls:
 
     def _completed(self, context: TicketContext) -> TicketContext:
         """Apply the listener's settings to a context that has its certificate."""
-        context.minimum_version = allowed_terms(
-            self._settings.min_version, is_server=True
-        ).versions[0]
+        from meshlb.config.certificates.tls_policy import allowed_terms
+
+        terms = allowed_terms(self._settings.min_version, is_server=True)
+        context.minimum_version = terms.versions[0]
         if self._protocols:
             _speak(context, self._protocols, self._compiled)
         self._check.load(context)
@@ -576,6 +576,8 @@ def _bare_context(pair: CertificateSettings) -> TicketContext:
 
 
 def _empty_context() -> TicketContext:
+    from meshlb.config.certificates.tls_policy import restricted
+
     context = restricted(TicketContext(ssl.PROTOCOL_TLS_SERVER))
     # All ciphers are good, and the client knows which one is fast on its processor.
     context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE

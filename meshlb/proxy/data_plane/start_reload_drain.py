@@ -19,7 +19,7 @@ from typing import Any
 import structlog
 import trio
 
-from meshlb.config.changes import SitesChange
+from meshlb.config.changes import SitesChange, may_be_absent
 from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.sites import split_key
 from meshlb.config.values.pool_weights import PoolWeights
@@ -33,7 +33,6 @@ from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.binds import may_be_absent
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_register import ClientRegister, ListenerClients
