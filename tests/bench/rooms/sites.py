@@ -6,6 +6,7 @@ import os
 import random
 import signal
 import tomllib
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import product
@@ -30,7 +31,7 @@ SHORT_TTL_S = 4
 INTERVALS = {**dict.fromkeys(PORTS, "30s"), "app": "1s"}
 
 
-class Site:
+class Site(ABC):
     """The nodes of one proxy. `ORDERS` has its words for what an operator can do with s1."""
 
     ORDERS: ClassVar[Mapping[str, str]]
@@ -44,11 +45,13 @@ class Site:
         self.listed: Sequence[str] = THREE
         self.spreads: dict[str, str] = {}
 
+    @abstractmethod
     def write_files(self) -> None:
-        raise NotImplementedError
+        """Write the configuration of each node, with the `listed` backends."""
 
+    @abstractmethod
     async def order(self, verb: str, room: str = "") -> None:
-        raise NotImplementedError
+        """Carry out one of the `ORDERS` for all nodes."""
 
     async def start(self) -> None:
         for backend in self.backends.values():
