@@ -27,7 +27,7 @@ DEMO_ARGS    ?=
 unexport PYTHONDONTWRITEBYTECODE
 
 # What `make bench` measures: http, https, deployed, options, bytecode, bodies, kinds, crowds, workers,
-# growth, websocket, idle_tunnels, race, sessions, visibility, join, restart, crash,
+# growth, websocket, idle_tunnels, rooms, room_costs, race, sessions, visibility, join, restart, crash,
 # replacement, upgrades, stored, backup, losses, express, latency, sites, addresses, acme, limits,
 # limited, ingresses, memory, overload, pause, functions or start.
 BENCH      ?= http
