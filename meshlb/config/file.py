@@ -120,6 +120,9 @@ class ConfigFile:
         except OSError:  # The folder is read-only, the owner would change, or it is a mount.
             descriptor = os.open(target, os.O_WRONLY)
             with os.fdopen(descriptor, "wb") as file:
+                spare = {self._pending: NewFile(content, 0o600)}
+                with suppress(OSError), drafts(self._pending, spare) as made:
+                    made.commit()  # If a power cut tears the file, `recover` writes it again.
                 file.write(content)
                 file.truncate()
                 file.flush()

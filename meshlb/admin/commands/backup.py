@@ -1,13 +1,14 @@
 """Lists pins for a backup, and makes them again. Must not know HTTP or files."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
-from meshlb.errors import AdminError, NoQuorumError
+from meshlb.errors import AdminError, NoQuorumError, StoreError
 from meshlb.model import KeySource, SessionKey
 from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedCluster, SavedPin
 
@@ -135,4 +136,17 @@ async def claim_pins(node: "Node", proposals: Sequence[Proposal]) -> int:
             nursery.start_soon(claim_next)
     if refusal:
         raise AdminError(503, "not_ready", refusal)
+    await _flush_pins(node)
     return made
+
+
+async def _flush_pins(node: "Node") -> None:
+    """Wait for this node's disk, because nobody repeats a restore that has succeeded."""
+
+    def flush() -> None:
+        with suppress(StoreError):  # The periodic flush retries, and reports it.
+            node.store.sync()
+
+    node.store.commit()
+    node.mesh.disk.submit("restored pins", flush)
+    await node.mesh.disk.wait()

@@ -15,7 +15,7 @@ from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import IncompleteChangeError
 from meshlb.cli.options import token_in, with_own_certificate
 from meshlb.cli.setup.joining import init_from
-from meshlb.cli.setup.new_node import is_service
+from meshlb.cli.setup.new_node import has_node, is_service
 from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
 from meshlb.config import load
 from meshlb.errors import ConfigError
@@ -44,9 +44,10 @@ def first_node(
     files: InvitationFiles | None, folder: Path, address: str | None, client: AdminClient
 ) -> AdminClient:
     """Start a node with these files, unless `folder` has one; return a client for that node."""
-    if os.path.exists(folder / CONFIG):
-        sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
-        return client if ParameterSource.COMMANDLINE in sources else _client_of(folder) or client
+    sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
+    is_typed = ParameterSource.COMMANDLINE in sources
+    if has_node(folder) or ((is_typed or files is None) and os.path.exists(folder / CONFIG)):
+        return client if is_typed else _client_of(folder) or client
     if files is None:
         raise ArchiveError(
             "this backup has no configuration; start a node with its old files, and restore there"

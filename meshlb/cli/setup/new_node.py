@@ -83,20 +83,23 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
     _start(config)
 
 
-def refuse_second(folder: Path) -> None:
-    """Complete an interrupted write, and refuse to set up a second node in `folder`.
+def has_node(folder: Path) -> bool:
+    """Complete an interrupted write, and return whether the set-up in `folder` is complete.
 
-    If systemd has not started the existing node yet, the command may continue with it.
-
-    Raises:
-        NodeRefusedError: there is a node already.
+    If systemd has not started the existing node yet, a command may continue with it.
     """
     from meshlb.config.drafts import recover
 
     config = folder / CONFIG
     with suppress(OSError):
         recover(config)
-    if os.path.exists(config) and not (is_service(config) and not _is_active()):
+    return os.path.exists(config) and not (is_service(config) and not _is_active())
+
+
+def refuse_second(folder: Path) -> None:
+    """Raise `NodeRefusedError` if `folder` already `has_node`."""
+    config = folder / CONFIG
+    if has_node(folder):
         raise NodeRefusedError(
             f"{config} already exists: this machine has a node. `meshlb invite` prints a token with"
             " which other machines can join it"
@@ -160,13 +163,23 @@ def _start(config: Path) -> None:
         click.echo(f"{config} is written; start the node with: meshlb run {config}", err=True)
         return
     start_service(config, "enable", "--now")
+    _flush_enabling()
     click.echo(f"{config} is written, and the node is started", err=True)
+
+
+def _flush_enabling() -> None:
+    """Flush the link that starts the node at boot, which `systemctl` leaves in the cache."""
+    from meshlb.store.files import flush_names
+
+    with suppress(OSError):
+        flush_names(Path("/etc/systemd/system/multi-user.target.wants"))
 
 
 def disable_service() -> bool:
     """Keep a node that is leaving from starting again, and wait for its end; False if refused."""
     if subprocess.run(["systemctl", "--quiet", "--no-ask-password", "disable", UNIT]).returncode:
         return False
+    _flush_enabling()
     deadline = time.monotonic() + START_S_MAX
     while _is_active() and time.monotonic() < deadline:
         time.sleep(0.2)

@@ -1,5 +1,6 @@
 """The file of a node is replaced as a whole, and stays what it was to others."""
 
+import errno
 import os
 import stat
 from pathlib import Path
@@ -74,6 +75,32 @@ def test_a_file_in_a_read_only_folder_is_overwritten_in_place(file: ConfigFile) 
     about = (folder / "shop.toml").stat()
     assert file.path.read_bytes() == b"new"
     assert (about.st_uid, about.st_gid, stat.S_IMODE(about.st_mode)) == (0, 7946, 0o664)
+
+
+def test_a_file_that_was_torn_while_it_was_overwritten_is_completed(file: ConfigFile) -> None:
+    rename, flush, target = os.replace, os.fsync, file.path.stat()
+
+    def as_for_a_mount(old: str, new: str, **folders: int) -> None:
+        if new == "shop.toml":
+            raise OSError(errno.EBUSY, "it is a mount")
+        rename(old, new, **folders)
+
+    def lose_power(descriptor: int) -> None:
+        if os.path.samestat(os.fstat(descriptor), target):
+            os.ftruncate(descriptor, 1)
+            os._exit(0)
+        flush(descriptor)
+
+    if (pid := os.fork()) == 0:
+        try:
+            os.replace, os.fsync = as_for_a_mount, lose_power
+            file.replace(b"new")
+        finally:
+            os._exit(1)
+    os.waitpid(pid, 0)
+    assert file.path.read_bytes() == b"n"
+    file.recover()
+    assert file.path.read_bytes() == b"new"
 
 
 def test_a_copy_never_takes_the_place_of_another_one(file: ConfigFile, tmp_path: Path) -> None:
