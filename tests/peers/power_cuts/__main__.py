@@ -20,9 +20,13 @@ from meshlb.files.memory_files import SHARED_MEMORY
 from tests.peers.harness import backends
 from tests.peers.harness.child import PYTHON, REPOSITORY, Child
 from tests.peers.harness.loaded import Loader
+from tests.peers.power_cuts import chores, life
 from tests.peers.power_cuts.cuts import AIMS, Cut, Outcome, draw, judge
 from tests.peers.power_cuts.disk import MKFS_OPTIONS, RecordedDisk, probe, run
-from tests.peers.power_cuts.life import PHASES, Site
+
+PHASES = *life.PHASES, *chores.PHASES
+CHORES = "chores"
+"""In place of a value of `flush`: the recording of an operator's commands, with the default."""
 
 SKIPPED = 77
 """The exit status if this machine lacks something."""
@@ -40,12 +44,17 @@ def options() -> argparse.Namespace:
     add("--file-system", nargs="+", choices=kinds, default=kinds)
     add("--flush", nargs="+", choices=flushes, default=flushes, help="the node's option")
     add("--phase", nargs="+", choices=PHASES, default=PHASES, help="cut only in these")
+    add("--aim", nargs="+", choices=AIMS, default=AIMS, help="cut only at such flushes")
     add("--pins", type=int, default=24_000, help="in traffic; the default fills the journal")
     add("--lag", type=float, default=1.5, help='the "last second" with its flush, in seconds')
     add("--isolated", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
+    if not {*given.phase} & {*life.PHASES}:
+        given.flush = []
+    if {*given.phase} & {*chores.PHASES}:
+        given.flush = [*given.flush, CHORES]
     if given.cuts < len(given.file_system) * len(given.flush):
-        parser.error("--cuts must be at least 1 for each file system and value of --flush")
+        parser.error("--cuts must be at least 1 for each recording")
     return given
 
 
@@ -66,15 +75,22 @@ def trial(
     scratch, seed = Path(tempfile.mkdtemp(dir=SHARED_MEMORY)), f"{given.seed} {kind} {flush}"
     disk = RecordedDisk(kind, folder / "disk", scratch)
     backends.start(servers := [backends.nginx(name, folder) for name in ("s1", "s2", "s3")])
-    site = Site(folder, servers, flush, seed)
-    print(f'recording on {kind} with flush = "{flush}"')
-    with disk.recording():
-        site.live(given.pins)
-    pins, changes = len(site.visitors.pins), site.writer.confirmed
-    print(f"{len(disk.flushes)} flushes, for {pins} pins and {changes} changes of values")
-    assert changes, "the node has confirmed no value"
+    phases = [each for each in given.phase if (each in chores.PHASES) == (flush == CHORES)]
+    print(f"recording {folder.name}")
+    if flush == CHORES:
+        site = chores.Operator(folder, servers, phases)
+        with disk.recording():
+            site.live()
+        print(f"{len(disk.flushes)} flushes")
+    else:
+        site = life.Site(folder, servers, flush, seed)
+        with disk.recording():
+            site.live(given.pins)
+        pins, changes = len(site.visitors.pins), site.writer.confirmed
+        print(f"{len(disk.flushes)} flushes, for {pins} pins and {changes} changes of values")
+        assert changes, "the node has confirmed no value"
     lag_s = given.lag if flush == "second" else 0.0
-    for cut in draw(disk.flushes, site, given.phase, count, Random(seed)):
+    for cut in draw(disk.flushes, site, phases, given.aim, count, Random(seed)):
         disk.cut(cut.number, cut.kept, scratch / "left")
         with disk.mounted(scratch / "left"):
             at = disk.flushes[cut.number].at
@@ -82,6 +98,8 @@ def trial(
         if outcome.failure:
             disk.cut(cut.number, cut.kept, folder / f"flush-{cut.number}.image")
         yield cut, outcome
+    if flush == CHORES:
+        site.close()
     shutil.rmtree(scratch)
 
 

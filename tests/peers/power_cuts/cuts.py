@@ -7,16 +7,20 @@ from typing import NamedTuple
 
 from redis import RedisError
 
+from tests.peers.power_cuts import chores
 from tests.peers.power_cuts.disk import Block, Flush
 from tests.peers.power_cuts.life import PHASES, Site
 
-AIMS = "LMDB", "bridge", "any"
+AIMS = "LMDB", "bridge", "files", "config", "end", "any"
 
 BRIDGE_MARK = b"brdg"
 """How the generations of `journal.bridge` begin, in that file and in the tables."""
 
 BRIDGE_REACH = 5
 """So many flushes before and after one with that mark belong to the switch of journals."""
+
+MARKS = {"files": b".meshlb-", "config": b"# A long file has several blocks.\n"}
+"""The names of drafts, as in folders and in the file system's journal; and a pushed file."""
 
 TURNS = (
     ("traffic", "LMDB"),
@@ -25,6 +29,8 @@ TURNS = (
     ("traffic", "any"),
     ("traffic", "bridge"),
     ("traffic", "any"),
+    ("push", "config"),
+    *((phase, aim) for aim in ("end", "files", "any", "files") for phase in chores.PHASES[::-1]),
 )
 """The phases and aims take turns, because nearly all flushes are those of journals in traffic."""
 
@@ -46,28 +52,42 @@ class Outcome(NamedTuple):
 
 
 def draw(
-    flushes: Sequence[Flush], site: Site, phases: Sequence[str], count: int, chance: Random
+    flushes: Sequence[Flush],
+    site: Site | chores.Operator,
+    phases: Sequence[str],
+    aims: Sequence[str],
+    count: int,
+    chance: Random,
 ) -> list[Cut]:
     """Return cuts in the order of time; a flush repeats only when its turn has no other left."""
     choices = {}
-    for phase, aim in dict.fromkeys(turn for turn in TURNS if turn[0] in phases):
+    for phase, aim in dict.fromkeys(
+        turn for turn in TURNS if turn[0] in phases and turn[1] in aims
+    ):
         numbers = [
             number
             for number, flush in enumerate(flushes)
-            if site.phase_at(flush.at) == phase and _is_target(aim, flushes, number)
+            if site.phase_at(flush.at) == phase and _is_target(aim, flushes, number, site)
         ]
         if numbers:
             choices[phase, aim] = cycle(chance.sample(numbers, len(numbers)))
         else:
             print(f"no flush for the aim {aim} in the phase {phase}")
     cuts, turns = [], cycle(turn for turn in TURNS if turn in choices)
-    for _ in range(count):
+    for _ in range(count if choices else 0):
         number = next(choices[turn := next(turns)])
-        cuts.append(Cut(number, *turn, _some_of(flushes[number].blocks, chance)))
+        kept = [] if turn[1] == "end" else _some_of(flushes[number].blocks, chance)
+        cuts.append(Cut(number, *turn, kept))
     return sorted(cuts)
 
 
-def _is_target(aim: str, flushes: Sequence[Flush], number: int) -> bool:
+def _is_target(
+    aim: str, flushes: Sequence[Flush], number: int, site: Site | chores.Operator
+) -> bool:
+    if aim == "end":
+        return any(flushes[number - 1].at < at <= flushes[number].at for at in site.ended_at)
+    if aim in MARKS:
+        return any(MARKS[aim] in block.content for block in flushes[number].blocks)
     if aim == "bridge":
         near = flushes[max(0, number - BRIDGE_REACH) : number + BRIDGE_REACH + 1]
         return any(BRIDGE_MARK in block.content for flush in near for block in flush.blocks)
@@ -80,9 +100,14 @@ def _some_of(blocks: list[Block], chance: Random) -> list[Block]:
     return chance.choice([blocks[:size], blocks[size:], scattered, scattered])
 
 
-def judge(site: Site, cut_at: float, *, pins_lag_s: float, values_lag_s: float) -> Outcome:
+def judge(
+    site: Site | chores.Operator, cut_at: float, *, pins_lag_s: float, values_lag_s: float
+) -> Outcome:
     """Start the nodes on the mounted disk; they may lack only what is younger than the lags."""
     try:
+        if isinstance(site, chores.Operator):
+            site.resume(cut_at)
+            return Outcome()
         pin_at, value_at = site.first_losses(cut_at)
     except (AssertionError, OSError, RedisError) as error:
         return Outcome(" ".join(repr(error).split())[-400:], is_usable=False)

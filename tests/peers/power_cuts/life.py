@@ -129,6 +129,10 @@ class Site:
         for node in self._mesh.nodes:
             node.kill()
             end_successors(node.folder)
-        for table in SHARED_MEMORY.glob("meshlb-*"):  # The command has its own /dev/shm.
-            with suppress(FileNotFoundError):
-                table.unlink()
+        lose_shared_memory()
+
+
+def lose_shared_memory() -> None:
+    for table in SHARED_MEMORY.glob("meshlb-*"):  # The command has its own /dev/shm.
+        with suppress(FileNotFoundError):
+            table.unlink()
