@@ -94,12 +94,15 @@ class BuildExt(build_ext):
 
 wanted = os.environ.get("MESHLB_NATIVE") or os.environ.get("MESHLB_COMPILE")
 
+# On ARM a `char` is unsigned, and `a * b + c` is rounded once where Python rounds it twice.
+AS_ON_X86 = ["-fsigned-char", "-ffp-contract=off"]
+
 fast_path = Extension(
     "meshlb.proxy._fast_path",
     sorted(glob("meshlb/proxy/native/**/*.c", recursive=True)),
     depends=sorted(glob("meshlb/proxy/native/**/*.h", recursive=True)),
     define_macros=[("NDEBUG", None)],
-    extra_compile_args=["-O2", "-fvisibility=hidden", "-Wall", "-Wextra"],
+    extra_compile_args=["-O2", "-fvisibility=hidden", "-Wall", "-Wextra", *AS_ON_X86],
     optional=wanted != "1",
 )
 

@@ -12,6 +12,12 @@ without a message or a lock; it is aligned and written as a whole. The numbers a
   their sum;
 - the memory and the disk that the buffered bodies of each worker take.
 
+Only the numbers about the store depend on each other. The member writes the store, its changes, the
+moves of keys, and the moves of all keys, in this order; a worker reads them in the opposite one. So
+it never remembers an old pin under a new number, which would keep a session at its former backend.
+`meshlb.net.memory_order` holds the processor to that. All other numbers stand alone, or are read
+only after a message from their writer.
+
 Must not know the settings of pools, nor sockets.
 """
 
@@ -26,6 +32,7 @@ import trio
 from meshlb.core.affinity.table import MOVES_COUNTERS
 from meshlb.files.memory_files import memory_file
 from meshlb.model import BackendId, BackendName, PoolName
+from meshlb.net.memory_order import ordered
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferUsage
 
 WORKERS_MAX: Final = 256
@@ -68,6 +75,7 @@ class Scoreboard:
         self._cells = whole[_HEADER_BYTES:_MOVES_AT].cast("i")
         self._moves = whole[_MOVES_AT:_BUFFERS_AT].cast("Q")
         self._buffers = whole[_BUFFERS_AT:].cast("Q")
+        self._ordered_numbers, self._ordered_moves = ordered(self._numbers), ordered(self._moves)
 
     @classmethod
     def make(cls) -> Self:
@@ -90,18 +98,18 @@ class Scoreboard:
 
     def changes(self) -> int:
         """Return how often the store was written."""
-        return self._numbers[_CHANGES]
+        return self._ordered_numbers[_CHANGES]
 
     def note_write(self, committed: bool, moves: memoryview, moved: set[int]) -> None:
         """Note a write to the member's store, or a failed one; see `Buckets`, and clear `moved`."""
         if committed:
-            self._numbers[_CHANGES] += 1
+            self._ordered_numbers[_CHANGES] += 1
         else:
-            self._numbers[_DEGRADED] = 1
+            self._ordered_numbers[_DEGRADED] = 1
         for place in moved:
             self._moves[place] = moves[place]
         moved.clear()
-        self._moves[0] = 0 if self.is_degraded() else moves[0]
+        self._ordered_moves[0] = 0 if self.is_degraded() else moves[0]
 
     @property
     def moves(self) -> memoryview:
@@ -110,13 +118,13 @@ class Scoreboard:
 
     def is_degraded(self) -> bool:
         """Return whether some pins are only in the member's memory, not in the store."""
-        return self._numbers[_DEGRADED] != 0
+        return self._ordered_numbers[_DEGRADED] != 0
 
     def set_degraded(self, degraded: bool) -> None:
         """Set whether some pins are only in the member's memory."""
-        self._numbers[_DEGRADED] = degraded
+        self._ordered_numbers[_DEGRADED] = degraded
         if degraded:
-            self._moves[0] = 0
+            self._ordered_moves[0] = 0
 
     def readers(self) -> int:
         """Return the reader table that the member uses; 0 if it does not say."""

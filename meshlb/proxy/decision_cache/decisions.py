@@ -20,6 +20,7 @@ from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
 from meshlb.model import KeySource
 from meshlb.native import c_struct
+from meshlb.net.memory_order import ordered
 from meshlb.proxy.plans.facts import READERS, Fact, Piece, fact_of_rule, key_template
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.routing.route import Route
@@ -254,6 +255,7 @@ class Decisions:
     head_bytes_max: int
 
     __slots__ = (
+        "_ordered_moves",
         "answers",
         "closes",
         "cookie_names",
@@ -279,6 +281,7 @@ class Decisions:
         """Start without any decision."""
         self.use_routes(pools)
         self.has_proxies, self.head_bytes_max, self.moves = has_proxies, head_bytes_max, moves
+        self._ordered_moves = ordered(moves)
         self.sessions = Remembered(attrgetter("until"), KNOWN_SESSION_BYTES)
         self.answers = Remembered(itemgetter(0), ENTRY_BYTES)
         self.counts = memoryview(array("Q", [0] * len(Count)))
@@ -298,7 +301,7 @@ class Decisions:
 
         Only the C code has keys with issued ids, whose decisions may have an `other_place`.
         """
-        session, moves = self.sessions.get(key), self.moves
+        session, moves = self.sessions.get(key), self._ordered_moves
         if (
             session is None
             or now >= session.until

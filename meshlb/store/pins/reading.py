@@ -9,7 +9,9 @@ even the bytes are read again, so the writer has to count a commit before it tel
 Names are read in the same transaction as their record, because their numbers are reused.
 
 The rows in the journal are kept in memory, and take precedence. The journal is read before the
-transaction begins: if that still names its generation, no group was overwritten meanwhile.
+transaction begins: if that still names its generation, no group was overwritten meanwhile. The
+journal is not mapped: the kernel copies it, and each group has a checksum. On a processor that
+reorders reads, `changes` has to be a barrier, because LMDB finds its latest commit without one.
 
 For one thread only. Must not know what pins are for.
 """
