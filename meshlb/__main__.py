@@ -1,7 +1,8 @@
 """The command `meshlb`, also as `python -m meshlb`.
 
 Owns what cannot wait until the commands are imported, which takes a part of a second: signals that
-a node obeys later, settings that make imports cheaper, and the check for FIPS mode.
+a node obeys later, the request for more time to start, settings that make imports cheaper, and the
+check for FIPS mode.
 """
 
 import atexit
@@ -23,6 +24,9 @@ def main() -> None:
         if os.getpid() == 1:
             # The kernel keeps the first process of a container from what it does not handle.
             signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
+        from meshlb.net.slow_start import begin_extending
+
+        begin_extending()
     else:
         gc.set_threshold(COLLECT_AFTER)
         atexit.register(gc.freeze)  # Python would search all modules for garbage as it exits.

@@ -25,6 +25,7 @@ from meshlb.errors import WorkerError
 from meshlb.files.kept_program import child_python
 from meshlb.logs import log_output
 from meshlb.net import alarms, own_time
+from meshlb.net.slow_start import StartProgress
 
 REAP_S: Final = 2.0
 """How long a worker may take to exit after its socket has closed, and how long the kernel may take
@@ -98,8 +99,8 @@ def how(status: int) -> str:
         return f"by signal {-status}"
 
 
-LOAD_S_MAX: Final = 120.0
-"""How long a process may take to import the program, which is slow on a busy machine."""
+LOAD_S_MAX: Final = 60.0
+"""How long a process that imports the program may make no progress; then it is replaced."""
 
 FORK_S_MAX: Final = 10.0
 """How long a fork may take."""
@@ -178,10 +179,11 @@ class _Template:
         """Wait until the program is imported.
 
         Raises:
-            WorkerError: that has failed, or takes too long.
+            WorkerError: that has failed, or hangs.
         """
         if not self._is_loaded:
-            self._is_loaded = bool(await _hear(self._orders, LOAD_S_MAX))
+            progress = StartProgress(self._child.pid)
+            self._is_loaded = bool(await _hear(self._orders, LOAD_S_MAX, progress))
 
     async def fork(self) -> WorkerProcess:
         """Return a new worker; call this after `load`.
@@ -212,15 +214,24 @@ class _Template:
         await _ends_soon(self)
 
 
-async def _hear(sock: socket.socket, limit_s: float) -> bytes:
-    """Return the first message of a process: that it has imported the program, or its PID."""
-    with own_time.move_on_after(limit_s):
-        await trio.lowlevel.wait_readable(sock)
-        with contextlib.suppress(ConnectionError):
-            if heard := sock.recv(_PID.size):
-                return heard
-        raise WorkerError("cannot start a worker: its process has ended")
-    raise WorkerError(f"cannot start a worker: its process was not ready within {limit_s:g} s")
+async def _hear(
+    sock: socket.socket, limit_s: float, progress: StartProgress | None = None
+) -> bytes:
+    """Return the first message of a process: that it has imported the program, or its PID.
+
+    The limit begins again whenever `progress` has advanced within it.
+    """
+    while True:
+        with own_time.move_on_after(limit_s):
+            await trio.lowlevel.wait_readable(sock)
+            with contextlib.suppress(ConnectionError):
+                if heard := sock.recv(_PID.size):
+                    return heard
+            raise WorkerError("cannot start a worker: its process has ended")
+        if progress is None or not progress.has_advanced():
+            raise WorkerError(
+                f"cannot start a worker: its process was not ready within {limit_s:g} s"
+            )
 
 
 class Standby:

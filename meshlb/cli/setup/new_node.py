@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 UNIT: Final = "meshlb.service"
 
 START_S_MAX: Final = 120.0
-"""How long systemd may take to start the node."""
+"""How long systemd may take to stop the node, or to start one that makes no progress."""
 
 REASON_LINES: Final = 3
 """How many lines of the node's log are shown if it does not start."""
@@ -186,11 +186,31 @@ def disable_service() -> bool:
     return True
 
 
+def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
+    """Wait for as long as the node's start advances, and return whether it has succeeded."""
+    from meshlb.net.slow_start import StartProgress
+
+    progress = None
+    while True:
+        with suppress(subprocess.TimeoutExpired):
+            return systemctl.wait(START_S_MAX / 2) == 0
+        if progress is None:
+            show = ["systemctl", "show", "--property=MainPID", "--value", UNIT]
+            pid = int(subprocess.run(show, capture_output=True).stdout.strip() or 0)
+            progress = StartProgress(pid or systemctl.pid)  # The unit may still wait for others.
+            progress.has_advanced()
+        elif not progress.has_advanced():
+            return False
+
+
 def start_service(config: Path, *verb: str) -> None:
     """Start the node by `systemctl VERB`; or show the end of its log, and raise an error."""
-    with suppress(subprocess.TimeoutExpired):
-        if subprocess.run(["systemctl", *verb, UNIT], timeout=START_S_MAX).returncode == 0:
-            return
+    with subprocess.Popen(["systemctl", *verb, UNIT]) as systemctl:
+        try:
+            if _wait_for_start(systemctl):
+                return
+        finally:
+            systemctl.kill()
     log = ["journalctl", "--quiet", f"--unit={UNIT}", f"--lines={REASON_LINES}", "--output=cat"]
     with suppress(OSError):
         subprocess.run([*log, "--no-pager"], stdout=2)

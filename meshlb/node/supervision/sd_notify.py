@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-PLACE: Final = "NOTIFY_SOCKET"
+from meshlb.net.slow_start import connect_to_supervisor, end_extending, has_supervisor
 
 WATCHDOG: Final = "WATCHDOG_USEC"
 """The variable with the watchdog interval of the supervisor, in microseconds."""
@@ -27,6 +27,7 @@ _waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
 
 def tell_ready() -> None:
     """Report that the node serves clients, or has reloaded its configuration."""
+    end_extending()
     _tell("READY=1")
 
 
@@ -50,6 +51,7 @@ def tell_reloading() -> None:
 
 def tell_stopping() -> None:
     """Report that the node is stopping."""
+    end_extending()
     _tell("STOPPING=1")
 
 
@@ -58,13 +60,8 @@ async def tell_main_process(pid: int) -> None:
 
     A supervisor that notices the end of this process first would end the service.
     """
-    with contextlib.suppress(OSError), _connected() as sock:
+    with contextlib.suppress(OSError), connect_to_supervisor() as sock:
         await _send_when_possible(sock, b"MAINPID=%d" % pid)
-
-
-def has_listener() -> bool:
-    """Return whether a supervisor expects messages."""
-    return os.environ.get(PLACE, "")[:1] in ("/", "@")
 
 
 async def feed_watchdog() -> None:
@@ -80,29 +77,17 @@ async def feed_watchdog() -> None:
 
 
 def _tell(words: str) -> None:
-    if not has_listener():
+    if not has_supervisor():
         return
     if _waiting:
         _waiting.append(words.encode())
         return
-    with contextlib.suppress(OSError), _connected() as sock:
+    with contextlib.suppress(OSError), connect_to_supervisor() as sock:
         try:
             sock.send(words.encode())
         except BlockingIOError:
             _waiting.append(words.encode())
             trio.lowlevel.spawn_system_task(_tell_late)
-
-
-def _connected() -> socket.socket:
-    place = os.environ[PLACE]
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
-    sock.setblocking(False)
-    try:
-        sock.connect("\0" + place[1:] if place[0] == "@" else place)
-    except OSError:
-        sock.close()
-        raise
-    return sock
 
 
 async def _send_when_possible(sock: socket.socket, words: bytes) -> None:
@@ -116,7 +101,7 @@ async def _send_when_possible(sock: socket.socket, words: bytes) -> None:
 async def _tell_late() -> None:
     """Send the queued messages as soon as there is room."""
     try:
-        with contextlib.suppress(OSError), _connected() as sock:
+        with contextlib.suppress(OSError), connect_to_supervisor() as sock:
             while _waiting:
                 await _send_when_possible(sock, _waiting[0])
                 _waiting.popleft()

@@ -23,6 +23,7 @@ import trio
 from meshlb.files.kept_imports import package_file
 from meshlb.logs import log_output
 from meshlb.net.fd_passing import Parcel
+from meshlb.net.slow_start import has_supervisor
 from meshlb.node.supervision import sd_notify, stand_in
 from meshlb.node.upgrade.new_program import PROGRAM, NewProgram, small_program
 from meshlb.records import dataclass
@@ -171,7 +172,7 @@ class Supervision:
             self._listening.cancel()
             return Parcel("watched", {"stays": True}, [self._stand_in]), None
         here, there = _line()
-        return Parcel("watched", {"stays": not sd_notify.has_listener()}, [there]), here
+        return Parcel("watched", {"stays": not has_supervisor()}, [there]), here
 
     def take_back(self) -> None:
         """Resume after a failed handover to a new process."""
@@ -201,7 +202,7 @@ class Supervision:
             return None
         for number in orders:
             line.send(bytes([number]))
-        if not is_named and (orders or not sd_notify.has_listener()):
+        if not is_named and (orders or not has_supervisor()):
             # After a stop request, systemd no longer accepts another main process.
             return SuccessorProcess(pid, line)
         if not (is_named or _has_word(line)):
@@ -283,7 +284,7 @@ class Supervision:
         `before` becomes the main process again, unless it is 0.
         """
         assert self._nursery is not None
-        if sd_notify.has_listener():
+        if has_supervisor():
             self._main = await _ensure_main_process(os.getpid(), before=before)
             self._nursery.start_soon(self._listen, self._main, "the main process")
 

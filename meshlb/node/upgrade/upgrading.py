@@ -44,10 +44,10 @@ from meshlb import __version__
 from meshlb.config import Settings
 from meshlb.errors import HandOverError, UpgradeError
 from meshlb.net.fd_passing import Parcel, ParcelService
+from meshlb.net.slow_start import has_supervisor
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.redis_service import ABILITIES, RedisService
 from meshlb.node.serving import Serving
-from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.container import ends_its_container
 from meshlb.node.upgrade.handoff import NodeState
@@ -170,7 +170,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
                 argv,
                 {**os.environ, ENVIRONMENT: str(there.fileno())},
                 passed=there.fileno(),
-                by_launcher=sd_notify.has_listener(),
+                by_launcher=has_supervisor(),
             )
     except OSError as error:
         service.close()

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from meshlb.errors import WorkerError
+from meshlb.net.slow_start import StartProgress
 from meshlb.workers import worker_process as process_module
 from meshlb.workers.worker_process import REAP_S, Standby, how
 
@@ -174,9 +175,21 @@ async def test_an_interpreter_that_never_gets_ready_is_an_error(
     standby, mock_clock.autojump_threshold = Standby(), 0.001
     try:
         with (
-            trio.fail_after(3 * process_module.LOAD_S_MAX),
+            trio.fail_after(10 * process_module.LOAD_S_MAX),
             pytest.raises(WorkerError, match="not ready"),
         ):
             await standby.worker()
     finally:
         await standby.reap()
+
+
+async def test_an_import_that_advances_may_outlast_its_limit(monkeypatch) -> None:
+    looks = []
+    monkeypatch.setattr(process_module, "LOAD_S_MAX", 0.01)
+    monkeypatch.setattr(StartProgress, "has_advanced", lambda self: looks.append(self) or True)
+    standby = Standby()
+    try:
+        await standby.load()
+    finally:
+        await standby.reap()
+    assert len(looks) > 1

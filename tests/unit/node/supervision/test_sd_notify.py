@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshlb.net.slow_start import NOTIFY_SOCKET
 from meshlb.node.supervision.sd_notify import (
-    PLACE,
     WAITING_MAX,
     WATCHDOG,
     feed_watchdog,
@@ -29,7 +29,7 @@ def test_ready_and_stopping_are_sent_to_the_notify_socket(
     place = str(tmp_path / "n") if kind == "path" else f"@meshlb-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind("\0" + place[1:] if kind == "abstract" else place)
-        monkeypatch.setenv(PLACE, place)
+        monkeypatch.setenv(NOTIFY_SOCKET, place)
         tell_ready()
         tell_stopping()
         assert heard.recv(100) == b"READY=1"
@@ -41,7 +41,7 @@ def test_a_waiting_node_sends_its_status_and_extends_the_timeout(
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(tmp_path / "n"))
-        monkeypatch.setenv(PLACE, str(tmp_path / "n"))
+        monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
         tell_waiting("waits for rain", again_s=30)
         tell_waited()
         assert heard.recv(100) == b"STATUS=waits for rain\nEXTEND_TIMEOUT_USEC=30000000"
@@ -52,9 +52,9 @@ def test_a_waiting_node_sends_its_status_and_extends_the_timeout(
 def test_a_missing_notify_socket_is_not_an_error(
     monkeypatch: pytest.MonkeyPatch, place: str | None
 ) -> None:
-    monkeypatch.delenv(PLACE, raising=False)
+    monkeypatch.delenv(NOTIFY_SOCKET, raising=False)
     if place is not None:
-        monkeypatch.setenv(PLACE, place)
+        monkeypatch.setenv(NOTIFY_SOCKET, place)
     tell_ready()
     tell_stopping()
 
@@ -67,7 +67,7 @@ async def test_notifications_to_a_full_socket_arrive_later_in_order(
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as others,
     ):
         heard.bind(str(tmp_path / "n"))
-        monkeypatch.setenv(PLACE, str(tmp_path / "n"))
+        monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
         others.setblocking(False)
         others.connect(str(tmp_path / "n"))
         count = 0
@@ -88,7 +88,7 @@ async def test_the_watchdog_is_fed_twice_per_interval(
 ) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         heard.bind(str(tmp_path / "n"))
-        monkeypatch.setenv(PLACE, str(tmp_path / "n"))
+        monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
         await feed_watchdog()  # Nobody asks for it.
         monkeypatch.setenv(WATCHDOG, "30000000")
         with trio.move_on_after(44):
@@ -104,7 +104,7 @@ async def test_only_the_latest_messages_wait_for_a_supervisor_that_does_not_read
 ) -> None:
     with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
         await heard.bind(str(tmp_path / "n"))
-        monkeypatch.setenv(PLACE, str(tmp_path / "n"))
+        monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
         sent, received = 50 * WAITING_MAX, 0
         for _ in range(sent):
             tell_waited()
