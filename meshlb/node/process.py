@@ -28,7 +28,6 @@ from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import Parcel
 from meshlb.net.memory import keep_memory
 from meshlb.net.reactor import Reactor
-from meshlb.node.damaged_files import set_damaged_files_aside
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.serving import workers_wanted
@@ -42,7 +41,6 @@ from meshlb.node.wiring import Node, ProcessParts
 from meshlb.records import constructors
 from meshlb.store import Owner, open_pins
 from meshlb.store.directory import StoreDirectory
-from meshlb.workers.upgrade.warm_up import warm_up
 from meshlb.workers.worker_process import Standby
 
 if TYPE_CHECKING:
@@ -105,10 +103,7 @@ async def _run(
         kubernetes = NodeKubernetes(settings)
         if inheritance is not None:
             await kubernetes.prepare()
-            if workers_wanted(settings):
-                await standby.load()
-            _import_ahead(settings)
-            await warm_up()
+            await _prepare_takeover(settings, standby)
             inherited = await inheritance.claim(settings)
             settings = _latest(settings, config, NodeState.of(inherited))
             recent.inherit(NodeState.of(inherited).events)
@@ -162,6 +157,16 @@ async def _wait_to_start(settings: Settings) -> bool:
 
     cluster = ClusterOptions.of(settings.cluster)
     return await replace_damaged_stores(node.name, cluster, node.data_dir, on_wait)
+
+
+async def _prepare_takeover(settings: Settings, standby: Standby) -> None:
+    """Do the slow parts of a start while the previous process still serves."""
+    from meshlb.workers.upgrade.warm_up import warm_up
+
+    if workers_wanted(settings):
+        await standby.load()
+    _import_ahead(settings)
+    await warm_up()
 
 
 def _import_ahead(settings: Settings) -> None:
@@ -221,6 +226,8 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
         )
         try:
             if settings.node.on_unusable_store == "empty":
+                from meshlb.node.damaged_files import set_damaged_files_aside
+
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)
             try:
