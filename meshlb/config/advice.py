@@ -50,6 +50,7 @@ def _of_merged_files(settings: Settings) -> Iterator[str]:
     if settings.cluster is not None:
         yield from _other_families(settings.cluster)
     yield from _no_stickiness(settings)
+    yield from _forbidden_tls_1_2(settings)
     yield from _splits_before_login(settings)
     yield from _partners_without_old_proxy(settings)
     yield from _unmatched_zones(settings)
@@ -105,6 +106,18 @@ def _other_families(cluster: ClusterSettings) -> Iterator[str]:
                 f'cluster.{place} = "{address}": is not an {"IPv6" if is_ipv6 else "IPv4"} address '
                 "like `bind`; members cannot exchange datagrams between IPv4 and IPv6"
             )
+
+
+def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
+    for owners, tables in (("listeners", settings.listeners), ("pools", settings.pools.values())):
+        if any(each.tls is not None and each.tls.min_version == "1.2" for each in tables):
+            from meshlb.config.certificates.tls_policy import TLS_VERSIONS, allowed_terms
+
+            if TLS_VERSIONS["1.2"] not in allowed_terms(is_server=owners == "listeners").versions:
+                yield (
+                    f"tls.min_version: this machine's policy leaves {owners} only TLS 1.3; change"
+                    ' openssl.cnf, or set "1.3"'
+                )
 
 
 def _no_stickiness(settings: Settings) -> Iterator[str]:

@@ -41,6 +41,7 @@ from meshlb.net.sockets.tcp import (
     describe,
     is_tentative,
 )
+from meshlb.node.supervision import sd_notify
 
 FRESH_S: Final = 1.0
 """How long the kernel's answer is used, because each DNS query needs it."""
@@ -90,13 +91,14 @@ def missing_addresses(settings: Settings) -> list[str]:
 
 
 class AbsentAddresses:
-    """Asks the kernel on demand, and logs each change."""
+    """Asks the kernel on demand, and tells the log and the supervisor of each change."""
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
         """Look for the first time; `settings` returns those in force."""
         self._settings, self._stale_at = settings, -math.inf
         self._hosts: tuple[str, ...] = ()
-        self.hosts()
+        self._never_seen = frozenset[str]()
+        self._never_seen = frozenset(self.hosts())
 
     def hosts(self) -> tuple[str, ...]:
         """Return the absent addresses, without floating ones."""
@@ -104,18 +106,29 @@ class AbsentAddresses:
             self._stale_at = now + FRESH_S
             before, self._hosts = self._hosts, tuple(missing_addresses(self._settings()))
             if self._hosts != before:
+                self._never_seen = self._never_seen.intersection(self._hosts)
                 self._report()
         return self._hosts
 
     def why_unreachable(self) -> str:
-        """Return why no listener can get clients; empty if one can."""
-        if absent := self.hosts():
+        """Return why no listener can get clients; empty if one can.
+
+        A lost address does not count, since keepalived may bring it back only to a ready node.
+        """
+        if self._never_seen and self.hosts():
             hosts = {each.bind.host for each in self._settings().listeners}
-            if hosts and hosts.issubset(absent):
+            if hosts and hosts.issubset(self._never_seen):
                 return f"this machine lacks the listeners' address {', '.join(sorted(hosts))}"
         return ""
 
+    def close(self) -> None:
+        """Withdraw the report from the supervisor, as the next process may bind other addresses."""
+        if self._hosts:
+            sd_notify.tell_status("")
+
     def _report(self) -> None:
+        hosts = ", ".join(self._hosts)
+        sd_notify.tell_status(hosts and f"waiting until this machine has the address {hosts}")
         if not self._hosts:
             log.info("this machine has all addresses to listen on")
             return

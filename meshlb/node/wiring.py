@@ -649,6 +649,7 @@ class Node:
     def close(self) -> None:
         """Release what this membership has opened itself; call it after `run`."""
         self.addresses.close()
+        self.absent.close()
         self.store.note_wall_clock(self.mesh.clock.now(), time.time())
         if self.voting is not None:
             self.voting.close()

@@ -59,6 +59,7 @@ def node(
     log: str,
     workers: int = 0,
     more: str = "",
+    **env: str,
 ) -> Child:
     text = CONFIG.format(
         folder=folder,
@@ -71,7 +72,7 @@ def node(
     )
     (folder / "node.toml").write_text(text)
     argv = [PYTHON, "-m", "meshlb", "run", str(folder / "node.toml")]
-    started = Child("lb-1", argv, folder / "log", place=machine)
+    started = Child("lb-1", argv, folder / "log", env, place=machine)
     started.start()
     return started
 
@@ -149,7 +150,27 @@ def test_a_node_without_any_listeners_address_is_not_ready_and_leaves_when_it_is
         wait_until(lambda: "address 10.1.2.4" in http.get("/readyz").text, "it says why")
         machine.ip("address add 10.1.2.4 dev lo")
         wait_until(lambda: http.get("/readyz").is_success, "it is ready")
+        machine.ip("address delete 10.1.2.4/32 dev lo")
+        wait_until(lambda: absent(machine, tmp_path), "the loss is a finding")
+        assert http.get("/readyz").is_success
     assert late.terminate() == 0
+
+
+def test_the_supervisor_learns_which_address_is_absent(machine: Namespace, tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
+        supervisor.bind(str(tmp_path / "notify"))
+        supervisor.settimeout(PATIENCE_S)
+        node(
+            machine,
+            tmp_path,
+            web="127.0.0.1:80",
+            log="[fd00::5]:514",
+            NOTIFY_SOCKET=str(tmp_path / "notify"),
+        )
+        told = ""
+        while "READY=1" not in told:
+            told += supervisor.recv(1000).decode()
+    assert "the address fd00::5" in told
 
 
 def test_a_reload_accepts_a_tentative_address(machine: Namespace, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.core.protocols.tls.certificate_choice import ClientOffer
 from tests.fakes.certificates import Authority
 
 POLICY = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n"
@@ -85,6 +86,18 @@ def test_forbidden_ciphers_are_left_out_even_if_python_ignores_the_policy(config
 @pytest.mark.parametrize("line", ["MinProtocol = TLSv1.3", "CipherString = eNULL"])
 def test_a_policy_can_leave_only_tls_1_3(config: Path, line: str) -> None:
     assert {each[0] for each in contexts(config, line, "upstream")} == {ssl.TLSVersion.TLSv1_3}
+
+
+def test_the_loss_of_tls_1_2_is_a_warning(config: Path) -> None:
+    done = python(config.parent, POLICY + "MinProtocol = TLSv1.3", "-m", "meshlb", "check", config)
+    assert done.returncode == 0
+    assert "leaves listeners only TLS 1.3" in done.stderr
+
+
+def test_a_key_whose_ciphers_are_forbidden_is_not_chosen() -> None:
+    offer = ClientOffer(bytes.fromhex("c02cc030"), b"", bytes.fromhex("000404030401"), b"")
+    assert min("rsa", "secp256r1", key=offer.rank) == "secp256r1"
+    assert min("secp256r1", "rsa", key=offer._replace(allowed=frozenset({0xC030})).rank) == "rsa"
 
 
 def test_a_lax_policy_weakens_nothing(config: Path) -> None:

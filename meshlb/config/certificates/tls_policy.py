@@ -20,8 +20,8 @@ TLS_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv
 SERVER_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """The ciphers of TLS 1.2 that a node accepts: forward secrecy and authenticated encryption."""
 
-CLIENT_CIPHERS: Final = "ALL:!aNULL:!eNULL:!3DES:!RC4:!COMPLEMENTOFDEFAULT"
-"""The most that meshlb offers to servers, which may be old: OpenSSL's default."""
+CLIENT_CIPHERS: Final = "HIGH:!aNULL:!eNULL:!AESCCM8"
+"""The most that meshlb offers to servers, which may be old, if Python and the machine do too."""
 
 SECURITY_LEVEL_MIN: Final = 2
 """OpenSSL's level that refuses RSA keys below 2,048 bits, and signatures with SHA-1."""

@@ -385,12 +385,13 @@ class ServerTls:
             self._watch_hellos()
 
     def _watch_hellos(self) -> None:
+        self._cipher_ids = frozenset(each["id"] & 0xFFFF for each in self._default.get_ciphers())
         if (openssl := openssl_of_python()) is not None:
             self._default.kept += (openssl.watch_offers(self._default, self._note),)
 
     def _note(self, hello: Hello) -> None:
         self._is_asked_for_proof = bool(self._asked) and PROOF_OFFER in hello.protocols
-        self._offer = hello.offer
+        self._offer = hello.offer._replace(allowed=self._cipher_ids)
         if self._checks_by_host:
             self._named = hello.connection, hello.server_name.lower().rstrip(b".")
             if (check := self._check_for(self._named[1])) is not None:

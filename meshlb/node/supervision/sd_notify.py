@@ -44,6 +44,11 @@ def tell_waited() -> None:
     _tell("STATUS=")
 
 
+def tell_status(text: str) -> None:
+    """Set the line that `systemctl status` shows."""
+    _tell(f"STATUS={text}")
+
+
 def tell_reloading() -> None:
     """Report that the node is reloading its configuration, until `tell_ready`."""
     _tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")

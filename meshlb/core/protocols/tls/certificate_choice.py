@@ -49,6 +49,8 @@ class ClientOffer(NamedTuple):
     versions: bytes
     schemes: bytes
     curves: bytes
+    allowed: frozenset[int] = _RSA_CIPHERS | _ECDSA_CIPHERS
+    """The ciphers of TLS 1.2 that this machine allows; the client offers others in vain."""
 
     def rank(self, key_type: str) -> float:
         """Return the place of a key in the client's order of preference; infinite if unusable."""
@@ -59,7 +61,7 @@ class ClientOffer(NamedTuple):
         if _TLS_1_3 not in _numbers(self.versions[1:]):
             schemes = needs.schemes_1_2
             lacks_curve = self.curves and needs.curve not in (None, *_numbers(self.curves[2:]))
-            if lacks_curve or needs.ciphers_1_2.isdisjoint(_numbers(self.ciphers)):
+            if lacks_curve or (needs.ciphers_1_2 & self.allowed).isdisjoint(_numbers(self.ciphers)):
                 return math.inf
         offered = enumerate(_numbers(self.schemes[2:]))
         return next((place for place, scheme in offered if scheme in schemes), math.inf)
