@@ -4,7 +4,7 @@ Owns which tunnels an order covers, and for how long it is in force. Must not kn
 orders, nor how a WebSocket is closed (`websocket_closing`).
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
-is cut if neither comes in time. Any other tunnel has no such goodbye, and is closed at once.
+is cut if neither comes in time. Any other tunnel has no such goodbye, and is reset at once.
 Streams of events are ended too, by the proxy.
 """
 
@@ -103,7 +103,7 @@ class BackendClosing:
             times = self._due.pop(tunnel)
             try:
                 if not tunnel.terms.is_websocket:
-                    tunnel.close()
+                    tunnel.cut()
                 elif self._closing.may_ask(tunnel):
                     self._close_websocket(tunnel, times)
             except Exception:

@@ -365,8 +365,8 @@ class Tunnels:
         await self.owned.give_up_in_turns()
         await self._emptied.wait()
 
-    def close_all(self) -> None:
-        """Close every tunnel."""
+    def cut_all(self) -> None:
+        """Cut every tunnel."""
         for tunnel in self:
-            tunnel.close()
+            tunnel.cut()
         self.owned.sum_up()

@@ -147,7 +147,7 @@ class SurplusClosing:
     def _close_if_silent(self, tunnel: Tunnel) -> bool:
         if not (_is_silent(tunnel.downstream) and _is_silent(tunnel.upstream)):
             return False
-        tunnel.close()
+        tunnel.cut()
         self._tunnels.counters.tunnels_rebalanced[self._kind.value] += 1
         return True
 

@@ -8,7 +8,8 @@ the bytes move (`TunnelEnd`). Must not know what the bytes mean.
 Two `TunnelEnd`s refer to each other as `peer`. Bytes that are read from one socket are written to
 the other one immediately. While the peer has a backlog, this end is not read, which creates
 back-pressure. A FIN is forwarded once the bytes before it have been written, so a half-closed
-tunnel continues in its other direction.
+tunnel continues in its other direction. If TLS has ended without close_notify at one end, it does
+so at the other, because that alert would vouch for a stream which may be truncated.
 
 A reset must not overtake bytes either. When the connection of one end breaks, the other side gets
 all bytes that had come from there, and then a reset:
@@ -32,6 +33,7 @@ from meshlb.model import SessionKey
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor, end_failed
 from meshlb.net.sockets.tcp import acked_bytes, is_receive_queue_empty
 from meshlb.net.stream import READ_BYTES, ReactorStream, SocketChannel
+from meshlb.net.tls.channel import TlsChannel, was_cut
 from meshlb.outcomes import SILENT_S, Reason
 from meshlb.records import dataclass
 from meshlb.tunnel.opening import (
@@ -305,6 +307,9 @@ class TunnelEnd(ReactorStream):
             return
         self.tunnel.note_end(self)
         self.ended = True
+        source, sink = self._sock, self.peer._sock
+        if isinstance(sink, TlsChannel) and was_cut(source) and not self.tunnel.terms.is_websocket:
+            sink.omit_close_notify()
         self.watch_reading(False)
         if not self.peer.backlog:
             self.peer.on_drained()
@@ -651,11 +656,24 @@ class Tunnel:
         return now
 
     def close(self) -> None:
-        """Close both connections with a FIN."""
+        """Close both connections with a FIN, except one whose backlog is lost by that."""
         if self._finish():
-            self.downstream.close()
-            self.upstream.close()
+            for end in (self.downstream, self.upstream):
+                if end.backlog:
+                    end.reset_on_close()
+                end.close()
             self._end()
+
+    def cut(self) -> None:
+        """End the tunnel before its sides have, so that neither takes its stream for complete.
+
+        Only a reset tells them that. A WebSocket needs none, because it ends with a Close frame.
+        """
+        if not (self.closed or self.terms.is_websocket):
+            for end in (self.downstream, self.upstream):
+                if not end.shut:
+                    end.reset_on_close()
+        self.close()
 
     def abort(self) -> None:
         """Close both connections with a reset, because one of them has broken."""

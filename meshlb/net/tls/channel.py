@@ -279,6 +279,10 @@ class TlsChannel(socket.socket):
         super().close()
         self._tls = self.records = None
 
+    def omit_close_notify(self) -> None:
+        """Make `shutdown` and `close` send only a FIN."""
+        self._has_sent_close_notify = True
+
     def _send_close_notify(self) -> bool:
         """Send close_notify once; return False if the send buffer is full."""
         if self._has_sent_close_notify:
@@ -298,6 +302,11 @@ class TlsChannel(socket.socket):
                 ssl_internals.shut_down(tls)
         self._has_sent_close_notify = True
         return True
+
+
+def was_cut(channel: object) -> bool:
+    """Return whether the end is not authentic: TLS ended without a close_notify alert."""
+    return isinstance(channel, TlsChannel) and channel.was_cut
 
 
 def anchor_of(tls: Any) -> bytes | None:

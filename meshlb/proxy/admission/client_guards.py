@@ -207,9 +207,9 @@ class Guards:
         """Close `tunnel` if its client would be refused today."""
         admission = tunnel.admission
         if isinstance(admission, Admission) and not (
-            self.admit_connection(admission) and self.admit_request(admission, tunnel.close)
+            self.admit_connection(admission) and self.admit_request(admission, tunnel.cut)
         ):
-            tunnel.close()
+            tunnel.cut()
 
     def review_request(
         self, admission: Admission, state: RequestInHand, end: Callable[[], None]

@@ -328,7 +328,7 @@ class ClientRegister:
     async def cut_in_turns(self) -> None:
         """Do as `cut`, but pause to keep serving members and operators."""
         ends = [client.cut for each in self._listeners() for client in each]
-        ends += [tunnel.close for tunnel in self.tunnels]
+        ends += [tunnel.cut for tunnel in self.tunnels]
         for number, end in enumerate(ends, 1):
             end()
             if number % ENDS_MAX == 0:
@@ -338,4 +338,4 @@ class ClientRegister:
         """End every connection, flow and tunnel."""
         for each in self._listeners():
             each.cut()
-        self.tunnels.close_all()
+        self.tunnels.cut_all()

@@ -139,8 +139,11 @@ def keep_up(exchange: TimedExchange, now: float) -> None:
     if upstream is not None or exchange.download is not None:
         exchange.state.renew_session(now)
         plan_check(exchange, now)
-    if upstream is not None and upstream.backlog and not upstream.closed:
-        upstream.look_at_delivery()
+    if upstream is not None and not upstream.closed:
+        if upstream.backlog:
+            upstream.look_at_delivery()
+        if not (upstream.reused or upstream.is_prepared):
+            upstream.prepare()  # Without keepalive, a firewall would forget a silent response.
     if _kept_waiting_s(exchange, now) >= SILENT_S:
         reason = Reason.BODY_STALLED if exchange.is_answering() else Reason.STILL_WAITING
         exchange.state.count_overdue(reason, None if upstream is None else upstream.backend)

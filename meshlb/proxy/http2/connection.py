@@ -70,6 +70,9 @@ A kilobyte holds a hundred requests, and each may need many slow regular express
 HEADS_MAX: Final = 128
 """The most header lists whose requests a connection caches; a full cache is emptied."""
 
+GOAWAY_BYTES: Final = 17
+"""The size of a GOAWAY frame. No connection stays open merely to deliver one."""
+
 UNREAD_BYTES_MAX: Final = 1 << 20
 """The most frame bytes that a client has yet to take; beyond that, its requests are not read."""
 
@@ -109,6 +112,7 @@ class Http2Connection(ReactorStream):
         "_departure",
         "_head_due_at",
         "_heads",
+        "_is_lingering",
         "_spare",
         "_will_begin",
         "_will_write",
@@ -159,7 +163,7 @@ class Http2Connection(ReactorStream):
         self._heads: dict[int, tuple[list[Field], bool, RequestParser, RequestHead]] = {}
         self._spare: list[Http2Stream] = []
         self._writers = []
-        self._will_begin = self._will_write = False
+        self._will_begin = self._will_write = self._is_lingering = False
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
         if begun:
@@ -195,6 +199,9 @@ class Http2Connection(ReactorStream):
                 stream.time_out()
         self._drop_spare()
         if self.closed:
+            return None
+        if self._is_lingering:
+            self._linger()
             return None
         if self.session.completed != self._completed:  # The fast path has read the rest.
             self._head_due_at = math.inf
@@ -280,6 +287,8 @@ class Http2Connection(ReactorStream):
 
     def receive_frames(self, chunk: bytes) -> None:
         """Process received bytes that concern none of the requests on the fast path."""
+        if self._is_lingering:
+            return
         session = self.session
         wasted = session.useless_frames, session.resets
         try:
@@ -302,7 +311,7 @@ class Http2Connection(ReactorStream):
             session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
             self._end(f"a flood of {flood}")
         elif session.has_received_goaway and session.is_idle:
-            self.close()
+            self._linger()
         else:
             self.write_soon()
             if self.backlog and len(self.backlog) > UNREAD_BYTES_MAX:
@@ -380,6 +389,9 @@ class Http2Connection(ReactorStream):
         self.write_soon()
 
     def _write(self) -> None:
+        if self._is_lingering:
+            self._linger()
+            return
         if self._writers and not self.backlog:
             left_bytes = TURN_BYTES_MAX
             talking, self._writers = self._writers, []
@@ -394,11 +406,18 @@ class Http2Connection(ReactorStream):
             if left_bytes <= 0:
                 self.write_soon()
         frames = self.session.data_to_send()
+        is_only_goaway = (
+            self.session.has_sent_goaway
+            and len(frames) == GOAWAY_BYTES
+            and not (self.closed or self.owed_bytes)
+        )
         if frames and self.send(frames):
             self.progress_at = self._reactor.now
         if self.session.is_idle and not (self.closed or self.backlog):
-            if self.session.has_sent_goaway:
+            if is_only_goaway:
                 self.close()
+            elif self.session.has_sent_goaway:
+                self._linger()
             elif self.session.is_closing:
                 self._departure.go_on(self, self._reactor.now)
 
@@ -495,11 +514,25 @@ class Http2Connection(ReactorStream):
             self.session.send_goaway(before=stream_id)
         return self.takes_requests
 
+    def _linger(self) -> None:
+        """Send nothing new, and close once the client has acknowledged all bytes.
+
+        A client sends WINDOW_UPDATE while it reads. At a closed socket that causes a reset, with
+        which the kernel discards the rest of the responses.
+        """
+        self._is_lingering = True
+        if not self.owed_bytes:
+            self.close()
+            return
+        if not self.backlog:
+            self.shutdown_writing()
+        self.check_by(self._reactor.now + TICK_S)
+
     def cut(self) -> None:
         """End immediately because the node stops. An unfinished response must not look complete."""
         for stream in self.streams:
             stream.abort()
-        if not self.closed:
+        if not (self.closed or self._is_lingering):
             self.session.send_goaway()
             self.send(self.session.data_to_send())
         self.close()

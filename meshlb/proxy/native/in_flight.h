@@ -72,6 +72,7 @@ typedef struct Exchange {
     int is_head, opens_websocket;
     int is_answering; /* The head of the response has gone to the client. */
     int is_overdue;   /* It has been counted as a request that keeps its client waiting. */
+    int has_lasted;   /* A check of its time-outs has found it at a backend. */
     int is_buffered;  /* Python reads the response ahead of a slow client. */
     Stall stall;
     PyObject *compressor; /* The `CompressedResponse` of a body in several pieces; or NULL. */

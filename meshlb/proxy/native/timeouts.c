@@ -63,6 +63,16 @@ report_silence(Exchange *exchange, double now)
         exchange->head, (Py_ssize_t)exchange->head_bytes, boolean(exchange->is_answering)));
 }
 
+/* Turns keepalive on at a new connection, as `keep_up` does; -1 with an exception. */
+static int
+prepare_upstream(Exchange *exchange)
+{
+    if (exchange->has_lasted || GET(upstream, reused, exchange->upstream) == Py_True)
+        return 0;
+    exchange->has_lasted = 1;
+    return succeeded(call_method(exchange->upstream, "prepare", NULL));
+}
+
 int
 check_exchanges(FastPath *self, int fd, double now, double *next_at)
 {
@@ -76,7 +86,8 @@ check_exchanges(FastPath *self, int fd, double now, double *next_at)
             continue;
         }
         if (is_sent(exchange) &&
-            (renew_exchange(exchange, now, again_at) < 0 || report_silence(exchange, now) < 0))
+            (renew_exchange(exchange, now, again_at) < 0 || report_silence(exchange, now) < 0 ||
+             prepare_upstream(exchange) < 0))
             return -1;
         *next_at = Py_MIN(*next_at, Py_MIN(due_at, again_at));
         exchange = exchange->next;

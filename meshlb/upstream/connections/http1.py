@@ -48,7 +48,7 @@ from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets.local_ports import skip_time_wait
 from meshlb.net.sockets.tcp import is_silent, keep_alive, no_delay
 from meshlb.net.stream import FEW_BYTES, READ_BYTES, ReactorStream, SocketChannel
-from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel
+from meshlb.net.tls.channel import RECORD_BYTES, was_cut
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 from meshlb.upstream.backend import Backend
@@ -214,6 +214,7 @@ class Upstream(ReactorStream):
         "client",
         "connect_s",
         "idle_s_max",
+        "is_prepared",
         "is_private",
         "logs_in",
         "reused",
@@ -246,7 +247,7 @@ class Upstream(ReactorStream):
         self.logs_in = False
         self.idle_s_max = math.inf
         self.client: ResponseReceiver | None = None
-        self.reused = False
+        self.reused = self.is_prepared = False
         self.answering = False
         self._parser = parser
         self._begun_in = 0
@@ -479,7 +480,7 @@ class Upstream(ReactorStream):
             self._read_envelope(client, b"")
         elif self.answering and self._held is not None:
             self.watch_reading(False)
-        elif self.answering and self._kind is CLOSE and not _was_cut(self._sock):
+        elif self.answering and self._kind is CLOSE and not was_cut(self._sock):
             if not client.wants_plain_body:
                 client.send(b"0\r\n\r\n")
             client.response_ended(self, reusable=False)
@@ -706,7 +707,8 @@ class Upstream(ReactorStream):
             self._reusable = False
 
     def prepare(self) -> None:
-        """Set the options of a connection that is kept; the connector's `take` sets none."""
+        """Set the options of a connection that lasts; the connector's `take` sets none."""
+        self.is_prepared = True
         if isinstance(self._sock, socket.socket):
             no_delay(self._sock)
             keep_alive(self._sock)
@@ -743,8 +745,3 @@ class Upstream(ReactorStream):
         if not (self.closed or self._may_be_unread):
             skip_time_wait(self._sock)
         super().close()
-
-
-def _was_cut(channel: SocketChannel) -> bool:
-    """Return whether the end is not authentic: TLS ended without a close_notify alert."""
-    return isinstance(channel, TlsChannel) and channel.was_cut

@@ -204,6 +204,9 @@ static int
 pass_fin_on(FastPath *self, Relay *relay, int side)
 {
     RelayEnd *from = &relay->ends[side], *to = &relay->ends[!side];
+    if (from->channel && to->channel && records_at(from)->was_cut && !relay->plan->is_websocket &&
+        call(self, to->channel, "omit_close_notify", NULL) < 0)
+        return -1;
     if (to->channel != NULL && succeeded(call_method(to->channel, "shutdown", "i", SHUT_WR)) < 0) {
         PyErr_Clear(); /* Python tries again, and handles the error. */
         return give_up_relay(self, relay, side, Py_NewRef(self->no_bytes));

@@ -338,8 +338,8 @@ async def test_a_reload_ends_tunnels_to_where_no_further_request_may_go(tmp_path
         await client.say(b"still")
         await there.hear(b"still")
         await rig.plane.apply(load(path))
-        await client.ended()
-        await there.ended()
+        assert await client.broken() == b""
+        assert await there.broken() == b""
         await origin.answer(waiting, b"late")
         await waiting.say(asked)
         assert (await waiting.message()).status == 403

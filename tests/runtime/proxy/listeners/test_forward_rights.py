@@ -116,11 +116,11 @@ async def test_a_reload_ends_only_the_tunnels_that_have_lost_their_right(tmp_pat
         write_users(tmp_path)  # The same passwords have other hashes.
         rule = f'access = [{{ users = ["bob"], deny = ["{denied}"] }}]\n#more'
         await change(rig, tmp_path, "#more", rule)
-        await bob.ended()
+        assert await bob.broken() == b""
         await ann.say(b"still")
         await there.hear(b"still")
         await change(rig, tmp_path, "#more", 'not_from = ["127.0.0.0/8"]')
-        await ann.ended()
+        assert await ann.broken() == b""
         await (await rig.client()).ended()
 
 
@@ -136,7 +136,7 @@ async def test_a_reload_judges_an_upgraded_request_by_its_own_method(tmp_path, n
         await there.say(head(b"HTTP/1.1 101 Switching Protocols", *upgrade, accept))
         assert (await client.message()).status == 101
         await change(rig, tmp_path, "PUT", "CONNECT")
-        await connected.ended()
+        assert await connected.broken() == b""
         await there.say(b"\x81\x01a")
         await client.hear(b"\x81\x01a")
 

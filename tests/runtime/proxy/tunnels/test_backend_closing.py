@@ -54,7 +54,7 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
     class Stream:
         key, terms = None, Mock(is_websocket=False)
 
-        def close(self) -> None:
+        def cut(self) -> None:
             closed.append(self)
 
     closing = BackendClosing(Mock(), Mock(to=lambda _: [Stream() for _ in range(3 * LOOKS_MAX)]))

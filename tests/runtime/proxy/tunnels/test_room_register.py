@@ -83,8 +83,8 @@ async def test_a_tcp_connection_of_a_room_is_closed(tmp_path):
             await backend.hear(b"hello")
             await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
             close_all_rooms(rig)
-            await client.ended()
-            await backend.ended()
+            assert await client.broken() == b""
+            assert await backend.broken() == b""
 
 
 @pytest.mark.parametrize("is_known", [False, True])
