@@ -8,9 +8,10 @@ import pytest
 from redis import Redis, RedisError
 
 from tests.peers.harness.child import wait_until
-from tests.peers.sick.site import FLOATING, Cable
+from tests.peers.sick.site import FLOATING
 from tests.peers.sick.table import ROWS
 from tests.peers.sick.trial import Trial, by_client
+from tests.peers.site.machines import Cable
 
 SUCCESSES = 3
 """How often each client must be served after the last failure of any."""
@@ -20,7 +21,7 @@ def assert_only_its_own_redis_clients_reconnect(trial: Trial) -> None:
     site = trial.site
     with site.switch.entered():
         floating = trial.clients.connect_redis(FLOATING)
-        own = trial.clients.connect_redis(site.address(site.sick, Cable.CLIENTS))
+        own = trial.clients.connect_redis(site.address(site.sick.place, Cable.CLIENTS))
         stays = floating.client_id()
         leaves = own.client_id()
         wait_until(lambda: not is_same(own, leaves), "a client of its own address is disconnected")
@@ -64,5 +65,6 @@ def test_clients_are_served_despite_a_sick_machine_and_a_finding_names_it(
         wait_until(all_are_served, "all clients are served again")
         wait_until(lambda: bool(trial.finding()), f"a finding names {site.sick.name}")
         assert trial.proof()
+        assert not trial.damage()
         duties = site.healthy[0].status()["duties_given_up"][site.sick.name]
         assert ("address" in duties) == (row.address == "moved")

@@ -27,7 +27,9 @@ MORE = 100
 """So many come without a pause once there are enough: something is under way at what follows."""
 
 
-def redis_client(host: str, port: int, *, answer_s_max: float = ANSWER_S_MAX) -> Redis:
+def redis_client(
+    host: str, port: int, *, answer_s_max: float = ANSWER_S_MAX, **more: object
+) -> Redis:
     """A client that tries nothing again by itself."""
     return Redis(
         host=host,
@@ -35,6 +37,7 @@ def redis_client(host: str, port: int, *, answer_s_max: float = ANSWER_S_MAX) ->
         socket_timeout=answer_s_max,
         retry=Retry(NoBackoff(), 0),
         decode_responses=True,
+        **more,
     )
 
 

@@ -22,8 +22,8 @@ class Origin:
         may_answer: holds the answers back while it is cleared.
     """
 
-    def __init__(self, name: str, tls: ssl.SSLContext) -> None:
-        self.name, self.port = name, free_port()
+    def __init__(self, name: str, tls: ssl.SSLContext, host: str = "127.0.0.1") -> None:
+        self.name, self.host, self.port = name, host, free_port()
         self.questions, self.may_answer = 0, Event()
         self.may_answer.set()
         self._tls = tls
@@ -50,7 +50,7 @@ class Origin:
         return self.name.encode()
 
     def _bind(self) -> socket.socket:
-        return socket.create_server(("127.0.0.1", self.port))
+        return socket.create_server((self.host, self.port))
 
     def _listen(self) -> None:
         with suppress(OSError):
@@ -99,7 +99,7 @@ class DatagramOrigin(Origin):
 
     def _bind(self) -> socket.socket:
         sock = socket.socket(type=socket.SOCK_DGRAM)
-        sock.bind(("127.0.0.1", self.port))
+        sock.bind((self.host, self.port))
         return sock
 
     def _listen(self) -> None:

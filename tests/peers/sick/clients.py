@@ -14,7 +14,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from tests.peers.harness.child import wait_until
-from tests.peers.sick.site import FLOATING, LARGE, PASSWORD, REDIS_PORT, WEB_PORT, Cable, Site
+from tests.peers.sick.site import FLOATING, LARGE, PASSWORD, REDIS_PORT, WEB_PORT, SickSite
+from tests.peers.site.machines import Cable
 
 PAUSE_S, JUDGED_PAUSE_S = 4.0, 1.5
 """The mean time between two attempts of a client. All sites together must not fill the machine."""
@@ -41,12 +42,15 @@ class Attempt(NamedTuple):
 class Clients:
     """One client of each kind at the floating address, and one at healthy nodes; none retries."""
 
-    def __init__(self, site: Site, *, timeout_s: float, roams: bool) -> None:
+    def __init__(self, site: SickSite, *, timeout_s: float, roams: bool) -> None:
         """Begin; with `roams`, a session's second request goes to another healthy node."""
         self.attempts: list[Attempt] = []
         self.pause_s = PAUSE_S
         self._site, self._timeout_s, self._roams = site, timeout_s, roams
-        self._hosts = [FLOATING, *(site.address(node, Cable.CLIENTS) for node in site.healthy)]
+        self._hosts = [
+            FLOATING,
+            *(site.address(node.place, Cable.CLIENTS) for node in site.healthy),
+        ]
         self._redis = {host: self.connect_redis(host) for host in self._hosts}
         self._value, self._is_over = random.randbytes(VALUE_BYTES), threading.Event()
         with site.switch.entered():

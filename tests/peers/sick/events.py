@@ -10,13 +10,14 @@ from tests.bench.usage import family
 from tests.peers.harness import backends
 from tests.peers.sick import faults
 from tests.peers.sick.faults import Fault, Proof
-from tests.peers.sick.site import FLOATING, TOOL_PORT, WEB_PORT, Cable, Site
+from tests.peers.sick.site import FLOATING, TOOL_PORT, WEB_PORT, SickSite
+from tests.peers.site.machines import Cable
 
 RESTART_S = BUSY_S = 6.0
 DOWNLOADS, CROWD = 8, 200
 
 
-def snapshot(site: Site) -> Proof:
+def snapshot(site: SickSite) -> Proof:
     """Freeze the file system for some seconds."""
     lasting = site.stack
     try:
@@ -31,7 +32,7 @@ def snapshot(site: Site) -> Proof:
 def restarts(count: int) -> Fault:
     """Restart so many backends, one after the other."""
 
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         for backend in site.backends[:count]:
             backend.kill()
             time.sleep(RESTART_S)
@@ -41,20 +42,20 @@ def restarts(count: int) -> Fault:
     return cause
 
 
-def tool_on_another_machine(site: Site) -> Proof:
+def tool_on_another_machine(site: SickSite) -> Proof:
     with site.healthy[0].place.entered():
         site.stack.enter_context(socket.create_server(("127.0.0.1", TOOL_PORT)))
     return lambda: "the tool is up" * ("tool" not in site.healthy[0].status()["backends_down"])
 
 
-def _connect(site: Site, request: bytes) -> socket.socket:
+def _connect(site: SickSite, request: bytes) -> socket.socket:
     with site.switch.entered():
         client = site.stack.enter_context(socket.create_connection((FLOATING, WEB_PORT), 30))
     client.sendall(request)
     return client
 
 
-def full_uplink(site: Site) -> Proof:
+def full_uplink(site: SickSite) -> Proof:
     clients = [_connect(site, b"GET /files/film HTTP/1.1\r\n") for _ in range(DOWNLOADS)]
     proof = faults.narrow(Cable.CLIENTS, bits_per_s=1_000_000)(site)
     for client in clients:
@@ -63,7 +64,7 @@ def full_uplink(site: Site) -> Proof:
     return proof
 
 
-def crowd(site: Site) -> Proof:
+def crowd(site: SickSite) -> Proof:
     """Let clients take all descriptors that they may have."""
     for pid in family(site.sick.pid):
         resource.prlimit(pid, resource.RLIMIT_NOFILE, (CROWD, CROWD))
@@ -72,7 +73,7 @@ def crowd(site: Site) -> Proof:
     return lambda: "accepts no client" * ("out of descriptors" in site.sick.output())
 
 
-def reload(site: Site) -> Proof:
+def reload(site: SickSite) -> Proof:
     """Give the nodes another health check, one after the other."""
     for node in (*site.healthy, site.sick):
         node.config.write_text(node.config.read_text().replace('path = "/" ', 'path = "/up" '))

@@ -20,12 +20,13 @@ from pathlib import Path
 from tests.bench.usage import family
 from tests.peers.harness.backends import require, tool
 from tests.peers.harness.cgroups import cpu_quota, undone_by, write_quota
-from tests.peers.sick.line import LOST, BadLine, Frame, Rule
-from tests.peers.sick.site import BACKENDS_AT, BACKENDS_MOVED_TO, Cable, Site
+from tests.peers.sick.site import BACKENDS_AT, BACKENDS_MOVED_TO, SickSite
+from tests.peers.site.line import LOST, BadLine, Frame
+from tests.peers.site.machines import Cable
 
 Proof = Callable[[], str]
 """Describes the measured effect of a fault; returns an empty text if there is none."""
-Fault = Callable[[Site], Proof]
+Fault = Callable[[SickSite], Proof]
 
 LOOP_DEVICE_MAJOR = 7
 QUEUE_S_MAX = 1.0
@@ -36,17 +37,17 @@ WRITE_S_MIN = 1.0
 """A disk is slow if it needs this long for 256 KiB."""
 
 
-def nothing(site: Site) -> Proof:
+def nothing(site: SickSite) -> Proof:
     return lambda: "no fault"
 
 
-def switched_off(site: Site) -> Proof:
+def switched_off(site: SickSite) -> Proof:
     proof = unplugged(*Cable)(site)
     site.sick.kill()
     return proof
 
 
-def alternate(site: Site, *phases: tuple[Callable[[], None], float]) -> None:
+def alternate(site: SickSite, *phases: tuple[Callable[[], None], float]) -> None:
     """Call each function and wait for its time, again and again until the site ends."""
     is_over = threading.Event()
 
@@ -65,26 +66,26 @@ def alternate(site: Site, *phases: tuple[Callable[[], None], float]) -> None:
 # Cables
 
 
-def _links(site: Site, *which: str) -> str:
+def _links(site: SickSite, *which: str) -> str:
     with site.sick.place.entered():
         return subprocess.check_output([tool("ip"), "-s", "-s", "-j", "link", *which], text=True)
 
 
 def unplugged(*cables: Cable) -> Fault:
-    def cause(site: Site) -> Proof:
-        site.switch.ip(*(f"link set {site.port(cable)} down" for cable in cables))
+    def cause(site: SickSite) -> Proof:
+        site.switch.ip(*(f"link set {site.port(site.sick.place, cable)} down" for cable in cables))
         return lambda: "no carrier" * (_links(site).count("NO-CARRIER") == len(cables))
 
     return cause
 
 
 def flapping(cable: Cable) -> Fault:
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         def changes() -> int:
             link = _links(site, "show", f"eth{cable.value}")
             return int(re.findall(r'"carrier_changes":(\d+)', link)[0])
 
-        before, command = changes(), f"link set {site.port(cable)}"
+        before, command = changes(), f"link set {site.port(site.sick.place, cable)}"
         alternate(
             site,
             (lambda: site.switch.ip(f"{command} down"), 2),
@@ -95,9 +96,9 @@ def flapping(cable: Cable) -> Fault:
     return cause
 
 
-def _by_rule(cable: Cable, rule: Rule) -> Fault:
-    def cause(site: Site) -> Proof:
-        line = BadLine(site, cable, rule)
+def _by_rule(cable: Cable, delay_s: Callable[[Frame], float]) -> Fault:
+    def cause(site: SickSite) -> Proof:
+        line = BadLine(site, [site.sick.place], cable, lambda frame: [delay_s(frame)])
         return lambda: f"{line.harmed} packets" if line.harmed else ""
 
     return cause
@@ -132,7 +133,7 @@ def delayed(cable: Cable, each_way_s: float) -> Fault:
 
 
 def narrow(cable: Cable, *, bits_per_s: int) -> Fault:
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         free_at = 0.0
 
         def queue(frame: Frame) -> float:
@@ -149,13 +150,13 @@ def narrow(cable: Cable, *, bits_per_s: int) -> Fault:
     return cause
 
 
-def cut_from_one_member(site: Site) -> Proof:
-    other = site.address(site.healthy[0], Cable.CLUSTER)
+def cut_from_one_member(site: SickSite) -> Proof:
+    other = site.address(site.healthy[0].place, Cable.CLUSTER)
     return dropping(Cable.CLUSTER, lambda frame: other in frame.addresses)(site)
 
 
 def no_gateway(*, all_nodes: bool = False) -> Fault:
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         for node in [site.sick, *site.healthy] if all_nodes else [site.sick]:
             node.place.ip("route delete default")
         return lambda: "no default route"
@@ -163,12 +164,12 @@ def no_gateway(*, all_nodes: bool = False) -> Fault:
     return cause
 
 
-def wrong_gateway(site: Site) -> Proof:
+def wrong_gateway(site: SickSite) -> Proof:
     site.sick.place.ip(f"route replace default via {Cable.CLIENTS.address(253)}")
     return lambda: "no such router"
 
 
-def no_name_server(site: Site) -> Proof:
+def no_name_server(site: SickSite) -> Proof:
     """Cut off the name server, then move the backends: until then, their old address would do."""
     server = site.name_server.port
     proof = dropping(
@@ -184,7 +185,7 @@ def no_name_server(site: Site) -> Proof:
 
 
 def starved(cores: float, *, all_nodes: bool = False) -> Fault:
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         nodes = site.nodes if all_nodes else [site.sick]
         pids = [pid for node in nodes for pid in family(node.pid)]
         group = site.stack.enter_context(cpu_quota(pids, cores))
@@ -199,7 +200,7 @@ def starved(cores: float, *, all_nodes: bool = False) -> Fault:
 
 
 def pausing(*, stopped_s: float, running_s: float) -> Fault:
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         pids, pauses = family(site.sick.pid), []
 
         def send(number: int) -> None:
@@ -218,7 +219,7 @@ def pausing(*, stopped_s: float, running_s: float) -> Fault:
     return cause
 
 
-def no_descriptors(site: Site) -> Proof:
+def no_descriptors(site: SickSite) -> Proof:
     """Keep the open files but allow no new one, as if a leak took each that becomes free."""
     for pid in family(site.sick.pid):
         resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, 3))
@@ -232,7 +233,7 @@ def no_descriptors(site: Site) -> Proof:
 # Disks
 
 
-def _refuses_writes(site: Site, *numbers: int) -> Proof:
+def _refuses_writes(site: SickSite, *numbers: int) -> Proof:
     def proof() -> str:
         try:
             (site.disks[site.sick].path / "probe").write_bytes(bytes(1 << 20))
@@ -243,17 +244,17 @@ def _refuses_writes(site: Site, *numbers: int) -> Proof:
     return proof
 
 
-def full_disk(site: Site) -> Proof:
+def full_disk(site: SickSite) -> Proof:
     site.disks[site.sick].fill()
     return _refuses_writes(site, errno.ENOSPC)
 
 
-def read_only_disk(site: Site) -> Proof:
+def read_only_disk(site: SickSite) -> Proof:
     site.disks[site.sick].fail()
     return _refuses_writes(site, errno.EROFS, errno.EIO)
 
 
-def _open_disk(site: Site) -> int:
+def _open_disk(site: SickSite) -> int:
     """Return a descriptor of the sick machine's file system, and never of another one."""
     root = os.open(site.disks[site.sick].path, os.O_RDONLY)
     site.stack.callback(os.close, root)
@@ -263,7 +264,7 @@ def _open_disk(site: Site) -> int:
     return root
 
 
-def _writer(site: Site) -> "subprocess.Popen[bytes]":
+def _writer(site: SickSite) -> "subprocess.Popen[bytes]":
     """Start a process that writes to the sick disk once it gets a line."""
     script = 'read -r go && exec dd if=/dev/zero of="$0" bs=256k count=1 conv=fsync status=none'
     argv = ["sh", "-c", script, site.disks[site.sick].path / "probe"]
@@ -282,7 +283,7 @@ def _has_to_wait(writer: "subprocess.Popen[bytes]") -> str:
 
 
 def slow_disk(*, bytes_per_s: int, for_s: float | None = None) -> Fault:
-    def cause(site: Site) -> Proof:
+    def cause(site: SickSite) -> Proof:
         device, writer = os.fstat(_open_disk(site)).st_dev, _writer(site)
         pids = [*family(site.sick.pid), writer.pid]
         site.stack.enter_context(write_quota(pids, device, bytes_per_s))
@@ -296,7 +297,7 @@ def slow_disk(*, bytes_per_s: int, for_s: float | None = None) -> Fault:
     return cause
 
 
-def frozen_disk(site: Site) -> Proof:
+def frozen_disk(site: SickSite) -> Proof:
     require("fsfreeze")
     root, writer = _open_disk(site), _writer(site)
     program, path = tool("fsfreeze"), f"/proc/self/fd/{root}"

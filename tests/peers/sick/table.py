@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from socket import IPPROTO_TCP, IPPROTO_UDP
 
 from tests.peers.sick import events, faults
-from tests.peers.sick.site import WEB_PORT, Cable, Setup
+from tests.peers.sick.site import WEB_PORT, Setup
+from tests.peers.site.machines import Cable
 
 GRAY = 'Huang et al., "Gray Failure", HotOS 2017'
 """Names random packet loss, flaky I/O and severely degraded performance."""

@@ -4,6 +4,7 @@ In one the machine is switched off. In the other it has the same fault, but no d
 """
 
 import json
+import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -12,15 +13,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import duties_given_up
 from tests.peers.sick.clients import JUDGED_PAUSE_S, PAUSE_S, Attempt, Clients
-from tests.peers.sick.held import HeldConnections
-from tests.peers.sick.site import Site
+from tests.peers.sick.site import FLOATING, WEB_PORT, SickSite
 from tests.peers.sick.table import ALL_STARVED, CONTROL, HEALTHY, Row
+from tests.peers.site.numbered import FalseEndError, WrongBytesError
+from tests.peers.site.stream import Habit, Stream
+from tests.peers.site.stream_clients import StreamTarget
 
 CALM_S, GOAL_S, JUDGED_S = 5.0, 30.0, 12.0
 """How long clients run before the fault, after it, and then while they are judged."""
 TIMEOUT_S = 3.0
+
+HELD, SILENT_S_MAX = ("WebSocket", "WebSocket", "download", "download"), 20.0
+"""Streams that stay open at the floating address, and the silence after which one is lost."""
 
 MARGIN_S, SLOW_SHARE_MAX = 0.2, 0.34
 """An attempt is slow if it takes this much longer than the control's median. So many may be,
@@ -40,6 +47,7 @@ class Outcome:
     """Their times count from the fault."""
     lost: int
     """How many of the held connections were lost."""
+    damage: Sequence[Exception]
     finding: str
     holder: str | None
     given_up: dict[str, int]
@@ -73,6 +81,8 @@ class Outcome:
     def complaints(self, control: "Outcome") -> Iterator[str]:
         if not self.proof:
             yield "the fault had no effect"
+        for error in self.damage:
+            yield f"a held stream has {error}"
         for name in self.tracebacks:
             yield f"{name} has logged a traceback"
         if self.row in (HEALTHY, ALL_STARVED) and any(self.given_up.values()):
@@ -138,15 +148,27 @@ class Trial:
         calm_s: float,
         on_sickness: str = "hand-over",
     ) -> None:
-        self.site = Site(shape, folder, stack, row.setup, on_sickness=on_sickness)
+        self.site = SickSite(shape, folder, stack, row.setup, on_sickness=on_sickness)
         is_split = shape == "pair" and row.splits_a_pair
         self.clients = Clients(self.site, timeout_s=timeout_s, roams=not is_split)
-        self.held = HeldConnections(self.site)
+        self.held = [self._hold(kind) for kind in HELD]
         time.sleep(calm_s)
         self._earlier = {(each["id"], each["text"]) for each in self._findings()}
         (folder / "fault").write_text(time.strftime("%T UTC", time.gmtime()) + f" {row.source}\n")
         self.proof = row.fault(self.site)
         self.began_at = time.monotonic()
+
+    def _hold(self, kind: str) -> Stream:
+        stream = Stream(kind, FLOATING, Habit.CHATTY, has_tls=False, lasts_s=math.inf)
+        crowd, target = self.site.crowd, StreamTarget({"http": (FLOATING, WEB_PORT)})
+        crowd.start(crowd.carry(stream, target, silent_s_max=SILENT_S_MAX))
+        wait_until(lambda: stream.down.received_bytes > 0, lambda: f"{stream}: {stream.errors}")
+        return stream
+
+    def damage(self) -> list[Exception]:
+        """Return what has happened to held streams that is worse than a visible cut."""
+        errors = [error for stream in self.held for error in [*stream.errors.values()]]
+        return [each for each in errors if isinstance(each, WrongBytesError | FalseEndError)]
 
     def _findings(self) -> list[dict[str, Any]]:
         status = self.site.healthy[0].status()
@@ -184,7 +206,8 @@ def run(shape: str, row: Row, folder: Path, on_sickness: str) -> Outcome:
         return Outcome(
             shape=shape,
             row=row,
-            lost=len(trial.held.lost),
+            lost=sum(bool(stream.errors) for stream in trial.held),
+            damage=trial.damage(),
             sick=site.sick.name,
             attempts=attempts,
             finding=trial.finding(),

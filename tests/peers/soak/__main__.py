@@ -10,18 +10,24 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from tests.descriptors import allow_descriptors
 from tests.own_network import MACHINE, isolated_python
+from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import duties_given_up
+from tests.peers.site.machines import Cable
 from tests.peers.soak import resources
 from tests.peers.soak.judge import Judge, clock, describe
+from tests.peers.soak.links import BadLink, shrink_buffers
 from tests.peers.soak.logs import LogReader
 from tests.peers.soak.operations import Operator
-from tests.peers.soak.site import NO_ANSWER, Site
+from tests.peers.soak.site import NO_ANSWER, SoakSite
+from tests.peers.soak.streams import StreamUsers
 from tests.peers.soak.users import Crowd
 
 SAMPLE_S = 10.0
@@ -34,9 +40,10 @@ VERDICT_DELAY_S = 30.0
 class Soak:
     """One run at a site that has started."""
 
-    def __init__(self, site: Site, seed: int) -> None:
+    def __init__(self, site: SoakSite, links: list[BadLink], seed: int) -> None:
         self.site, self.judge = site, Judge()
         self._crowd = Crowd(site, self.judge, seed)
+        self._streams, self._links = StreamUsers(site, self.judge, seed), links
         self._operator = Operator(site, self.judge, seed)
         self._logs = [LogReader(node.name, node.log, self.judge) for node in site.nodes]
         self._histories = {node: [] for node in site.nodes}
@@ -44,10 +51,13 @@ class Soak:
     def run(self, duration_s: float) -> None:
         self.judge.announce(f"users begin at {time.strftime('%T', time.gmtime())} UTC")
         try:
-            with ThreadPoolExecutor(1) as threads, self._crowd.at_work():
-                watching = threads.submit(self._watch)
+            with ThreadPoolExecutor() as threads, self._streams.at_work(), self._crowd.at_work():
+                jobs = [threads.submit(self._watch)]
+                for link in self._links:
+                    jobs.append(threads.submit(link.work, self.judge, self._crowd.is_over))
                 self._operator.work(duration_s)
-            watching.result()
+            for job in jobs:
+                job.result()
         except KeyboardInterrupt:
             self.judge.defect("the cluster", "the run was interrupted")
         for log in self._logs:
@@ -103,6 +113,10 @@ class Soak:
         lines += ["", f"{'protocol':<12}{'users':>10}{'answers':>10}"]
         for protocol, users in self._crowd.users.items():
             lines.append(f"{protocol:<12}{users:>10,}{self._crowd.answers[protocol]:>10,}")
+        lines += ["", *self._streams.table(), ""]
+        for link in self._links:
+            counts = ", ".join(f"{fault} {it:,}" for fault, it in sorted(link.packets.items()))
+            lines.append(f"Packets of {link.cable}: {counts}")
         lines += ["", f"Duties moved {duties_given_up(self.site.nodes)} times."]
         lines += ["", "Incidents with a cause:"]
         lines += [f"{times:>8}  {cause}" for cause, times in sorted(self.judge.explained.items())]
@@ -114,10 +128,22 @@ class Soak:
         return "\n".join([*lines, "", *self.judge.report(), self._totals()])
 
 
+def _bad_links(site: SoakSite, seed: int) -> list[BadLink]:
+    if not (reason := site.no_cables):
+        try:
+            shrink_buffers(site)
+            return [BadLink(site, cable, seed) for cable in (Cable.CLIENTS, Cable.BACKENDS)]
+        except (OSError, pytest.skip.Exception) as error:
+            reason = str(error)
+    print(f"The links lose nothing, because {reason}")
+    return []
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.peers.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60, help="run at least this long")
     parser.add_argument("--seed", type=int, default=0, help="decides the schedule")
+    parser.add_argument("--release", choices=RELEASES, help="run this one, not the checkout")
     chosen = parser.parse_args()
     if MACHINE not in os.environ and (python := isolated_python(may_download=False)):
         command = [*shlex.split(python), *sys.orig_argv[1:]]
@@ -128,9 +154,15 @@ def main() -> None:
             signal.signal(number, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="meshlb-soak-"))
     print(f"Seed {chosen.seed}, {chosen.minutes:g} minutes, logs in {folder}", flush=True)
-    with closing(Site(folder)) as site:
+    with ExitStack() as stack:
+        site = SoakSite(folder, stack)
+        links = _bad_links(site, chosen.seed)
+        if not site.control:
+            print("There is no control, because haproxy is not installed")
+        for node in site.nodes if chosen.release else ():
+            node.cwd = extract(RELEASES[chosen.release], folder / f"{node.name}.program", "meshlb")
         site.start()
-        soak = Soak(site, chosen.seed)
+        soak = Soak(site, links, chosen.seed)
         soak.run(60 * chosen.minutes)
         print(report := soak.report(), flush=True)
     if soak.judge.violations:

@@ -18,6 +18,7 @@ NEARBY_S = 20.0
 EVENTS_SHOWN_MAX = 12
 
 NODE_KILLED = "the user's node was killed"
+NODE_STOPPED = "the user's node was stopped"
 
 
 class Harm(Enum):
@@ -31,9 +32,18 @@ class Harm(Enum):
     """A Redis command got an error for a reply."""
     WRONG_VALUE = auto()
     """A read did not see the last confirmed write."""
+    CUT = auto()
+    """A numbered stream ended with an error, or fell silent."""
+    FALSE_END = auto()
+    """A numbered stream was cut, but looked complete."""
+    WRONG_BYTES = auto()
+    """Bytes were changed, repeated or left out, which no cause allows."""
     WORKER_ENDED = auto()
     DEFECT = auto()
     """Something that no cause allows, such as a traceback."""
+
+    def __str__(self) -> str:
+        return self.name.lower().replace("_", " ")
 
 
 @dataclass(frozen=True)
@@ -103,7 +113,8 @@ class Judge:
     def was_absent(self, node: str, at: float) -> bool:
         """Return whether a node had no users: before the run, or from a kill until its return."""
         failure = Incident(Harm.FAILED, at, at, node, "")
-        return at < 0 or any(it.title == NODE_KILLED and it.explains(failure) for it in self.causes)
+        absences = (it for it in self.causes if it.title in (NODE_KILLED, NODE_STOPPED))
+        return at < 0 or any(it.explains(failure) for it in absences)
 
     def decide(self, *, before: float = math.inf) -> list[Incident]:
         """Judge the incidents up to a time, and return the violations among them."""
@@ -112,7 +123,7 @@ class Judge:
             incident = self.undecided.popleft()
             titles = (cause.title for cause in self.causes if cause.explains(incident))
             if title := next(titles, incident.cause):
-                self.explained[f"{title}: {incident.harm.name.lower().replace('_', ' ')}"] += 1
+                self.explained[f"{title}: {incident.harm}"] += 1
             else:
                 found.append(incident)
         self.violations += found

@@ -18,9 +18,10 @@ from tests.peers.harness.mesh import Node
 from tests.peers.harness.writers import redis_client
 from tests.peers.protocols.cell import new_address
 from tests.peers.protocols.clients import Client, Forward, Passthrough, Tcp, Udp, WebSocket
+from tests.peers.site.stream_clients import PASSWORD
 from tests.peers.soak.browser import Browser, KeepAliveError
 from tests.peers.soak.judge import Harm, Incident, Judge
-from tests.peers.soak.site import TTL_S, Site
+from tests.peers.soak.site import TTL_S, SoakSite
 
 BROWSERS = {"HTTP": "", "HTTPS": "HTTP/1.1", "HTTP/2": "HTTP/2"}
 TUNNELS = {
@@ -63,7 +64,7 @@ class User(ABC):
     def __init__(self, crowd: "Crowd", protocol: str, chance: Random, *, stays: bool) -> None:
         self.crowd, self.protocol, self.chance, self.stays = crowd, protocol, chance, stays
         self.site, self.now = crowd.site, crowd.judge.now
-        self.node, self.address = crowd.site.steady, new_address()
+        self.node, self.address = crowd.site.steady, crowd.site.local(new_address())
         self.name = f"user-{next(_numbers)}"
         self.backend = ""
 
@@ -178,7 +179,10 @@ class ValueUser(User):
             self._check_all()
 
     def connect(self) -> Redis:
-        return redis_client(*self.site.door(self.node, "redis"), answer_s_max=PATIENCE_S)
+        options = {"ssl": self.node is self.site.steady, "ssl_cert_reqs": "none"}
+        options |= {"password": PASSWORD, "socket_connect_timeout": PATIENCE_S}
+        door = self.site.door(self.node, "redis")
+        return redis_client(*door, answer_s_max=PATIENCE_S, **options)
 
     def ask(self, client: Redis) -> None:
         key = f"{self.name}:{self.chance.randrange(RESIDENT_KEYS) * self.stays}"
@@ -213,7 +217,7 @@ class ValueUser(User):
 class Crowd:
     """All users, each in a thread."""
 
-    def __init__(self, site: Site, judge: Judge, seed: int) -> None:
+    def __init__(self, site: SoakSite, judge: Judge, seed: int) -> None:
         self.site, self.judge, self._seed = site, judge, seed
         self.is_over = Event()
         self.users = Counter(dict.fromkeys(PROTOCOLS, 0))

@@ -7,6 +7,7 @@ because the library `h2` cannot continue a stream after a GOAWAY.
 
 import asyncio
 import select
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import Protocol
@@ -29,7 +30,8 @@ from tests.peers.twins.http1 import (
 HOST = "shop.test"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_HEAD_BYTES = 9
-WINDOW_BYTES = 1 << 30
+WINDOW_BYTES, DEFAULT_WINDOW_BYTES = 1 << 30, 65_535
+LOOK_S = 0.1
 
 Connect = Callable[[], Awaitable[Streams]]
 Response = asyncio.Task[tuple[Head, Body]]
@@ -43,6 +45,9 @@ class Request(Protocol):
     def finish_head(self) -> None: ...
 
     def send(self, piece: bytes, *, is_last: bool = False) -> None: ...
+
+    async def wait_for_room(self, size_bytes: int) -> None:
+        """Wait until flow control allows a piece of this size; small bodies need not."""
 
     def retire_connection(self) -> None:
         """Send no further request on the connection, if the node may close it without notice."""
@@ -127,6 +132,9 @@ class _Http1Request:
     def send(self, piece: bytes, *, is_last: bool = False) -> None:
         self._writer.write(framed(piece, is_chunked=self._is_chunked, is_last=is_last))
 
+    async def wait_for_room(self, size_bytes: int) -> None:
+        await self._writer.drain()
+
 
 class _UnprocessedError(Exception):
     """The node says that it has not processed a request, so the client may repeat it."""
@@ -137,8 +145,12 @@ _Events = asyncio.Queue[Head | bytes | Exception]
 
 
 class _Http2Connection:
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: Streams, *, returns_window: bool) -> None:
         self._reader, self._writer = streams
+        self._returns_window = returns_window
+        self._first_window_bytes = DEFAULT_WINDOW_BYTES
+        self._window_changes: Counter[int] = Counter()
+        self._ended: set[int] = set()
         self.encoder, self._decoder = hpack.Encoder(), hpack.Decoder()
         self.streams: dict[int, _Events] = {}
         self.is_usable = True
@@ -157,6 +169,16 @@ class _Http2Connection:
         elif not self._writer.is_closing():
             self._writer.write(frame.serialize())
 
+    async def take_window(self, number: int, size_bytes: int) -> None:
+        changes = self._window_changes
+        while not (self._reading.done() or number in self._ended):
+            windows = DEFAULT_WINDOW_BYTES + changes[0], self._first_window_bytes + changes[number]
+            if size_bytes <= min(windows):
+                changes.subtract({0: size_bytes, number: size_bytes})
+                return
+            await asyncio.sleep(LOOK_S)
+        raise ConnectionResetError("the stream or its connection has ended")
+
     def send_half(self, frame: frames.Frame) -> None:
         whole = frame.serialize()
         self._writer.write(whole[: len(whole) // 2])
@@ -174,6 +196,8 @@ class _Http2Connection:
                 frame, size_bytes = frames.Frame.parse_frame_header(memoryview(header))
                 frame.parse_body(memoryview(await self._reader.readexactly(size_bytes)))
                 self._receive(frame)
+                if self._returns_window and isinstance(frame, frames.DataFrame) and size_bytes:
+                    self.send(frames.WindowUpdateFrame(0, window_increment=size_bytes))
         self.is_usable = False
         self.greeted.set()
         for events in self.streams.values():
@@ -185,6 +209,10 @@ class _Http2Connection:
             case frames.SettingsFrame() if "ACK" not in frame.flags:
                 self.send(frames.SettingsFrame(flags=["ACK"]))
                 self.greeted.set()
+                known = self._first_window_bytes
+                self._first_window_bytes = frame.settings.get(frame.INITIAL_WINDOW_SIZE, known)
+            case frames.WindowUpdateFrame():
+                self._window_changes[frame.stream_id] += frame.window_increment
             case frames.PingFrame() if "ACK" not in frame.flags:
                 self.send(frames.PingFrame(opaque_data=frame.opaque_data, flags=["ACK"]))
             case frames.HeadersFrame():
@@ -193,6 +221,7 @@ class _Http2Connection:
             case frames.DataFrame() if frame.data:
                 events.put_nowait(frame.data)
             case frames.RstStreamFrame(error_code=code):
+                self._ended.add(frame.stream_id)
                 events.put_nowait(ConnectionResetError(f"RST_STREAM with code {code}"))
             case frames.GoAwayFrame():
                 self.is_usable = False
@@ -204,14 +233,17 @@ class _Http2Connection:
 
 
 class Http2Client:
-    def __init__(self, connect: Connect, *, scheme: str) -> None:
+    def __init__(self, connect: Connect, *, scheme: str, returns_window: bool = False) -> None:
+        """With `returns_window`, answer each DATA frame with a WINDOW_UPDATE."""
+        self._returns_window = returns_window
         self._connect, self._scheme = connect, scheme
         self._connection: _Http2Connection | None = None
         self.connections = 0
 
     async def connect(self) -> _Http2Connection:
         while self._connection is None or not self._connection.is_usable:
-            self._connection = _Http2Connection(await self._connect())
+            streams = await self._connect()
+            self._connection = _Http2Connection(streams, returns_window=self._returns_window)
             self.connections += 1
             await self._connection.greeted.wait()
         return self._connection
@@ -260,6 +292,9 @@ class _Http2Request:
     def send(self, piece: bytes, *, is_last: bool = False) -> None:
         self._pieces.append((piece, is_last))
         self._send(piece, is_last=is_last)
+
+    async def wait_for_room(self, size_bytes: int) -> None:
+        await self._connection.take_window(self._number, size_bytes)
 
     def retire_connection(self) -> None:
         """Keep it: a GOAWAY gives notice."""

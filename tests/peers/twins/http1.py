@@ -27,12 +27,12 @@ class Body:
     """A body without its framing, or the bytes of a tunnel."""
 
     def __init__(self, pieces: AsyncIterator[bytes]) -> None:
-        self._pieces = pieces
+        self.pieces = pieces
         self._unread = b""
 
     async def take(self, size_bytes: int) -> bytes:
         """Return that many bytes, or fewer if the body ends."""
-        while len(self._unread) < size_bytes and (piece := await anext(self._pieces, b"")):
+        while len(self._unread) < size_bytes and (piece := await anext(self.pieces, b"")):
             self._unread += piece
         taken, self._unread = self._unread[:size_bytes], self._unread[size_bytes:]
         return taken

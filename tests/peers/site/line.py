@@ -1,4 +1,4 @@
-"""A bad line between the sick machine and its switch, made of two tap devices.
+"""A bad line between some machines and their switch, made of two tap devices.
 
 It does what netem does, which many kernels of containers and small virtual machines lack.
 """
@@ -12,13 +12,14 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 import pytest
 
-from tests.peers.sick.site import Cable, Site
+from tests.peers.harness.place import Place
+from tests.peers.site.machines import Cable, Site
 
 LOST = math.inf
 TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x2, 0x1000
@@ -26,7 +27,7 @@ LOOK_S = 0.5
 
 
 class Frame(NamedTuple):
-    """An Ethernet frame; `is_inbound` if it goes to the sick machine."""
+    """An Ethernet frame; `is_inbound` if it goes to a machine."""
 
     data: bytes
     is_inbound: bool
@@ -40,12 +41,21 @@ class Frame(NamedTuple):
     def addresses(self) -> list[str]:
         return [socket.inet_ntoa(self.data[at : at + 4]) for at in (26, 30) if self.protocol]
 
+    @property
+    def connection(self) -> frozenset[bytes]:
+        """Both ends of a TCP segment, each as its address and port."""
+        return frozenset((self.data[26:30] + self.data[34:36], self.data[30:34] + self.data[36:38]))
+
+    @property
+    def is_syn(self) -> bool:
+        return bool(self.data[47] & 0x02)
+
     def is_tcp_to(self, port: int) -> bool:
         return self.protocol == socket.IPPROTO_TCP and int.from_bytes(self.data[36:38]) == port
 
 
-Rule = Callable[[Frame], float]
-"""Returns the delay of a frame in seconds, or `LOST`."""
+Rule = Callable[[Frame], Sequence[float]]
+"""Returns the delay of each copy of a frame in seconds, or `LOST`."""
 
 
 class BadLine:
@@ -55,7 +65,7 @@ class BadLine:
         harmed: how many IPv4 packets were delayed or lost.
     """
 
-    def __init__(self, site: Site, cable: Cable, rule: Rule) -> None:
+    def __init__(self, site: Site, machines: Sequence[Place], cable: Cable, rule: Rule) -> None:
         self.harmed = 0
         self._rule, self._is_over = rule, threading.Event()
         self._inner, self._outer = (_tap(site, f"{end}-{cable}") for end in ("in", "out"))
@@ -67,7 +77,7 @@ class BadLine:
             f"link add bad-{cable} arp off up type bridge",
             f"link set in-{cable} master bad-{cable} up",
             f"link set out-{cable} master {cable} up",
-            f"link set {site.port(cable)} master bad-{cable}",
+            *(f"link set {site.port(each, cable)} master bad-{cable}" for each in machines),
         )
 
     def _relay(self) -> None:
@@ -80,10 +90,10 @@ class BadLine:
             for tap, _ in poll.poll(1e3 * wait_s):
                 with suppress(BlockingIOError):
                     frame = Frame(os.read(tap, 65_536), is_inbound=tap == self._outer)
-                    delay_s = self._rule(frame)
-                    self.harmed += bool(delay_s and frame.protocol)
-                    if delay_s != LOST:
-                        heapq.heappush(queue, (time.monotonic() + delay_s, frame))
+                    for delay_s in self._rule(frame):
+                        self.harmed += bool(delay_s and frame.protocol)
+                        if delay_s != LOST:
+                            heapq.heappush(queue, (time.monotonic() + delay_s, frame))
             while queue and queue[0][0] <= time.monotonic():
                 _, frame = heapq.heappop(queue)
                 with suppress(OSError):  # The device is not up yet.
