@@ -50,7 +50,7 @@ from meshlb.errors import UpstreamError
 from meshlb.native import c_struct
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor, end_failed
 from meshlb.net.sockets.local_ports import skip_time_wait
-from meshlb.net.sockets.tcp import describe
+from meshlb.net.sockets.tcp import describe, keep_alive
 from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
@@ -69,6 +69,13 @@ UNACKED_MS_MAX: Final = 30_000
 """A connection ends when the backend's machine has acknowledged nothing for this long.
 
 The kernel alone would try for a quarter of an hour, while new exchanges use the same connection.
+"""
+
+PROBE_AFTER_S: Final = 5
+PROBE_EVERY_S: Final = 3
+"""The keepalive of such a connection, whose probes have to fit into `UNACKED_MS_MAX`.
+
+That time counts from the last received packet, so after it one lost probe ends the connection.
 """
 
 ROOM_BYTES_MIN: Final = 16_384
@@ -681,6 +688,7 @@ class SharedConnection(ReactorStream):
         self._will_write = False
         with suppress(OSError):  # A Unix socket has none.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_MS_MAX)
+        keep_alive(sock, idle_s=PROBE_AFTER_S, every_s=PROBE_EVERY_S)
         self.open()
         self.write_soon()
 

@@ -672,6 +672,9 @@ async def test_the_kernel_is_told_when_to_give_up_on_a_shared_connection(rig: Ri
     ((shared,),) = rig.backend().reserved.values()
     with socket.fromfd(shared.fd, socket.AF_INET, socket.SOCK_STREAM) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == UNACKED_MS_MAX
+        first_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+        every_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
+        assert first_s + 5 * every_s < UNACKED_MS_MAX / 1e3, "a few lost probes would end it"
 
 
 async def test_a_crowd_opens_a_second_connection_before_the_first_is_ready(rig: Rig):
