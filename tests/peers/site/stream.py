@@ -12,6 +12,7 @@ from random import Random
 from tests.peers.site.numbered import NumberedFlow
 
 PAUSES_S = (0.02, 0.05, 0.1, 0.3, 2.0, 6.0)
+BRISK_PAUSES_S = (0.05, 0.1, 0.15)
 MESSAGE_BYTES = (70, 130, 200, 450, 3_000)
 PIECE_BYTES = 16_000
 BURST_PIECES = (30, 30, 90)
@@ -24,6 +25,8 @@ _numbers = count(1)
 
 class Habit(StrEnum):
     CHATTY = "chatty"
+    BRISK = "brisk"
+    """It never pauses, so some message is unacknowledged whenever a link fails."""
     SLOW = "slow"
     """It ends with a burst, which is read slowly."""
     IDLE = "idle"
@@ -115,7 +118,8 @@ class Stream:
         chance, leads = self._chance, flow is self._leading or not end.pieces
         await end.send(flow.next_piece(chance.choice(MESSAGE_BYTES)))
         while time.monotonic() < self.began_at + self.lasts_s and not self.must_end.is_set():
-            pause_s = self.lasts_s if self.habit is Habit.IDLE else chance.choice(PAUSES_S)
+            pauses_s = {Habit.IDLE: [self.lasts_s], Habit.BRISK: BRISK_PAUSES_S}
+            pause_s = chance.choice(pauses_s.get(self.habit, PAUSES_S))
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self.must_end.wait()

@@ -22,6 +22,7 @@ BUFFERS = "4096 65536 131072"
 
 SMALL_MTU, USUAL_MTU = 576, 1500
 OUTAGE_S, SPELL_S = (1.0, 5.0), (5.0, 15.0)
+ON_THE_WAY_S = 0.1
 OUTAGES = ("total loss", "inbound loss", "outbound loss")
 SPELLS = ("no fault", "jitter", "reordering", "duplicates", "random loss", "small MTU")
 
@@ -68,6 +69,9 @@ class BadLink:
         self._change_to("no fault")
 
     def _change_to(self, fault: str) -> None:
+        if fault == "total loss":  # What is on its way arrives, but the acknowledgements do not.
+            self._change_to("outbound loss")
+            time.sleep(ON_THE_WAY_S)
         before, self._fault = self._fault, fault
         if "small MTU" in (before, fault):  # As if path MTU discovery had found it.
             mtu = SMALL_MTU if fault == "small MTU" else USUAL_MTU

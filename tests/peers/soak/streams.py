@@ -8,6 +8,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import product
 from random import Random
 
@@ -22,15 +23,16 @@ from tests.peers.soak.site import CONTROL, SoakSite
 HABITS = {Habit.CHATTY: 4, Habit.SLOW: 2, Habit.IDLE: 1, Habit.BROKEN: 2}
 LASTS_S = (3, 10, 30, 90)
 IDLE_S = FORGETS_AFTER_S + 10
+CONNECT_S = 5.0
+"""How long a forward proxy tries to reach a destination, which an outage may exceed."""
 COLUMNS = ("streams", "kB", "complete", "after idling", "cut", "false end", "wrong bytes")
 
 
 def harms_of(stream: Stream) -> dict[Harm, str]:
     """Describe what has gone wrong, apart from a reset that a sender has planned."""
     kinds = {WrongBytesError: Harm.WRONG_BYTES, FalseEndError: Harm.FALSE_END}
-    found = {}
-    for side, error in stream.errors.items():
-        found.setdefault(kinds.get(type(error), Harm.CUT), f"{stream} at its {side}: {error!r}")
+    text = "; ".join(f"at its {side}: {error!r}" for side, error in stream.errors.items())
+    found = {kinds.get(type(it), Harm.CUT): f"{stream} {text}" for it in stream.errors.values()}
     if isinstance(next(iter(stream.errors.values()), None), PlannedResetError):
         del found[Harm.CUT]
     return found
@@ -55,6 +57,9 @@ class StreamUsers:
     @contextmanager
     def at_work(self) -> Iterator[None]:
         users = [self._crowd.start(self._fill(*seat)) for seat in self._seats()]
+        for kind in ("WebSocket", "TCP"):
+            for nodes in (self._site.nodes[:1], self._site.nodes[1:]):
+                users.append(self._crowd.start(self._fill(kind, False, nodes, is_brisk=True)))
         yield
         self._is_over = True
         self._crowd.start(self._crowd.finish())
@@ -64,10 +69,14 @@ class StreamUsers:
             if not self._counts["meshlb", kind]["kB"]:
                 self._judge.defect("all nodes", f"no stream of {kind} has carried a byte")
 
-    async def _fill(self, kind: str, has_tls: bool, proxies: Sequence[Child]) -> None:
+    async def _fill(
+        self, kind: str, has_tls: bool, proxies: Sequence[Child], *, is_brisk: bool = False
+    ) -> None:
         chance = Random(f"{self._seed} {kind} {has_tls} {len(proxies)}")
         habits = HABITS | ({Habit.BROKEN: 0} if kind == "Redis" else {})
         habit = Habit.IDLE if len(proxies) == 1 else Habit.SLOW  # A short run has both.
+        if is_brisk:
+            habit, habits = Habit.BRISK, {Habit.BRISK: 1}
         while not self._is_over:
             proxy = chance.choice([each for each in proxies if each is not self._site.absent])
             lasts_s = IDLE_S if habit is Habit.IDLE else chance.choice(LASTS_S)
@@ -92,6 +101,8 @@ class StreamUsers:
                 continue
             at = since + stream.failed_at - stream.began_at
             incident = Incident(harm, since, at, stream.proxy, text, stream.kind, [stream.backend])
+            if stream.kind == "CONNECT" and "status 504" in text and at - since >= CONNECT_S:
+                incident = replace(incident, cause="a destination did not answer for five seconds")
             self._judge.undecided.append(incident)
 
     def table(self) -> Iterator[str]:
