@@ -3,8 +3,10 @@
 import asyncio
 import ssl
 from collections import Counter
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
+
+import pytest
 
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartMesh
@@ -69,7 +71,8 @@ class Installation:
                     writer.write(line + b"\r\n")
                     assert await reader.readline()
                 self.at[kind, node.name] += 1
-                await reader.read()
+                with nullcontext() if kind == "redis" else pytest.raises(ConnectionResetError):
+                    await reader.read()
                 self.at[kind, node.name] -= 1
 
     async def wait_for(self, clients: int) -> None:

@@ -62,6 +62,7 @@ async def test_a_tls_tunnel_ends_with_close_notify_only_if_its_sender_did(tmp_pa
             assert await client.broken() == b"some bytes"
 
 
+@pytest.mark.parametrize("settings", [{"listener": "http2 = true"}], ids=["h2c"])
 async def test_a_slow_http2_client_gets_its_last_response_from_a_node_that_leaves(rig):
     client = Http2Client((await rig.client(receive_bytes=2_048)).stream)
     client.h2.initiate_connection()
