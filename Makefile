@@ -210,8 +210,8 @@ runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic
 	@ls dist/meshlb_*.deb >/dev/null 2>&1 || $(MAKE) deb
 	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
 
-soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and show what they need over time: MINUTES=60, SEED=0
-	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
+soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60, SEED=0, RELEASE=0.5.0
+	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE))
 
 model: $(STAMP) ## check the models of the protocol with Spin
 	$(BIN)/python protocol/model/check.py

@@ -70,6 +70,21 @@ def test_only_the_minority_of_a_running_node_explains_a_move_and_none_a_tracebac
     assert [it.harm for it in judge.decide()] == [Harm.DEFECT] * 2 + [Harm.MOVED] * is_killed
 
 
+def test_sickness_explains_only_cuts_of_redis_clients_while_it_lasts(tmp_path: Path) -> None:
+    judge, log = Judge(), tmp_path / "log"
+    with log.open("w") as file:
+        for hours, event in enumerate(("node gave up duties", "node took duties back"), start=1):
+            at = str(datetime.now(UTC) + timedelta(hours=hours))
+            line = {"event": event, "level": "info", "timestamp": at}
+            print(json.dumps(line | {"member": "lb-2", "duties": "awaited, redis"}), file=file)
+    LogReader("lb-2", log, judge).read()
+    cut = Incident(Harm.CUT, 0, 9_000, "lb-2", "cut", "Redis")
+    changes = {"since": 8_000, "protocol": "TCP", "node": "lb-1", "harm": Harm.WRONG_BYTES}
+    others = [replace(cut, **{name: value}) for name, value in changes.items()]
+    judge.undecided += [cut, *others]
+    assert judge.decide() == others
+
+
 @pytest.mark.parametrize(
     ("megabytes", "is_level"),
     [

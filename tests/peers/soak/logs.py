@@ -6,6 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from tests.peers.harness.mesh import DUTIES_GIVEN_UP
 from tests.peers.soak.judge import Cause, Harm, Incident, Judge
 
 HEALING_S = 30.0
@@ -24,6 +25,7 @@ class LogReader:
         self._node, self._path, self._judge = node, path, judge
         self._offset = 0
         self._minority: Cause | None = None
+        self._sickness: Cause | None = None
 
     def read(self) -> None:
         with self._path.open("rb") as file:
@@ -49,6 +51,21 @@ class LogReader:
         elif level != "info":
             self._judge.events.append((at, f"{self._node} logs: {text[:200]}"))
         self._follow_membership(at, event, fields)
+        self._follow_sickness(at, event, fields)
+
+    def _follow_sickness(self, at: float, event: str, fields: dict[str, Any]) -> None:
+        """Note while the node closes idle Redis connections, as it does if its disk is busy."""
+
+        def allows(incident: Incident) -> bool:
+            is_here = (incident.node, incident.protocol) == (self._node, "Redis")
+            return is_here and incident.harm in (Harm.FAILED, Harm.CUT)
+
+        is_about_redis = fields.get("member") == self._node and "redis" in fields.get("duties", "")
+        if self._sickness and (is_about_redis or event == "node started"):
+            self._sickness.until, self._sickness = at, None
+        if is_about_redis and event == DUTIES_GIVEN_UP:
+            self._sickness = Cause("a sick node sent its Redis clients away", allows, at)
+            self._judge.causes.append(self._sickness)
 
     def _follow_membership(self, at: float, event: str, fields: dict[str, Any]) -> None:
         """Note when a node that serves users has lost the others, as on a starved machine."""

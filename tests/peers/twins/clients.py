@@ -143,6 +143,9 @@ class _UnprocessedError(Exception):
 _Events = asyncio.Queue[Head | bytes | Exception]
 """What arrives on a stream; empty bytes are its end."""
 
+_readers: set[asyncio.Task[None]] = set()
+"""Keeps the task of a closing connection from the garbage collector."""
+
 
 class _Http2Connection:
     def __init__(self, streams: Streams, *, returns_window: bool) -> None:
@@ -162,6 +165,8 @@ class _Http2Connection:
         self.send(frames.WindowUpdateFrame(0, window_increment=WINDOW_BYTES))
         self.greeted = asyncio.Event()
         self._reading = asyncio.create_task(self._read())
+        _readers.add(self._reading)
+        self._reading.add_done_callback(_readers.discard)
 
     def send(self, frame: frames.Frame) -> None:
         if self._is_within_frame:
