@@ -118,15 +118,16 @@ class ConfigFile:
             with drafts(target, {target: NewFile.in_place_of(target, content)}) as made:
                 made.commit()
         except OSError:  # The folder is read-only, the owner would change, or it is a mount.
-            descriptor = os.open(target, os.O_WRONLY)
-            with os.fdopen(descriptor, "wb") as file:
-                spare = {self._pending: NewFile(content, 0o600)}
-                with suppress(OSError), drafts(self._pending, spare) as made:
-                    made.commit()  # If a power cut tears the file, `recover` writes it again.
-                file.write(content)
-                file.truncate()
-                file.flush()
-                os.fsync(descriptor)
+            spare = {self._pending: NewFile(content, 0o600)}
+            with suppress(OSError), drafts(self._pending, spare) as made:
+                made.commit()  # If a power cut tears the file, `recover` writes it again.
+            try:
+                _overwrite(target, content)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._pending.exists():
+                    raise
+                self._pending.unlink()  # It may have taken the last blocks.
+                _overwrite(target, content)
         finally:
             with suppress(OSError):
                 self._pending.unlink()
@@ -145,6 +146,14 @@ class ConfigFile:
             beside = copy_of(other_folder / self.path.name, number)
             write_new(beside, NewFile(content, mode))
         return beside
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    with os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
+        file.write(content)
+        file.truncate()
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _digest(content: bytes, path: Path) -> tuple[bytes, dict[str, bytes]]:

@@ -46,7 +46,9 @@ def first_node(
     """Start a node with these files, unless `folder` has one; return a client for that node."""
     sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
     is_typed = ParameterSource.COMMANDLINE in sources
-    if has_node(folder) or ((is_typed or files is None) and os.path.exists(folder / CONFIG)):
+    # A service that has run before was stopped on purpose, so its set-up is not resumed.
+    may_resume = not (is_typed or files is None or os.path.exists("/var/lib/meshlb/data.mdb"))
+    if has_node(folder) or (not may_resume and os.path.exists(folder / CONFIG)):
         return client if is_typed else _client_of(folder) or client
     if files is None:
         raise ArchiveError(

@@ -133,6 +133,8 @@ def main() -> None:
             verdict = f"FAILED: {outcome.failure}" if outcome.failure else "ok"
             where = f"flush {cut.number:<5} {cut.phase:8} {cut.aim:7}"
             print(f"{len(rows['all']):4}/{given.cuts} {where} {verdict}")
+    if not rows["all"]:
+        sys.exit("No flush fits these phases and aims")
     print(LINE.format(*TITLES))
     for names in (recordings, PHASES, AIMS, ["all"]):
         print(*(summary(name, rows[name]) for name in names if rows[name]), "", sep="\n")
