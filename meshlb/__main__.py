@@ -24,7 +24,7 @@ def main() -> None:
         if os.getpid() == 1:
             # The kernel keeps the first process of a container from what it does not handle.
             signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
-        from meshlb.net.slow_start import begin_extending
+        from meshlb.net.start_progress import begin_extending
 
         begin_extending()
     else:

@@ -5,7 +5,7 @@
   from socket to socket. `alarms` are the timers of periodic work.
 - `sockets`, `tls`, `dns` and `addresses` each have one subject.
 - `fd_passing` sends descriptors to another process, and `descriptors` limits how many are open.
-- `memory_order` orders accesses to shared memory, and `slow_start` watches a process that starts.
+- `memory_order` orders accesses to shared memory, and `start_progress` watches a start.
 - `acme_client`, `websocket_client` and `callbacks` serve trio tasks.
 
 Nothing here knows what a pin, a pool or a member is.

@@ -15,8 +15,9 @@ without a message or a lock; it is aligned and written as a whole. The numbers a
 Only the numbers about the store depend on each other. The member writes the store, its changes, the
 moves of keys, and the moves of all keys, in this order; a worker reads them in the opposite one. So
 it never remembers an old pin under a new number, which would keep a session at its former backend.
-`meshlb.net.memory_order` holds the processor to that. All other numbers stand alone, or are read
-only after a message from their writer.
+`meshlb.net.memory_order` holds the processor to that. `moves` itself has no barriers: a look-up
+begins with one, and a count that is too old only ends a decision early. All other numbers stand
+alone, or are read only after a message from their writer.
 
 Must not know the settings of pools, nor sockets.
 """

@@ -25,7 +25,7 @@ from meshlb.errors import WorkerError
 from meshlb.files.kept_program import child_python
 from meshlb.logs import log_output
 from meshlb.net import alarms, own_time
-from meshlb.net.slow_start import StartProgress
+from meshlb.net.start_progress import StartProgress
 
 REAP_S: Final = 2.0
 """How long a worker may take to exit after its socket has closed, and how long the kernel may take
@@ -229,9 +229,8 @@ async def _hear(
                     return heard
             raise WorkerError("cannot start a worker: its process has ended")
         if progress is None or not progress.has_advanced():
-            raise WorkerError(
-                f"cannot start a worker: its process was not ready within {limit_s:g} s"
-            )
+            reason = f"its process is not ready, and made no progress for {limit_s:g} s"
+            raise WorkerError(f"cannot start a worker: {reason}")
 
 
 class Standby:

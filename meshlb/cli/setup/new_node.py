@@ -188,18 +188,16 @@ def disable_service() -> bool:
 
 def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
     """Wait for as long as the node's start advances, and return whether it has succeeded."""
-    from meshlb.net.slow_start import StartProgress
+    from meshlb.net.start_progress import StartProgress
 
     progress = None
     while True:
         with suppress(subprocess.TimeoutExpired):
-            return systemctl.wait(START_S_MAX / 2) == 0
+            return systemctl.wait(START_S_MAX) == 0
         if progress is None:
             show = ["systemctl", "show", "--property=MainPID", "--value", UNIT]
-            pid = int(subprocess.run(show, capture_output=True).stdout.strip() or 0)
-            progress = StartProgress(pid or systemctl.pid)  # The unit may still wait for others.
-            progress.has_advanced()
-        elif not progress.has_advanced():
+            progress = StartProgress(int(subprocess.run(show, capture_output=True).stdout or 0))
+        if not progress.pid or not progress.has_advanced():
             return False
 
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from meshlb.net.slow_start import connect_to_supervisor, end_extending, has_supervisor
+from meshlb.net.start_progress import connect_to_supervisor, end_extending, has_supervisor
 
 WATCHDOG: Final = "WATCHDOG_USEC"
 """The variable with the watchdog interval of the supervisor, in microseconds."""

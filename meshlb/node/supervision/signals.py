@@ -23,7 +23,7 @@ import trio
 from meshlb.files.kept_imports import package_file
 from meshlb.logs import log_output
 from meshlb.net.fd_passing import Parcel
-from meshlb.net.slow_start import has_supervisor
+from meshlb.net.start_progress import has_supervisor
 from meshlb.node.supervision import sd_notify, stand_in
 from meshlb.node.upgrade.new_program import PROGRAM, NewProgram, small_program
 from meshlb.records import dataclass

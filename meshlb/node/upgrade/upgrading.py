@@ -44,7 +44,7 @@ from meshlb import __version__
 from meshlb.config import Settings
 from meshlb.errors import HandOverError, UpgradeError
 from meshlb.net.fd_passing import Parcel, ParcelService
-from meshlb.net.slow_start import has_supervisor
+from meshlb.net.start_progress import has_supervisor
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.redis_service import ABILITIES, RedisService
 from meshlb.node.serving import Serving

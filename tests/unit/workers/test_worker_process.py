@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from meshlb.errors import WorkerError
-from meshlb.net.slow_start import StartProgress
+from meshlb.net.start_progress import StartProgress
 from meshlb.workers import worker_process as process_module
 from meshlb.workers.worker_process import REAP_S, Standby, how
 

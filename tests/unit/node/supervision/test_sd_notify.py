@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.net.slow_start import NOTIFY_SOCKET
+from meshlb.net.start_progress import NOTIFY_SOCKET
 from meshlb.node.supervision.sd_notify import (
     WAITING_MAX,
     WATCHDOG,

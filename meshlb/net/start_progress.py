@@ -38,13 +38,13 @@ class StartProgress:
     """The progress of one process and its children."""
 
     def __init__(self, pid: int) -> None:
-        self._pid = pid
+        self.pid = pid
         self._ends_at = time.monotonic() + START_S_MAX
         self._memory_bytes = self._disk_reads = 0
 
     def has_advanced(self) -> bool:
         """Return whether it has advanced since the previous call, or else since it was started."""
-        loaded = list(_loaded_by_family(self._pid))
+        loaded = list(_loaded_by_family(self.pid))
         memory_bytes, disk_reads = sum(each for each, _ in loaded), sum(each for _, each in loaded)
         if memory_bytes < self._memory_bytes + GROWTH_BYTES_MIN and disk_reads <= self._disk_reads:
             return False
@@ -53,7 +53,7 @@ class StartProgress:
 
 
 def _loaded_by_family(pid: int) -> Iterator[tuple[int, int]]:
-    """Yield the anonymous memory and the major page faults of a process and of each child."""
+    """Yield for a process and each child its anonymous memory, and a number that reads raise."""
     with suppress(OSError):  # Without /proc, nothing advances.
         for each in filter(str.isdigit, os.listdir("/proc")):
             with suppress(OSError, ValueError, IndexError):  # It has ended meanwhile.
@@ -64,14 +64,21 @@ def _loaded_by_family(pid: int) -> Iterator[tuple[int, int]]:
                     with open(f"/proc/{each}/statm", "rb") as file:
                         resident, of_files = map(int, file.read().split()[1:3])
                     size_bytes = (resident - of_files) * os.sysconf("SC_PAGE_SIZE")
-                    yield size_bytes, faults + faults_of_reaped
+                    yield size_bytes, faults + faults_of_reaped + _read_bytes(each)
+
+
+def _read_bytes(pid: str) -> int:
+    """Return how much a process has read from disks; 0 if the kernel does not tell."""
+    with suppress(OSError, IndexError), open(f"/proc/{pid}/io", "rb") as file:
+        return int(file.read().partition(b"read_bytes:")[2].split()[0])
+    return 0
 
 
 def begin_extending() -> None:
     """Extend the supervisor's start timeout while this process advances, until `end_extending`."""
     if has_supervisor():
         with suppress(RuntimeError):  # No thread can be started right now.
-            threading.Thread(target=_extend, name="slow start", daemon=True).start()
+            threading.Thread(target=_extend, name="start progress", daemon=True).start()
 
 
 def end_extending() -> None:
