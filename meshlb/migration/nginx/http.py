@@ -11,6 +11,8 @@ if "meshlb.migration.draft" in sys.modules:
         has_moved = name.startswith("meshlb.migration.") and name != __name__
         if has_moved and not hasattr(module, "__path__"):  # A package would lead to its old folder.
             sys.modules[name.replace("migration", "foreign_config", 1)] = module
+    # The reader imports this name, which these releases lack. No snippet gets such a note.
+    vars(sys.modules["meshlb.migration.notes"]).setdefault("NOT_STICKY", "NOT STICKY: ")
 
 from meshlb.foreign_config.nginx.http import read
 
