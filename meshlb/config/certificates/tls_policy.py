@@ -89,12 +89,14 @@ def allowed_terms(min_version: str = "1.2", *, is_server: bool) -> TlsTerms:
             f"expected a cipher of TLS 1.3{older}, but this machine's policy allows none; change"
             " that in openssl.cnf, or with `update-crypto-policies`"
         )
+    # A site may have lowered the level for an old backend, and has no other way to reach that.
+    level = SECURITY_LEVEL_MIN if is_server else context.security_level
     # OpenSSL refuses an empty list, even if TLS 1.2 is off.
-    return TlsTerms(_with_level(ciphers or own), versions)
+    return TlsTerms(_with_level(ciphers or own, level), versions)
 
 
-def _with_level(ciphers: str) -> str:
-    return f"{ciphers}:@SECLEVEL={max(SECURITY_LEVEL_MIN, _machine_policy().security_level)}"
+def _with_level(ciphers: str, lowest: int = SECURITY_LEVEL_MIN) -> str:
+    return f"{ciphers}:@SECLEVEL={max(lowest, _machine_policy().security_level)}"
 
 
 @functools.cache
