@@ -4,7 +4,7 @@ Owns which tunnels an order covers, and for how long it is in force. Must not kn
 orders, nor how a WebSocket is closed (`websocket_closing`).
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
-is cut if neither comes in time. Any other tunnel has no such goodbye, and is reset at once.
+is cut if neither comes in time. Any other tunnel has no such goodbye, and is reset.
 Streams of events are ended too, by the proxy.
 """
 
@@ -103,11 +103,18 @@ class BackendClosing:
             times = self._due.pop(tunnel)
             try:
                 if not tunnel.terms.is_websocket:
-                    tunnel.cut()
+                    self._cut(tunnel, times)
                 elif self._closing.may_ask(tunnel):
                     self._close_websocket(tunnel, times)
             except Exception:
                 end_failed(tunnel)
+
+    def _cut(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
+        """Let the bytes that are on their way arrive first, because a reset discards them."""
+        if tunnel.owes_bytes and trio.current_time() < min(times.cut_at, times.lapses_at):
+            self._due[tunnel] = times
+        else:
+            tunnel.cut()
 
     def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         closing, now = self._closing, trio.current_time()

@@ -607,7 +607,7 @@ class Tunnel:
         idle_at = self._progress_at + terms.idle_s
         if now >= idle_at:
             self.note_ended_by(EndedBy.TIMEOUT)
-            if self.downstream.owed_bytes or self.upstream.owed_bytes:
+            if self.owes_bytes:
                 self.abort()  # The kernel would keep them for a reader that is gone.
             else:
                 self.close()
@@ -638,6 +638,11 @@ class Tunnel:
     def age_s(self) -> float:
         """The seconds since the start, or since the latest renewal of the pin."""
         return self._reactor.now - self._renew_at + self.terms.renew_every_s
+
+    @property
+    def owes_bytes(self) -> bool:
+        """Whether the tunnel is open, and a side has yet to acknowledge some bytes."""
+        return not self.closed and bool(self.downstream.owed_bytes or self.upstream.owed_bytes)
 
     def await_delivery(self) -> None:
         """Abort once the other side has acknowledged all bytes from the end that is lost."""

@@ -277,6 +277,10 @@ class Http2Connection(ReactorStream):
 
     def received(self, chunk: bytes) -> None:
         """Process received bytes. The end of the client's stream also ends its requests."""
+        if self._is_lingering:
+            if not chunk:
+                self.close()
+            return
         if not chunk:
             self.on_broken()
             return

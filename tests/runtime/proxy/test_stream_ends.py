@@ -9,6 +9,7 @@ import trio
 import trio.testing
 
 from meshlb.model import POSITIONS
+from meshlb.tunnel.backend_closing import ORDER_S
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import NEVER_S
@@ -29,6 +30,19 @@ async def test_a_tcp_tunnel_that_the_node_cuts_is_reset_at_both_sides(tmp_path, 
             await rig.plane.drain(timeout_s=0)
         await backend.broken()
         await client.broken()
+
+
+async def test_a_drain_waits_a_while_for_a_reply_that_is_on_its_way(tmp_path, unhurried):
+    async with scripted(tmp_path, protocol="tcp") as rig:
+        client = await rig.client(receive_bytes=2_048)
+        await client.say(b"?")
+        await (await rig.accept()).say(bytes(12_000))
+        (tunnel,) = rig.plane.tunnels
+        await eventually(lambda: tunnel.downstream.owed_bytes > 0)
+        rig.plane.backend_closing.close(rig.backend(), POSITIONS)
+        await trio.sleep(ORDER_S / 2)
+        assert not tunnel.closed
+        await eventually(lambda: tunnel.closed)
 
 
 async def test_a_cut_spares_the_direction_that_its_sender_has_finished(tmp_path):

@@ -136,7 +136,7 @@ clear_http_client(Owned *owned)
 }
 
 /* Does as `ReactorStream.owed_bytes`. */
-static int
+int
 bytes_owed_to(const HttpClient *client)
 {
     int size;

@@ -107,3 +107,6 @@ int http_client_is_due(FastPath *self, Owned *owned, double now);
 int http_client_to_python(FastPath *self, Owned *owned);
 int abort_http_client(FastPath *self, Owned *owned);
 void clear_http_client(Owned *owned);
+
+/* Returns how many bytes the client has yet to acknowledge. */
+int bytes_owed_to(const HttpClient *client);

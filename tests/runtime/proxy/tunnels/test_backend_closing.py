@@ -52,7 +52,7 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
     closed = []
 
     class Stream:
-        key, terms = None, Mock(is_websocket=False)
+        key, terms, owes_bytes = None, Mock(is_websocket=False), False
 
         def cut(self) -> None:
             closed.append(self)
