@@ -70,7 +70,8 @@ class Stream:
         self.kind, self.proxy, self.habit, self.has_tls = kind, proxy, habit, has_tls
         self.name, self.backend = f"stream-{next(_numbers)}", ""
         self.up, self.down = NumberedFlow(f"{self.name} up"), NumberedFlow(f"{self.name} down")
-        self.began_at = self.progress_at = self.failed_at = time.monotonic()
+        self.began_at = self.failed_at = time.monotonic()
+        self._read_at: dict[NumberedFlow, float] = {}
         self.lasts_s = lasts_s
         self.errors: dict[str, Exception] = {}
         self.tasks: list[asyncio.Task[None]] = []
@@ -81,6 +82,12 @@ class Stream:
     def __str__(self) -> str:
         return f"{self.kind}{' with TLS' * self.has_tls} ({self.name}, {self.habit})"
 
+    @property
+    def progress_at(self) -> float:
+        """When the slower of the unfinished directions has last delivered a byte."""
+        latest = max(self._read_at.values(), default=self.began_at)
+        return min((at for it, at in self._read_at.items() if not it.is_delivered), default=latest)
+
     async def run_side(self, side: str, work: Awaitable[None]) -> None:
         self.tasks.append(asyncio.current_task())
         try:
@@ -89,7 +96,9 @@ class Stream:
             self.fail(side, errors.exceptions[0])
 
     def fail(self, side: str, error: Exception) -> None:
-        self.errors[side], self.failed_at = error, time.monotonic()
+        if all(isinstance(each, PlannedResetError) for each in self.errors.values()):
+            self.failed_at = time.monotonic()
+        self.errors[side] = error
 
     async def at_client(self, end: StreamEnd) -> None:
         await self._converse(end, self.up, self.down)
@@ -108,7 +117,7 @@ class Stream:
         stall_s = self._chance.uniform(0, STALL_S_MAX)
         async for piece in pieces:
             flow.check(piece)
-            self.progress_at = time.monotonic()
+            self._read_at[flow] = time.monotonic()
             if self.habit is Habit.SLOW and flow.sent_bytes > flow.received_bytes + PIECE_BYTES:
                 await asyncio.sleep(stall_s + len(piece) / 200_000)
                 stall_s = 0

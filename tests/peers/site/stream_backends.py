@@ -52,7 +52,11 @@ class StreamBackends:
     async def listen_for_calls(self, door: Door, certificate: Files | None) -> None:
         methods = {framing.RPC_METHOD: grpc.stream_stream_rpc_method_handler(self._serve_call)}
         handler = grpc.method_handlers_generic_handler(framing.RPC_SERVICE, methods)
-        server, address = grpc.aio.server(handlers=[handler]), "{}:{}".format(*door)
+        options = [("grpc.keepalive_timeout_ms", 180_000)]  # It is also its TCP_USER_TIMEOUT.
+        server, address = (
+            grpc.aio.server(handlers=[handler], options=options),
+            "{}:{}".format(*door),
+        )
         if certificate:
             pair = certificate.key.read_bytes(), certificate.cert.read_bytes()
             server.add_secure_port(address, grpc.ssl_server_credentials([pair]))

@@ -124,14 +124,17 @@ class StreamClient:
             call = method(metadata=[("stream", self._stream.name)], wait_for_ready=True)
             await self._stream.at_client(StreamEnd(aiter(call), call.write, call.done_writing))
 
+    async def _log_in(self) -> Streams:
+        reader, writer = await self._connect("redis")
+        writer.write(f"AUTH {PASSWORD}\r\n".encode())
+        await reader.readuntil(b"+OK\r\n")
+        return reader, writer
+
     async def subscribe(self) -> None:
         """Subscribe and publish at one node, without a library: that would reconnect silently."""
         channel = self._stream.name.encode()
-        pushes, subscriber = await self._connect("redis")
-        replies, publisher = await self._connect("redis")
-        for writer in (subscriber, publisher):
-            writer.write(f"AUTH {PASSWORD}\r\n".encode())
-        await replies.readline()
+        pushes, subscriber = await self._log_in()
+        replies, publisher = await self._log_in()
         subscriber.write(b"SUBSCRIBE %b\r\n" % channel)
         await pushes.readuntil(b":1\r\n")
 

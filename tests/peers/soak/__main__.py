@@ -60,6 +60,9 @@ class Soak:
                 job.result()
         except KeyboardInterrupt:
             self.judge.defect("the cluster", "the run was interrupted")
+        for link in self._links:
+            if not link.packets:
+                self.judge.defect("the site", f"no packet has crossed the link of {link.cable}")
         for log in self._logs:
             log.read()
         if resources.LEVEL_S_MIN <= duration_s <= self.judge.now():

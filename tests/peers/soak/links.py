@@ -22,9 +22,12 @@ BUFFERS = "4096 65536 131072"
 
 SMALL_MTU, USUAL_MTU = 576, 1500
 OUTAGE_S, SPELL_S = (1.0, 5.0), (5.0, 15.0)
-ON_THE_WAY_S = 0.1
 OUTAGES = ("total loss", "inbound loss", "outbound loss")
-SPELLS = ("no fault", "jitter", "reordering", "duplicates", "random loss", "small MTU")
+SPELLS = ("no fault", "jitter", "reordering", "duplicates", "random loss", "small MTU", "dropouts")
+
+DROPOUT = ["outbound loss"] * 2 + ["total loss"] * 3 + ["outbound loss"] * 3 + ["no fault"] * 15
+"""A tenth of a second each. One message loses its acknowledgement and the next is lost, so TCP
+sends both again in one segment, of which the receiver has to skip a part."""
 
 
 class Firewall:
@@ -56,9 +59,9 @@ class BadLink:
         BadLine(site, site.machines, cable, self._delays_s)
 
     def work(self, judge: Judge, is_over: Event) -> None:
-        """Go through all faults in rounds; an outage follows every other one."""
+        """Go through all faults in rounds; an outage follows some of them."""
         while not is_over.is_set():
-            outages = self._schedule.sample([*OUTAGES, "", "", ""], len(SPELLS))
+            outages = self._schedule.sample([*OUTAGES, "", "", "", ""], len(SPELLS))
             for pair in zip(self._schedule.sample(SPELLS, len(SPELLS)), outages, strict=True):
                 for fault in filter(None, pair):
                     for_s = self._schedule.uniform(*OUTAGE_S if fault in OUTAGES else SPELL_S)
@@ -69,9 +72,6 @@ class BadLink:
         self._change_to("no fault")
 
     def _change_to(self, fault: str) -> None:
-        if fault == "total loss":  # What is on its way arrives, but the acknowledgements do not.
-            self._change_to("outbound loss")
-            time.sleep(ON_THE_WAY_S)
         before, self._fault = self._fault, fault
         if "small MTU" in (before, fault):  # As if path MTU discovery had found it.
             mtu = SMALL_MTU if fault == "small MTU" else USUAL_MTU
@@ -85,6 +85,8 @@ class BadLink:
             return [0]
         fault = self._fault if self._firewall.passes(frame, time.monotonic()) else "firewall"
         self.packets[fault] += 1
+        if fault == "dropouts":
+            fault = DROPOUT[int(10 * time.monotonic()) % len(DROPOUT)]
         draw = self._chance.random()
         match fault:
             case "total loss" | "firewall":

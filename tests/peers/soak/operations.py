@@ -179,7 +179,8 @@ class Operator:
         self._judge.announce(f"drain of {pool}/{name} at {node.name}")
 
         def allows(incident: Incident) -> bool:
-            was_there = not {backend, ""}.isdisjoint(incident.backends)
+            was_opening = "" in incident.backends and incident.protocol == "TCP"
+            was_there = backend in incident.backends or was_opening
             return was_there and incident.protocol in DRAINED and _is_visible_cut(incident)
 
         with self._judge.allowing("the stream's backend was drained", allows):

@@ -19,6 +19,7 @@ from tests.peers.site.stream_clients import KINDS
 from tests.peers.soak.judge import Harm, Incident, Judge
 from tests.peers.soak.links import FORGETS_AFTER_S
 from tests.peers.soak.site import CONTROL, SoakSite
+from tests.peers.soak.users import LOGIN_S, SLOW_LOGIN
 
 HABITS = {Habit.CHATTY: 4, Habit.SLOW: 2, Habit.IDLE: 1, Habit.BROKEN: 2}
 LASTS_S = (3, 10, 30, 90)
@@ -36,6 +37,14 @@ def harms_of(stream: Stream) -> dict[Harm, str]:
     if isinstance(next(iter(stream.errors.values()), None), PlannedResetError):
         del found[Harm.CUT]
     return found
+
+
+def _opening_timeout(stream: Stream, text: str) -> str:
+    """Return the fixed time-out of a node that has kept a stream from opening, if any."""
+    waited_s = 0 if stream.down.sent_bytes else stream.failed_at - stream.began_at
+    if stream.kind == "CONNECT" and "status 504" in text and waited_s >= CONNECT_S:
+        return "a destination did not answer for five seconds"
+    return SLOW_LOGIN * (stream.kind == "Redis" and LOGIN_S <= waited_s < PATIENCE_S)
 
 
 class StreamUsers:
@@ -66,8 +75,8 @@ class StreamUsers:
         for user in users:
             user.result()
         for kind in KINDS:
-            if not self._counts["meshlb", kind]["kB"]:
-                self._judge.defect("all nodes", f"no stream of {kind} has carried a byte")
+            if not self._counts["meshlb", kind]["complete"]:
+                self._judge.defect("all nodes", f"no stream of {kind} was complete")
 
     async def _fill(
         self, kind: str, has_tls: bool, proxies: Sequence[Child], *, is_brisk: bool = False
@@ -101,9 +110,7 @@ class StreamUsers:
                 continue
             at = since + stream.failed_at - stream.began_at
             incident = Incident(harm, since, at, stream.proxy, text, stream.kind, [stream.backend])
-            if stream.kind == "CONNECT" and "status 504" in text and at - since >= CONNECT_S:
-                incident = replace(incident, cause="a destination did not answer for five seconds")
-            self._judge.undecided.append(incident)
+            self._judge.undecided.append(replace(incident, cause=_opening_timeout(stream, text)))
 
     def table(self) -> Iterator[str]:
         yield " " * 20 + "".join(f"{column:>13}" for column in COLUMNS)

@@ -12,6 +12,7 @@ from threading import Event, Lock, Thread
 from typing import Any
 
 from redis import BusyLoadingError, Redis, RedisError, ResponseError
+from redis import ConnectionError as RedisConnectionError
 
 from tests.peers.harness.child import LOOK_S_MAX, PATIENCE_S
 from tests.peers.harness.mesh import Node
@@ -52,6 +53,8 @@ VOTERS_SILENT_S = 5.0
 
 IN_DOUBT_S = 30.0
 """How long a failed write may still overtake later ones, with a margin for a busy machine."""
+
+LOGIN_S, SLOW_LOGIN = 10.0, "a Redis client could not log in for ten seconds"
 
 IDLE = "a user was held up for half of the ttl"
 
@@ -95,7 +98,9 @@ class User(ABC):
         except (OSError, EOFError, RedisError) as error:
             text = f"failed after {self.now() - self.asked_at:.1f} s: {error!r}"
             harm = Harm.CLOSED_WHILE_IDLE if isinstance(error, KeepAliveError) else Harm.FAILED
-            self.report(harm, connected_at, text, backends=[self.backend])
+            is_late = self.asked_at == connected_at and self.now() - connected_at >= LOGIN_S
+            cause = SLOW_LOGIN * (is_late and isinstance(error, RedisConnectionError))
+            self.report(harm, connected_at, text, backends=[self.backend], cause=cause)
             self.pause()
 
     def pause(self) -> bool:
