@@ -56,7 +56,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs gate check fmt demo bench sim beside twins outages sick protocols runbooks soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs gate check fmt demo bench sim beside twins outages sick protocols runbooks guest soak model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -209,6 +209,9 @@ protocols: $(STAMP) ## check each feature with each protocol, in twelve variants
 runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5; ONLY='theft Replace'. BY_HAND=1: type them yourself
 	@ls dist/meshlb_*.deb >/dev/null 2>&1 || $(MAKE) deb
 	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
+
+guest: $(STAMP) ## boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'
+	@tests/guest/run $(ONLY)
 
 soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60, SEED=0, RELEASE=0.5.0
 	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE))

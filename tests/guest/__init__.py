@@ -1,0 +1,1 @@
+"""A Debian machine under QEMU that installs the package; see `run`."""
