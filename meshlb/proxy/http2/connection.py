@@ -315,7 +315,10 @@ class Http2Connection(ReactorStream):
             session.send_goaway(ErrorCode.ENHANCE_YOUR_CALM)
             self._end(f"a flood of {flood}")
         elif session.has_received_goaway and session.is_idle:
-            self._linger()
+            if frames := session.data_to_send():  # They may end the last response.
+                self.send(frames)
+            if not self.closed:
+                self._linger()
         else:
             self.write_soon()
             if self.backlog and len(self.backlog) > UNREAD_BYTES_MAX:

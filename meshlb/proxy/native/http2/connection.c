@@ -58,12 +58,10 @@ take_goaway(FastPath *self, PyObject *connection, Span *frames)
     const Http2Session *session = session_of(connection);
     if (!session->has_settings || has_streams(session) || !are_goaways(*frames))
         return 0;
-    HttpClient *owned = struct_in(&connection);
-    if (owned != NULL && bytes_owed_to(owned)) /* Python waits for their delivery. */
-        return 0;
     if (send_frames(self, connection) < 0)
         return -1;
-    if ((owned = struct_in(&connection)) == NULL)
+    HttpClient *owned = struct_in(&connection);
+    if (owned == NULL || bytes_owed_to(owned)) /* Python waits for their delivery. */
         return 0;
     *frames = without_first(*frames, frames->size);
     return close_http_client(self, owned, 0) < 0 ? -1 : 1;
