@@ -222,6 +222,7 @@ class FakeNode:
         }
         for pool in pools.values():
             pool.partners, pool.sharing = (), lambda backend, pool=pool: [pool]
+            pool.has_rooms = False
         members = [
             SimpleNamespace(name=each.name, state=MemberState[each.state.upper()])
             for each in self.members()
@@ -446,6 +447,7 @@ class FakeNode:
                 loop_lags=[LoopLag()],
                 backends_serving=lambda: {POOL: 0},
                 plane=SimpleNamespace(route_splits={}),
+                rooms=SimpleNamespace(apart=list),
                 workers=self.workers,
             ),
             mesh=SimpleNamespace(

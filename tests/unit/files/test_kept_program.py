@@ -107,6 +107,7 @@ except OSError:
 
 
 OWN_WAYS = {
+    "config/certificates/tls_policy.py": "it names a library that is loaded",
     "config/dns_command.py": "it only compares paths",
     "config/reference.py": "only commands use it",
     "files/kept_program.py": "it makes the copy",

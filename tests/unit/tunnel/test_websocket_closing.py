@@ -11,7 +11,7 @@ from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebS
 
 class End:
     ended = closed = False
-    backlog = None
+    backlog = tap = None
     is_receive_queue_empty = True
     progress_at = 0.0
     peer: "End"

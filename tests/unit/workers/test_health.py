@@ -34,6 +34,7 @@ class Backend:
     warmth: float = 1.0
     cut_off_at: tuple[str, ...] = ()
     drained_at: float = 0.0
+    asks_for_drain: bool = False
 
 
 @dataclass

@@ -131,7 +131,7 @@ async def test_a_login_waits_for_the_next_process_to_pin_its_session(tmp_path):
             await backend.say(LOGGED_IN)
             ((number, verb, _, proposal, epoch),) = (await heard(node, "questions"))["questions"]
             assert (verb, epoch) == ("claim", None)
-            assert proposal == ["app", "s1", "app-cookie", 4, None, "", 0, ""]
+            assert proposal == ["app", "s1", "app-cookie", 4, None, "", 0, "", False]
             await client.silent()
             pin = ["app", "s1", "app-cookie", 0, 2, 1, "n1", rig.table.now() + 4, float("inf")]
             await node.send(Parcel("pins", {"answers": [[number, pin]]}))
