@@ -24,7 +24,7 @@ socket objects or a task. The next event, or access to an end, wakes the tunnel.
 """
 
 import socket
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from meshlb.core.connection_line import EndedBy
@@ -80,12 +80,20 @@ BULKY_BYTES_MIN = READ_BYTES // 2
 """After a read of this size, the next bytes are spliced rather than copied through user space."""
 
 
-class Tap(Protocol):
-    """Stands between two ends while their WebSocket is being closed."""
+Tap = Callable[[bytes], bytes]
+"""Gets each read while a WebSocket is being closed, and returns what to forward instead."""
 
-    def __call__(self, chunk: bytes) -> bytes:
-        """Return what to forward in place of one read."""
-        ...
+
+class _TappedHandler(NamedTuple):
+    """The handler of an end with a tap. The C code relays only for an end that is its own."""
+
+    end: "TunnelEnd"
+
+    def __call__(self, event: int) -> None:
+        self.end.on_event(event)
+
+    def abort(self) -> None:
+        self.end.abort()
 
 
 class TunnelEnd(ReactorStream):
@@ -98,10 +106,10 @@ class TunnelEnd(ReactorStream):
         lost: the connection is gone, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
         shut: the peer's FIN has been forwarded to this end.
-        tap: gets each read from this end; usually None.
     """
 
     __slots__ = (
+        "_tap",
         "deaf",
         "ended",
         "is_bulky",
@@ -109,7 +117,6 @@ class TunnelEnd(ReactorStream):
         "moved_bytes",
         "peer",
         "shut",
-        "tap",
         "tunnel",
     )
 
@@ -117,12 +124,12 @@ class TunnelEnd(ReactorStream):
     tunnel: "Tunnel"
     is_bulky: bool
     moved_bytes: int
-    tap: Tap | None
+    _tap: Tap | None
 
     def __init__(self, reactor: Reactor, sock: SocketChannel) -> None:
         super().__init__(reactor, sock)
         self.ended = self.shut = self.is_bulky = self.deaf = self.lost = False
-        self.moved_bytes, self.tap = 0, None
+        self.moved_bytes, self._tap = 0, None
 
     @classmethod
     def of(cls, reactor: Reactor, stream: ReactorStream) -> Self:
@@ -157,7 +164,7 @@ class TunnelEnd(ReactorStream):
             self._interest == READ
             and not (self.ended or self.shut or self.backlog or self.is_bulky or self.muted)
             and self.is_plain
-            and self.tap is None
+            and self._tap is None
         )
 
     def rest(self) -> int:
@@ -193,7 +200,18 @@ class TunnelEnd(ReactorStream):
     @property
     def handler(self) -> Handler:
         """The end itself, because a bound method for each socket would waste memory."""
-        return self
+        return self if self._tap is None else _TappedHandler(self)
+
+    @property
+    def tap(self) -> Tap | None:
+        """The tap for the reads from this end; usually None."""
+        return self._tap
+
+    @tap.setter
+    def tap(self, tap: Tap | None) -> None:
+        self._tap = tap
+        if not (self.closed or self.muted):
+            self._reactor.hand_over(self.fd, self.handler)
 
     def start(self) -> None:
         """Start reading; both ends of the tunnel exist."""
@@ -218,7 +236,7 @@ class TunnelEnd(ReactorStream):
             self.is_plain
             and self.peer.is_plain
             and not self.peer.backlog
-            and self.tap is None
+            and self._tap is None
             and self._reactor.pipe.works
         )
 
@@ -273,7 +291,7 @@ class TunnelEnd(ReactorStream):
             self._end()
 
     def _pass_on(self, chunk: bytes) -> None:
-        if self.tap is not None and not (chunk := self.tap(chunk)):
+        if self._tap is not None and not (chunk := self._tap(chunk)):
             return
         if not self.peer.send(chunk):
             self.watch_reading(False)

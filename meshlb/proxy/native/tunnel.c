@@ -10,7 +10,7 @@ relay_read(FastPath *self, PyObject *end)
 {
     PyObject *peer = GET(tunnel_end, peer, end);
     if (peer == NULL || GET(stream, backlog, peer) != Py_None || !is_usable(end) ||
-        !is_usable(peer) || GET(tunnel_end, tap, end) != Py_None ||
+        !is_usable(peer) ||
         (GET(tunnel_end, is_bulky, end) == Py_True && is_plain(end) &&
          is_plain(peer))) /* Python splices. */
         return 0;
