@@ -32,9 +32,11 @@ Stored = Mapping[str, Keys]
 `script` is there once a script may have stored anything."""
 
 _QUOTED: Final = r"""\"[^"]*"|'[^']*'"""
-_CALL: Final = re.compile(rf"([^,(]+)(?:\(((?:{_QUOTED}|[^)])*+)\))?")
-_ARGUMENT: Final = re.compile(rf"({_QUOTED}|(?:\\.|[^,])*+),")
-_IN_FORMAT: Final = re.compile(rf"%(?:\{{[^}}]*\}})?(?:\[((?:{_QUOTED}|[^\]])*+)\]|(\w+))")
+_CALL: Final = re.compile(rf"([^,(]+)(?:\(((?:{_QUOTED}|(?!{_QUOTED})[^)])*)\))?")
+_ARGUMENT: Final = re.compile(rf"({_QUOTED}|(?:\\.|(?!\\.)[^,])*),")
+_IN_FORMAT: Final = re.compile(
+    rf"%(?:\{{[^}}]*\}})?(?:\[((?:{_QUOTED}|(?!{_QUOTED})[^\]])*)\]|(\w+))"
+)
 _ALIASES: Final = {"ci": "src", "HP": "path", "HPO": "path", "HQ": "query", "HU": "url"}
 _KEEPS_KEYS_APART: Final = re.compile(
     r"base64|crc32|digest|djb2|hex$|hmac|sdbm|sha\d|ub64enc|url_enc|wt6|xxh"
