@@ -84,7 +84,8 @@ Tap = Callable[[bytes], bytes]
 """Gets each read while a WebSocket is being closed, and returns what to forward instead."""
 
 
-class _TappedHandler(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _TappedHandler:
     """The handler of an end with a tap. The C code relays only for an end that is its own."""
 
     end: "TunnelEnd"
