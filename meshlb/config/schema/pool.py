@@ -111,7 +111,7 @@ class StickySettings(Table):
     regex: Annotated[str, expression(check_expression, "^/rooms/([^/]+)")] | None = None
     """Use only a part of the path, header field or parameter as the key: the first group of this
     expression, or the whole match if it has no group. Without a match in the first 4,096 bytes, the
-    next rule is tried. With `shared` it searches the decoded text. Only for `url-path`, `header`
+    next rule is tried. `shared` rules search the decoded text. Only for `url-path`, `header`
     and `query`."""
 
     ignore_case: Annotated[bool, FLAG] = False
