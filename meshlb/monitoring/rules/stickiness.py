@@ -53,7 +53,7 @@ SPLIT_S: Final = 10.0
 """How long connections may be apart as a routine, such as during `meshlb drain --move`."""
 
 NOT_CLOSED_S: Final = 90.0
-"""The same with `shared`, where a slow call of gRPC may still finish."""
+"""How long connections may be apart despite `shared`, because a slow gRPC call may finish."""
 
 
 def of_split_rooms(apart: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:

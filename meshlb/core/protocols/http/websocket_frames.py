@@ -14,7 +14,7 @@ GUESSES_MAX: Final = 16
 """The most starts that are followed at a time; the one whose next frame is farthest is dropped."""
 
 FRAMES_IN_A_ROW: Final = 16
-"""So many valid frames in one read are no coincidence."""
+"""The number of valid frames in one read that confirms a guess."""
 
 FRAMES_MAX: Final = 64
 """The most frames that one guess follows in a read, which limits the work."""

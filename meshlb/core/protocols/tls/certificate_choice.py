@@ -50,7 +50,7 @@ class ClientOffer(NamedTuple):
     schemes: bytes
     curves: bytes
     allowed: frozenset[int] = _RSA_CIPHERS | _ECDSA_CIPHERS
-    """The ciphers of TLS 1.2 that this machine allows; the client offers others in vain."""
+    """The ciphers of TLS 1.2 that this machine allows; other offers are ignored."""
 
     def rank(self, key_type: str) -> float:
         """Return the place of a key in the client's order of preference; infinite if unusable."""
