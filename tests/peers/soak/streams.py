@@ -26,7 +26,16 @@ LASTS_S = (3, 10, 30, 90)
 IDLE_S = FORGETS_AFTER_S + 10
 CONNECT_S = 5.0
 """How long a forward proxy tries to reach a destination, which an outage may exceed."""
-COLUMNS = ("streams", "kB", "complete", "after idling", "cut", "false end", "wrong bytes")
+UNDER_WAY_S = 30.0
+"""An event explains no cut if the stream still delivered bytes this long after it."""
+RESETS_MIN = 4
+"""Of this many planned resets of one kind, at least one must arrive; links lose some."""
+COLUMNS = ("streams", "kB", "complete", "after idling", "resets sent", "resets seen")
+COLUMNS += ("cut", "false end", "wrong bytes")
+
+
+def _was_reset(stream: Stream) -> bool:
+    return isinstance(next(iter(stream.errors.values()), None), PlannedResetError)
 
 
 def harms_of(stream: Stream) -> dict[Harm, str]:
@@ -34,7 +43,7 @@ def harms_of(stream: Stream) -> dict[Harm, str]:
     kinds = {WrongBytesError: Harm.WRONG_BYTES, FalseEndError: Harm.FALSE_END}
     text = "; ".join(f"at its {side}: {error!r}" for side, error in stream.errors.items())
     found = {kinds.get(type(it), Harm.CUT): f"{stream} {text}" for it in stream.errors.values()}
-    if isinstance(next(iter(stream.errors.values()), None), PlannedResetError):
+    if _was_reset(stream):
         del found[Harm.CUT]
     return found
 
@@ -75,8 +84,11 @@ class StreamUsers:
         for user in users:
             user.result()
         for kind in KINDS:
-            if not self._counts["meshlb", kind]["complete"]:
+            counts = self._counts["meshlb", kind]
+            if not counts["complete"]:
                 self._judge.defect("all nodes", f"no stream of {kind} was complete")
+            if counts["resets sent"] >= RESETS_MIN and not counts["resets seen"]:
+                self._judge.defect("all nodes", f"no reset of {kind} reached the other side")
 
     async def _fill(
         self, kind: str, has_tls: bool, proxies: Sequence[Child], *, is_brisk: bool = False
@@ -103,12 +115,15 @@ class StreamUsers:
         if not stream.errors:
             has_idled = stream.habit is Habit.IDLE and time.monotonic() > stream.began_at + IDLE_S
             counts.update({"complete": 1, "after idling": has_idled})
+        if _was_reset(stream):
+            counts.update({"resets sent": 1, "resets seen": len(stream.errors) > 1})
+        at = since + stream.failed_at - stream.began_at
+        since += max(0, stream.progress_at - stream.began_at - UNDER_WAY_S)
         for harm, text in harms_of(stream).items():
             counts[str(harm)] += 1
             if stream.proxy == CONTROL:
                 self._judge.events.append((self._judge.now(), f"{CONTROL}: {text}"))
                 continue
-            at = since + stream.failed_at - stream.began_at
             incident = Incident(harm, since, at, stream.proxy, text, stream.kind, [stream.backend])
             self._judge.undecided.append(replace(incident, cause=_opening_timeout(stream, text)))
 
