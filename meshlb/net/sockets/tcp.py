@@ -257,14 +257,12 @@ def ends_with_reset(sock: socket.socket) -> bool:
         return True
 
 
-def keep_alive(
-    sock: socket.socket, *, idle_s: int = KEEPALIVE_IDLE_S, every_s: int = KEEPALIVE_EVERY_S
-) -> None:
+def keep_alive(sock: socket.socket, *, idle_s: int = KEEPALIVE_IDLE_S) -> None:
     """Make the kernel probe a silent peer, see `KEEPALIVE_IDLE_S`; do nothing if it is gone."""
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, every_s)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_EVERY_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
     except OSError:
         pass

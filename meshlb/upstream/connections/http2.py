@@ -50,7 +50,7 @@ from meshlb.errors import UpstreamError
 from meshlb.native import c_struct
 from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor, end_failed
 from meshlb.net.sockets.local_ports import skip_time_wait
-from meshlb.net.sockets.tcp import describe, keep_alive
+from meshlb.net.sockets.tcp import describe, unacked_bytes
 from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
@@ -71,12 +71,8 @@ UNACKED_MS_MAX: Final = 30_000
 The kernel alone would try for a quarter of an hour, while new exchanges use the same connection.
 """
 
-PROBE_AFTER_S: Final = 5
-PROBE_EVERY_S: Final = 3
-"""The keepalive of such a connection, whose probes have to fit into `UNACKED_MS_MAX`.
-
-That time counts from the last received packet, so after it one lost probe ends the connection.
-"""
+UNACKED_CHECK_S: Final = 10.0
+"""How often a connection checks whether `UNACKED_MS_MAX` applies."""
 
 ROOM_BYTES_MIN: Final = 16_384
 """The room that a connection must have for another request with a body to begin on it."""
@@ -686,10 +682,8 @@ class SharedConnection(ReactorStream):
         self.stalled: set[Http2Upstream] = set()
         self._due: dict[Http2Upstream, None] = {}
         self._will_write = False
-        with suppress(OSError):  # A Unix socket has none.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_MS_MAX)
-        keep_alive(sock, idle_s=PROBE_AFTER_S, every_s=PROBE_EVERY_S)
         self.open()
+        self.check_at(reactor.now + UNACKED_CHECK_S)
         self.write_soon()
 
     @property
@@ -764,6 +758,19 @@ class SharedConnection(ReactorStream):
             self.flush()
         if not self.closed and event & (READ | BROKEN):
             self._read()
+
+    def check_deadline(self, now: float) -> None:
+        """Apply `UNACKED_MS_MAX` only while sent bytes wait for their acknowledgement.
+
+        The kernel counts from their first transmission, even if the option is set later. On an
+        idle connection, the option would make one lost keepalive probe cut all silent streams.
+        """
+        if self.closed:
+            return
+        with suppress(OSError):  # A Unix socket has no such option.
+            limit_ms = UNACKED_MS_MAX if unacked_bytes(self._sock) else 0
+            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
+            self.check_at(now + UNACKED_CHECK_S)
 
     def on_drained(self) -> None:
         """Continue with the stalled streams, as the backend has taken everything."""

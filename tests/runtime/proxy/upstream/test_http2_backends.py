@@ -21,7 +21,8 @@ from meshlb.upstream.connections.http2 import (
 )
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, head, post, post_chunked
-from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.rig import Rig, eventually
+from tests.runtime.proxy.tunnels.test_packet_loss import losing_packets
 from tests.runtime.proxy.wire import SILENCE_S
 
 LARGE = bytes(range(256)) * 80_000
@@ -667,14 +668,24 @@ def test_a_body_that_outgrows_a_second_attempt_is_not_held_in_memory():
     assert not retries.body
 
 
-async def test_the_kernel_is_told_when_to_give_up_on_a_shared_connection(rig: Rig):
-    await in_a_long_call(rig)
+async def test_only_unacknowledged_bytes_limit_the_outage_that_a_connection_survives(rig: Rig):
+    client, backend = await in_a_long_call(rig)
     ((shared,),) = rig.backend().reserved.values()
+
+    def limit_ms() -> int:
+        assert shared._tick, "expected a planned check"
+        shared.cancel_check()
+        shared.check_deadline(trio.current_time())
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+
     with socket.fromfd(shared.fd, socket.AF_INET, socket.SOCK_STREAM) as sock:
-        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == UNACKED_MS_MAX
-        first_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
-        every_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
-        assert first_s + 5 * every_s < UNACKED_MS_MAX / 1e3, "a few lost probes would end it"
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        await eventually(lambda: limit_ms() == 0)
+        with losing_packets(backend.wire.stream.socket):
+            await client.ask()
+            await eventually(lambda: limit_ms() == UNACKED_MS_MAX)
+        await backend.request()
+        await eventually(lambda: limit_ms() == 0)
 
 
 async def test_a_crowd_opens_a_second_connection_before_the_first_is_ready(rig: Rig):
