@@ -123,8 +123,12 @@ class Confirmations:
 
     def __init__(self, node: "Node") -> None:
         self._node = node
-        self._changes = Inquiry(node.mesh, "change", ChangeQuestion, ChangeReport, self._check)
-        self._probes = Inquiry(node.mesh, "probe", ProbeQuestion, str, self._probe)
+        self._changes = Inquiry(
+            node.mesh, "change", ChangeQuestion, ChangeReport, self._check, in_lockdown=True
+        )
+        self._probes = Inquiry(
+            node.mesh, "probe", ProbeQuestion, str, self._probe, in_lockdown=True
+        )
 
     async def run(self) -> None:
         """Answer the other nodes until cancelled."""

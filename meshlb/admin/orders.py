@@ -33,7 +33,7 @@ class GivenOrder(NamedTuple):
     claims: str
 
 
-ORDERS: Final = Topic("orders", GivenOrder)
+ORDERS: Final = Topic("orders", GivenOrder, in_lockdown=True)
 
 log = structlog.get_logger()
 

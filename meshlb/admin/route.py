@@ -44,6 +44,7 @@ class AdminRoute(NamedTuple):
     query: Sequence[Parameter]
     body: Sequence[Parameter] | str
     errors: Mapping[int, str]
+    in_lockdown: bool
 
     def check_role(self, token: AdminToken) -> None:
         """Raise `AdminError` unless `token` may use this route."""
@@ -66,6 +67,7 @@ def route(
     query: Sequence[Parameter] = (),
     body: Sequence[Parameter] | str = (),
     errors: Mapping[int, str] | None = None,
+    in_lockdown: bool = False,
 ) -> Callable[[Handler], AdminRoute]:
     """Make a function in a module of `meshlb.admin.routes` a route.
 
@@ -81,8 +83,9 @@ def route(
         body: the fields of a JSON body, or the media type of another one.
         errors: its error codes by status, separated by spaces. Leave out those that any route may
             give, and those for an unknown name in its path.
+        in_lockdown: whether it works while stolen secrets do; if not, it gives the error `stolen`.
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
     return lambda handler: AdminRoute(
-        method, path, handler, role, confirm, is_step, query, body, errors or {}
+        method, path, handler, role, confirm, is_step, query, body, errors or {}, in_lockdown
     )

@@ -130,13 +130,13 @@ class Dispatcher:
         """Store the dependencies; `now` reads monotonic seconds."""
         self._me = me
         self._membership, self._is_witness = membership, membership.me.is_witness
-        self._pins = pins
-        self._port = port
+        self._pins, self._port = pins, port
         self.broadcasts = Broadcasts(
             lambda peer, message: self._send(peer, [message]),
             lambda: [member.name for member in membership.members()[1:] if member.is_live],
+            keys.refuses,
         )
-        self.best_effort = BestEffortBroadcasts(lambda: self.links.all())
+        self.best_effort = BestEffortBroadcasts(lambda: self.links.all(), keys.refuses)
         self.fitness = self._new_fitness(now)
         self.override_gossip = OverrideGossip(
             overrides, broadcasts=self.broadcasts, on_news=on_override, send_to_all=self.send_to_all
@@ -225,7 +225,7 @@ class Dispatcher:
         self._upkept_at = now
         if self._may_be_more and not self._join_attempts.may_be_more(now):
             self._update_seeds()
-        if self._keys.is_guarded:
+        if self._keys.is_locked_down:
             self._review_theft()
         self._renewal.step(self.links, now)
         self._check_sync()

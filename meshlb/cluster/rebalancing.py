@@ -132,12 +132,12 @@ class KindProgress(NamedTuple):
     progress: RebalanceProgress
 
 
-SURVEY: Final = Topic("rebalance-survey", LoadQuestion)
-REPORT: Final = Topic("rebalance-report", LoadReport)
-PROGRESS: Final = Topic("rebalance-progress", RebalanceProgress)
-KINDS_REPORT: Final = Topic("rebalance-kinds-report", KindsReport)
-KIND_PROGRESS: Final = Topic("rebalance-kind-progress", KindProgress)
-STOP: Final = Topic("rebalance-stop", bool)
+SURVEY: Final = Topic("rebalance-survey", LoadQuestion, in_lockdown=True)
+REPORT: Final = Topic("rebalance-report", LoadReport, in_lockdown=True)
+PROGRESS: Final = Topic("rebalance-progress", RebalanceProgress, in_lockdown=True)
+KINDS_REPORT: Final = Topic("rebalance-kinds-report", KindsReport, in_lockdown=True)
+KIND_PROGRESS: Final = Topic("rebalance-kind-progress", KindProgress, in_lockdown=True)
+STOP: Final = Topic("rebalance-stop", bool, in_lockdown=True)
 
 
 class ClusterLoad(NamedTuple):

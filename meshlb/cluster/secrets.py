@@ -8,12 +8,15 @@ seals is notified of each change.
 The keyring owns the secrets. The `secrets_file` can add to them. It follows each change from the
 first whole rotation on: in releases up to 0.4.1 only operators write it, and clusters may share it.
 
-After a theft, a node goes through three stages, in all of which it `is_guarded`:
+After a theft, a node goes through three stages, in all of which it `is_locked_down`:
 
 1. It waits until all members hold the new secret. The thief may be one of them, so the node neither
    takes nor passes on any override. A false report can only end this stage early.
 2. It has dropped all other secrets, but still has links that they opened, which it treats as above.
 3. It waits for its peers to close such links too.
+
+Meanwhile each `Topic`, `Inquiry` and admin route is refused, unless it declares `in_lockdown`. Code
+that writes or sends files or credentials checks again, as a lockdown may begin while it waits.
 
 The note of the theft stays in the `secrets_file` for longer, until the last push is withdrawn: a
 node with an empty disk has no other way to know that this push may be the thief's.
@@ -25,7 +28,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
@@ -40,6 +43,7 @@ from meshlb.store.files import KeyringFile
 from meshlb.wire.limits import KEYRING_SECRETS_MAX
 from meshlb.wire.messages import CookieKey, KeyOverride, KeyringState
 from meshlb.wire.seal import Keyring, key_id_of
+from meshlb.wire.topics import Topic
 
 PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
@@ -47,7 +51,7 @@ PEERS_MAX: Final = 1_024
 FILES_FOLLOW: Final = KeyId(b"file")
 """The id whose removal tells the members to keep their `secrets_file` up to date."""
 
-GUARDED: Final = (
+LOCKED_DOWN: Final = (
     "refused while stolen secrets still work; first run `meshlb keys rotate --stolen` on every"
     " machine"
 )
@@ -68,7 +72,7 @@ class ClusterKeys:
         clock_ms: reads the clock that dates cookies.
         theft: the theft whose secrets this node still holds, if any.
         note: the theft that the `secrets_file` records; it stays until the last push is trusted.
-        is_guarded: whether a thief may be a member, so that no credential or file may travel.
+        is_locked_down: whether a thief may be a member, so that no credential or file may travel.
     """
 
     def __init__(
@@ -114,7 +118,7 @@ class ClusterKeys:
         self._secrets_file, self._is_witness = secrets_file, is_witness
         self.theft: Theft | None = None
         self.note: Theft | None = None
-        self.is_guarded = self._has_stolen_links = False
+        self.is_locked_down = self._has_stolen_links = False
         self._book = self._configured(configured, theft)
         keyring = self._book.keyring()
         if keyring is None:
@@ -171,7 +175,7 @@ class ClusterKeys:
         keep_newest(self._reports, peer, state, PEERS_MAX)
         if self.theft is not None and state.sealing == self.theft.new_id:
             self.end_theft(needed_by=())
-        if self.theft is not None or (self.is_guarded and link_key not in self.keyring.key_ids):
+        if self.theft is not None or (self.is_locked_down and link_key not in self.keyring.key_ids):
             if self._book.hash_key_born_ms:
                 return
             state = _without_overrides(state)  # A node with an empty disk needs the hash key.
@@ -311,7 +315,7 @@ class ClusterKeys:
         self.theft = None if theft is None or self._is_over(book, theft) else theft
         self.note = None if self._is_witness else theft
         if self.theft is not None:
-            self.is_guarded = self._has_stolen_links = True
+            self.is_locked_down = self._has_stolen_links = True
             if self._end_mark(book, self.theft):
                 book = book.without_removal(self.theft.new_id)
         for key_id in (each for each in book.stale() if each not in gone):
@@ -328,10 +332,19 @@ class ClusterKeys:
 
     # After a theft -----------------------------------------------------------------------
 
-    def refuse_if_guarded(self) -> None:
+    def refuses(self, topic: Topic[Any]) -> bool:
+        """Return whether messages on `topic` must be neither sent nor handled now."""
+        return self.is_locked_down and not topic.in_lockdown
+
+    @property
+    def lacks_new_secret(self) -> bool:
+        """Whether the note of a theft names a secret that is not configured, so it cannot end."""
+        return self.theft is not None and not self._end_mark(self._book, self.theft)
+
+    def refuse_in_lockdown(self) -> None:
         """Raise `AdminError` while a thief may be a member."""
-        if self.is_guarded:
-            raise AdminError(409, "stolen", GUARDED)
+        if self.is_locked_down:
+            raise AdminError(409, "stolen", LOCKED_DOWN)
 
     def note_for(self, secrets: tuple[bytes, ...]) -> Theft | None:
         """Return the note for a file of `secrets`; none if it would call the first one stolen."""
@@ -379,14 +392,14 @@ class ClusterKeys:
         self._adopt(book.remove(mark, by=by, wall_ms=wall_ms), "stolen secrets replaced")
 
     def review_links(self, links: Mapping[NodeName, KeyId]) -> None:
-        """End the guard once no member has a link that a stolen secret has opened."""
+        """End the lockdown once no member has a link that a stolen secret has opened."""
         if self.theft is not None or not {*links.values()} <= {*self.keyring.key_ids}:
             return
         if self._has_stolen_links:
             self._has_stolen_links = self._is_saved = False
             self.save()
         reports = filter(None, map(self.report, links))
-        self.is_guarded = self._book.use is not None and any(it.use is None for it in reports)
+        self.is_locked_down = self._book.use is not None and any(it.use is None for it in reports)
 
     # Operators' commands ----------------------------------------------------------------
 

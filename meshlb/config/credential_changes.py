@@ -144,12 +144,15 @@ def _like(path: Path, content: bytes) -> NewFile:
 
 
 def after_theft(
-    config: Path, settings: Settings, seed: bytes
+    config: Path, settings: Settings, seed: bytes, *, replaces_code: bool = False
 ) -> tuple[dict[Path, NewFile], list[str]]:
     """Return the files that replace all credentials at once, and a line about each credential.
 
     Machines with the same `seed` get the same credentials, so nothing has to travel. Tokens that
     differed between them still do. A second call with that seed changes nothing.
+
+    `replaces_code` says that the files are from another seed, which not all machines have got. A
+    new token then follows from the stolen one, as it does at those machines.
 
     Raises:
         ValueError: a file cannot be read.
@@ -162,26 +165,28 @@ def after_theft(
             lines.append(f"{label}: NOT replaced, because {why}")
             continue
         try:
-            files |= changed_files(before, _derived(before, seed))
+            files |= changed_files(before, _derived(before, seed, replaces_code=replaces_code))
         except OSError as error:
             raise ValueError(f"{error.filename}: {error.strerror}") from None
         lines.append(f"{label}: the new one is in {file_for_clients(before)}")
     return files, lines
 
 
-def _derived(file: CredentialFile, seed: bytes) -> CredentialFile:
+def _derived(file: CredentialFile, seed: bytes, *, replaces_code: bool) -> CredentialFile:
     def successor_of(old: bytes) -> bytes:
         return new_credential(file.label, seed + old if file.label.startswith(TOKEN) else seed)
 
     if any(digest_of(successor_of(each.old)) == each.new for each in file.history):
         return file
-    content = successor_of(file.digest)
+    stolen = file.digest
+    if replaces_code:
+        stolen = next((each.old for each in file.history if each.new == file.digest), stolen)
+    content = successor_of(stolen)
     if digest_of(content) == file.digest:
         return file
     ended = [each._replace(is_finished=True) for each in file.history]
-    return with_history(
-        replace(file, content=content), [*ended, Replacement(file.digest, digest_of(content), True)]
-    )
+    ended += [Replacement(old, digest_of(content), True) for old in (stolen, file.digest)]
+    return with_history(replace(file, content=content), ended)
 
 
 def with_history(file: CredentialFile, more: Sequence[Replacement]) -> CredentialFile:

@@ -146,6 +146,8 @@ class Issuance:
     """How many certificates in a row were replaced while they were young."""
     contact: str = ""
     """The contact address that the authority was given."""
+    unknown: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
+    """The keys of later releases, with their values."""
 
     @property
     def kept_until_ms(self) -> int:
@@ -154,19 +156,21 @@ class Issuance:
         return latest + KEPT_MS
 
 
-_NAMES: Final = frozenset(each.name for each in fields(Issuance))
+_NAMES: Final = frozenset(each.name for each in fields(Issuance)) - {"unknown"}
 
 
 def pack(issuance: Issuance) -> bytes:
     """Return the bytes of the value."""
-    packed: bytes = msgpack.packb({name: getattr(issuance, name) for name in sorted(_NAMES)})
+    known = {name: getattr(issuance, name) for name in sorted(_NAMES)}
+    packed: bytes = msgpack.packb(known | dict(issuance.unknown))
     return packed
 
 
 def unpack(data: bytes) -> Issuance:
-    """Return the value from its bytes; fields added by later releases are ignored."""
+    """Return the value from its bytes; fields added by later releases are kept for `pack`."""
     known: dict[str, Any] = msgpack.unpackb(data)
-    return Issuance(**{name: value for name, value in known.items() if name in _NAMES})
+    unknown = tuple((name, known.pop(name)) for name in list(known) if name not in _NAMES)
+    return Issuance(**known, unknown=unknown)
 
 
 # What is next ------------------------------------------------------------------------------

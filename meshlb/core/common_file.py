@@ -72,6 +72,8 @@ class PushedFile(NamedTuple):
     """The user that pushed the file, for operators to see."""
     asked: NodeName
     """The node that received the push."""
+    unknown: tuple[Any, ...] = ()
+    """The trailing fields of later releases."""
 
     @classmethod
     def of(
@@ -163,6 +165,8 @@ class AgreedFile:
     """The digests of the files that were in force before, the latest first."""
     replaced: tuple[bytes, ...] = ()
     """The fingerprints of single files that pushes have replaced or removed, the latest first."""
+    unknown: tuple[tuple[str, Any], ...] = ()
+    """The keys of later releases, with their values."""
 
     def outdated_in(self, file: PushedFile) -> list[str]:
         """Return the files of a push that would get back content which a push has replaced."""
@@ -174,16 +178,19 @@ class AgreedFile:
         return (file.digest in self.earlier and not counts) or bool(self.outdated_in(file))
 
 
+_NAMES: Final = tuple(each.name for each in fields(AgreedFile) if each.name != "unknown")
+
+
 def pack(agreed: AgreedFile) -> bytes:
     """Return the bytes of the value."""
-    packed: bytes = msgpack.packb(
-        {each.name: getattr(agreed, each.name) for each in fields(AgreedFile)}
-    )
+    known = {name: getattr(agreed, name) for name in _NAMES}
+    files = {"file": _row(agreed.file), "proposed": _row(agreed.proposed)}
+    packed: bytes = msgpack.packb(known | files | dict(agreed.unknown))
     return packed
 
 
 def unpack(data: bytes) -> AgreedFile:
-    """Return the value from its bytes; fields added by later releases are ignored."""
+    """Return the value from its bytes; fields added by later releases are kept for `pack`."""
     known: dict[str, Any] = msgpack.unpackb(data)
     return AgreedFile(
         number=known["number"],
@@ -193,11 +200,17 @@ def unpack(data: bytes) -> AgreedFile:
         until_ms=known["until_ms"],
         earlier=tuple(known["earlier"]),
         replaced=tuple(known.get("replaced", ())),  # Releases up to 0.4.0 drop it.
+        unknown=tuple(each for each in known.items() if each[0] not in _NAMES),
     )
 
 
-def _file(fields: list[Any] | None) -> PushedFile | None:
-    return None if fields is None else PushedFile(*fields[: len(PushedFile._fields)])
+def _row(file: PushedFile | None) -> tuple[Any, ...] | None:
+    return None if file is None else (*file[:-1], *file.unknown)
+
+
+def _file(row: list[Any] | None) -> PushedFile | None:
+    known = PushedFile._fields.index("unknown")
+    return None if row is None else PushedFile._make((*row[:known], tuple(row[known:])))
 
 
 def proposed(
@@ -225,7 +238,9 @@ def accepted(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | None
     earlier = tuple(dict.fromkeys((*before, *agreed.earlier)))[:EARLIER_MAX]
     gone = {} if agreed.file is None else agreed.file.changes_from(file)
     replaced = tuple(dict.fromkeys((*gone, *agreed.replaced)))[:REPLACED_MAX]
-    return AgreedFile(agreed.number + 1, file, now_ms, earlier=earlier, replaced=replaced)
+    return AgreedFile(
+        agreed.number + 1, file, now_ms, earlier=earlier, replaced=replaced, unknown=agreed.unknown
+    )
 
 
 def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:

@@ -29,8 +29,8 @@ from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
-ADMITTED: Final = Topic("admitted", Payload)
-TOTALS: Final = Topic("admitted-totals", Payload)
+ADMITTED: Final = Topic("admitted", Payload, in_lockdown=True)
+TOTALS: Final = Topic("admitted-totals", Payload, in_lockdown=True)
 
 NEWCOMER_S: Final = 10.0
 """How long a member that has started may lack the counts, so that no other one relies on it."""

@@ -80,8 +80,8 @@ class ReachQuestion(NamedTuple):
     address: str
 
 
-QUESTION: Final = Topic("reach-question", ReachQuestion)
-ANSWER: Final = Topic("reach-answer", tuple[int, bool])
+QUESTION: Final = Topic("reach-question", ReachQuestion, in_lockdown=True)
+ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
 
 
 @dataclass(slots=True)

@@ -90,9 +90,11 @@ class Topic(PayloadCodec[T]):
 
     Attributes:
         name: the name that identifies the topic on the wire.
+        in_lockdown: whether it is sent and handled while a thief may be a member. Such a topic must
+            neither reveal nor change a file or a credential.
     """
 
-    def __init__(self, name: str, form: type[T]) -> None:
+    def __init__(self, name: str, form: type[T], *, in_lockdown: bool = False) -> None:
         """`form` is the type of the values that members send."""
         super().__init__(form)
-        self.name = TopicName(name)
+        self.name, self.in_lockdown = TopicName(name), in_lockdown

@@ -235,6 +235,7 @@ class FakeNode:
             addresses=SimpleNamespace(is_away=True, stay_away=self._drain, come_back=self._undrain),
             mesh=SimpleNamespace(
                 members=lambda: members,
+                keys=None,
                 membership=self,
                 forget=self.forget,
                 set_backend_states=self.set_backend_states,

@@ -130,6 +130,8 @@ def responses(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
         for status in [each for each in notes if isinstance(each, int)] or [200]
     }
     errors = {status: codes.split() for status, codes in route.errors.items()}
+    if not route.in_lockdown:
+        errors[409] = sorted([*errors.get(409, ()), "stolen"])
     for name in NAMES_IN_PATHS:
         if f"{{{name}}}" in route.path:
             errors.setdefault(404, []).append(f"unknown_{name}")

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from meshlb.admin.api import ROUTES
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
@@ -127,12 +128,21 @@ def test_after_a_theft_no_push_or_invitation_passes_until_each_machine_has_the_c
         words = ["--folder", str(node.folder), *(("--code", "-") if code else ()), *more]
         return meshlb(node, "keys", "rotate", "--stolen", *words, given=code)
 
+    for line in ("\n# Stolen, except for 01234567. Waiting for:", ""):
+        (first.folder / "secret").write_text(mesh.plan.secret + line)
+        assert first.ask("/v1/reload", method="POST")[0] == 200
+        assert ("delete the line" in str(first.status()["findings"])) == bool(line)
+    wait_until(lambda: first.ask("/v1/upgrades")[0] == 200, "the lockdown ends without the line")
+
     begun = stolen(first)
     assert "Waiting for lb-2, lb-3" in begun.stderr
     code = begun.stdout
     assert "already has a code" in stolen(first).stderr
     assert "mistyped" in stolen(second, code[2:]).stderr
     assert first.ask(f"/v1/invitation?until={int(time.time()) + 600}")[0] == 409
+    for each in (route for route in ROUTES if not route.in_lockdown):
+        assert "stolen secrets still work" in str(first.ask(each.path, method=each.method)), each
+    assert "stolen secrets still work" in str(second.ask("/v1/upgrades"))
     for node in (first, second):
         assert "stolen secrets still work" in meshlb(node, "push", str(node.config)).stderr
     wait_until(lambda: "stolen_secrets" in str(first.status()["findings"]), "there is a finding")

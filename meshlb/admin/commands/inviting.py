@@ -75,7 +75,7 @@ class Inviter:
         alive = [(each.name, each.address) for each in members if each.state == "alive"]
         files = self._with_secrets(files._replace(members=tuple(alive)), keys)
         files = self._with_revoked(files)
-        keys.refuse_if_guarded()  # Only now, as the files may have been replaced meanwhile.
+        keys.refuse_in_lockdown()  # Only now, as the files may have been replaced meanwhile.
         key = key_of(secret, cluster.name, until)
         valid = proof if is_proof(proof, key) else None
         trio.from_thread.run_sync(self._log.sent, until, valid)

@@ -161,13 +161,13 @@ class KeyCommands:
             return keys.waiting_for(members_with_secret(self._mesh.membership))
 
         await Waiter().until(
-            lambda: bool(waiting_for()) or not keys.is_guarded,
+            lambda: bool(waiting_for()) or not keys.is_locked_down,
             timeout_s=STEP_S_MAX,
             poll_s=ACK_POLL_S,
         )
         await self._mesh.disk.wait()
         return TheftView(
-            id=new.hex(), done=not keys.is_guarded, waiting_for=waiting_for(), push=push
+            id=new.hex(), done=not keys.is_locked_down, waiting_for=waiting_for(), push=push
         )
 
     def _expected(self) -> frozenset[NodeName]:
@@ -194,7 +194,7 @@ class KeyCommands:
             raise AdminError(
                 409, "alone", "this node is not part of a cluster, so it has no cluster secrets"
             )
-        self._mesh.keys.refuse_if_guarded()
+        self._mesh.keys.refuse_in_lockdown()
         return self._mesh.keys
 
     async def _followed(

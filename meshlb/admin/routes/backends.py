@@ -60,6 +60,7 @@ class WeightOrder(ReceiptView):
     confirm=BY_ALL_NODES,
     body=[STATE],
     errors={409: "too_many"},
+    in_lockdown=True,
 )
 async def _set_state(call: Call) -> BackendOrder:
     """Set the state of a backend."""
@@ -78,6 +79,7 @@ async def _set_state(call: Call) -> BackendOrder:
     confirm=BY_ALL_NODES,
     body=[STATE],
     errors={409: "too_many"},
+    in_lockdown=True,
 )
 async def _set_all_states(call: Call) -> PoolOrder:
     """Set the state of all backends of a pool."""
@@ -106,6 +108,7 @@ async def _wanted_state(call: Call) -> BackendState:
         Parameter("weight", range(WEIGHT_MAX + 1), "Its share of new sessions.", is_required=True)
     ],
     errors={409: "node_too_old too_many"},
+    in_lockdown=True,
 )
 async def _set_weight(call: Call) -> WeightOrder:
     """Override the weight of a backend."""
@@ -115,7 +118,14 @@ async def _set_weight(call: Call) -> WeightOrder:
     return await _override_weight(call, wanted)
 
 
-@route("DELETE", f"{BACKEND}/weight", role=STEER, confirm=BY_ALL_NODES, errors={409: "too_many"})
+@route(
+    "DELETE",
+    f"{BACKEND}/weight",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    errors={409: "too_many"},
+    in_lockdown=True,
+)
 async def _reset_weight(call: Call) -> WeightOrder:
     """Return to the configured weight of a backend."""
     return await _override_weight(call, None)
@@ -135,7 +145,7 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     }
 
 
-@route("GET", f"{BACKEND}/remainder", role=READ, query=[IGNORE])
+@route("GET", f"{BACKEND}/remainder", role=READ, query=[IGNORE], in_lockdown=True)
 async def _remainder(call: Call) -> RemainderView:
     """Ask all nodes what is left at a backend."""
     ignored = call.query.get("ignore", "").split(",")
@@ -154,6 +164,7 @@ async def _remainder(call: Call) -> RemainderView:
         Parameter("onto", dict[str, int], "The backends that get the sessions, with weights."),
     ],
     errors={409: "not_draining no_backend no_majority"},
+    in_lockdown=True,
 )
 async def _move(call: Call) -> MovedView:
     """Move a part of a draining backend's sessions to other backends or versions.
@@ -180,6 +191,7 @@ async def _move(call: Call) -> MovedView:
     confirm=Change(exempt="it changes no state"),
     is_step=True,
     query=[IGNORE],
+    in_lockdown=True,
 )
 async def _probe(call: Call) -> ProbeResults:
     """Have every node send one health check now, which changes no state."""

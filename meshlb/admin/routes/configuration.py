@@ -37,6 +37,7 @@ FILES: Final = (
     role=EVERYTHING,
     confirm=Change(is_local=True, affects_all_pools=True),
     errors={422: "faulty_configuration"},
+    in_lockdown=True,
 )
 async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     """Make this node apply its configuration file again."""
@@ -126,7 +127,7 @@ def _no_cluster() -> AdminError:
     ],
     errors={
         404: "unknown_credential",
-        409: "no_cluster no_majority not_begun rotation_refused stolen",
+        409: "no_cluster no_majority not_begun rotation_refused",
     },
 )
 async def _rotate(call: Call) -> RotationView:

@@ -13,13 +13,13 @@ from meshlb.monitoring.views import (
 )
 
 
-@route("GET", "/v1/findings", role=READ)
+@route("GET", "/v1/findings", role=READ, in_lockdown=True)
 async def _findings(call: Call) -> dict[Literal["findings"], Sequence[FindingView]]:
     """List the findings, also muted ones, up to 500 of a kind for each node."""
     return {"findings": call.monitor.findings()}
 
 
-@route("GET", "/v1/mutes", role=READ)
+@route("GET", "/v1/mutes", role=READ, in_lockdown=True)
 async def _mutes(call: Call) -> dict[Literal["mutes"], Sequence[MuteView]]:
     """List the mutes."""
     return {"mutes": call.parts.mutes.all()}
@@ -32,13 +32,21 @@ async def _mutes(call: Call) -> dict[Literal["mutes"], Sequence[MuteView]]:
     confirm=BY_ALL_NODES,
     body=[Parameter("for_s", int, "How long the mute lasts.", is_required=True)],
     errors={404: "unknown_finding", 409: "node_too_old too_many"},
+    in_lockdown=True,
 )
 async def _mute(call: Call) -> NewMute:
     """Mute a kind of finding, or one finding by its id."""
     return await call.parts.mutes.mute(call.path["target"], (await call.body()).get("for_s"))
 
 
-@route("DELETE", "/v1/mutes/{target}", role=STEER, confirm=BY_ALL_NODES, errors={404: "not_muted"})
+@route(
+    "DELETE",
+    "/v1/mutes/{target}",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    errors={404: "not_muted"},
+    in_lockdown=True,
+)
 async def _unmute(call: Call) -> EndedMute:
     """End a mute."""
     return await call.parts.mutes.unmute(call.path["target"])
@@ -50,6 +58,7 @@ async def _unmute(call: Call) -> EndedMute:
     role=STEER,
     confirm=Change(exempt="it changes no state"),
     errors={409: "no_webhook webhook_failed"},
+    in_lockdown=True,
 )
 async def _test_webhook(call: Call) -> DeliveredTest:
     """Post a test message to the webhook."""

@@ -21,7 +21,7 @@ from meshlb.monitoring.views import (
 KEY_ID: Final = re.compile(rf"[0-9a-f]{{{2 * KEY_ID_BYTES}}}")
 
 
-@route("GET", "/v1/keys", role=READ)
+@route("GET", "/v1/keys", role=READ, in_lockdown=True)
 async def _keys(call: Call) -> dict[Literal["keys"], Sequence[KeyView]]:
     """List the cluster's secrets by their ids."""
     return {"keys": call.parts.keys.all()}
@@ -33,7 +33,7 @@ async def _keys(call: Call) -> dict[Literal["keys"], Sequence[KeyView]]:
     role=EVERYTHING,
     confirm=BY_ALL_NODES,
     body=[Parameter("secret", str, "32 bytes in base64.", is_required=True)],
-    errors={409: "alone stolen too_many"},
+    errors={409: "alone too_many"},
 )
 async def _install(call: Call) -> KeyStep:
     """Give all members another secret."""
@@ -49,7 +49,7 @@ async def _install(call: Call) -> KeyStep:
         Parameter("use", (True,), "Always true.", is_required=True),
         Parameter("force", bool, "Go on although a member lacks the secret."),
     ],
-    errors={409: "alone not_installed stolen"},
+    errors={409: "alone not_installed"},
 )
 async def _use(call: Call) -> KeyStep:
     """Make all members encrypt with a secret."""
@@ -65,7 +65,7 @@ async def _use(call: Call) -> KeyStep:
     role=EVERYTHING,
     confirm=BY_ALL_NODES,
     query=[Parameter("force", bool, "Go on although members or cookies still need it.")],
-    errors={409: "alone in_use stolen"},
+    errors={409: "alone in_use"},
 )
 async def _remove(call: Call) -> KeyStep:
     """Remove a secret from all members."""
@@ -79,7 +79,7 @@ async def _remove(call: Call) -> KeyStep:
     confirm=BY_ALL_NODES,
     query=[Parameter("force", bool, "Go on although a member is away, or cannot write its file.")],
     body=[Parameter("secret", str, "32 bytes in base64.")],
-    errors={409: "alone in_use not_in_file not_installed older_release stolen too_many"},
+    errors={409: "alone in_use not_in_file not_installed older_release too_many"},
 )
 async def _rotate(call: Call) -> KeyStep:
     """Replace all secrets with `secret`, or with a new one; their cookies stay valid."""
@@ -95,6 +95,7 @@ async def _rotate(call: Call) -> KeyStep:
     confirm=Change(exempt="it returns its progress"),
     query=[Parameter("force", bool, "Drop the stolen secrets although members lack the new one.")],
     errors={409: "busy other_node", 422: "faulty_configuration"},
+    in_lockdown=True,
 )
 async def _theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
@@ -104,7 +105,7 @@ async def _theft(call: Call) -> TheftView:
     except ConfigError as error:
         message = "the node cannot reload; correct this, and run the command again"
         raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
-    if pushing is not None:  # A push from before the guard could still read the new files.
+    if pushing is not None:  # A push from before the lockdown could still read the new files.
         await pushing.wait_until_idle()
     push = None if pushing is None else pushing.common.running.number
     return await call.parts.keys.theft(key_id, force=force, push=push)

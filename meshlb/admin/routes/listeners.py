@@ -32,6 +32,7 @@ class ListenerList(TypedDict):
     "/v1/listeners",
     role=READ,
     query=[MATCH, Parameter("limit", LIMITS, "The most routes of each listener.")],
+    in_lockdown=True,
 )
 async def _listeners(call: Call) -> ListenerList:
     """List the listeners and their routes."""
@@ -67,6 +68,7 @@ async def _listeners(call: Call) -> ListenerList:
         Parameter("url", str, "Its scheme may also be `tcp`, `udp` or `tls`.", is_required=True),
         Parameter("client", str, "The client's IP address."),
     ],
+    in_lockdown=True,
 )
 async def _routes(call: Call) -> dict[Literal["routes"], Sequence[RouteView]]:
     """Show which route a URL takes at each listener that it can reach.

@@ -22,7 +22,7 @@ from meshlb.monitoring.views import (
 from meshlb.text.digits import whole_number
 
 
-@route("GET", "/v1/members", role=READ)
+@route("GET", "/v1/members", role=READ, in_lockdown=True)
 async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]:
     """List the members as this node sees them."""
     return {"members": call.monitor.members()}
@@ -34,6 +34,7 @@ async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]
     role=EVERYTHING,
     confirm=BY_ALL_NODES,
     errors={409: "not_dead"},
+    in_lockdown=True,
 )
 async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     """Treat a dead member as having left, cluster-wide; it loses its vote."""
@@ -48,7 +49,7 @@ async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     return {"forgotten": name}
 
 
-@route("GET", "/v1/heals", role=READ)
+@route("GET", "/v1/heals", role=READ, in_lockdown=True)
 async def _heals(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionView]]:
     """Return the latest healed partitions, oldest first, and which pins moved then."""
     heals = tuple(

@@ -32,7 +32,7 @@ OWN_STATES: Final = ("up", "draining")
 log = structlog.get_logger()
 
 
-@route("GET", "/", role=None)
+@route("GET", "/", role=None, in_lockdown=True)
 async def _dashboard(call: Call) -> Annotated[Response, "text/html"]:
     """Serve the dashboard."""
     page = dashboard.page(is_read_only=READER in call.request.headers)
@@ -40,13 +40,13 @@ async def _dashboard(call: Call) -> Annotated[Response, "text/html"]:
     return HTMLResponse(page, headers=headers)
 
 
-@route("GET", "/healthz", role=None)
+@route("GET", "/healthz", role=None, in_lockdown=True)
 async def _healthz(call: Call) -> dict[Literal["status"], str]:
     """Respond with 200 while the process is alive."""
     return {"status": "ok"}
 
 
-@route("GET", "/readyz", role=None, errors={503: "not_ready unfit"})
+@route("GET", "/readyz", role=None, errors={503: "not_ready unfit"}, in_lockdown=True)
 async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
     """Respond with 200 if the node is ready for clients, and otherwise with 503 and the reason.
 
@@ -61,13 +61,13 @@ async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
     return {"status": "ready"}
 
 
-@route("GET", "/metrics", role=READ)
+@route("GET", "/metrics", role=READ, in_lockdown=True)
 async def _metrics(call: Call) -> Annotated[Response, "text/plain"]:
     """Serve the metrics for Prometheus."""
     return Response(await exposition(call.parts.metrics), media_type=CONTENT_TYPE_LATEST)
 
 
-@route("GET", "/v1/status", role=READ)
+@route("GET", "/v1/status", role=READ, in_lockdown=True)
 async def _status(call: Call) -> StatusView:
     """Show the state of this node, and what is wrong in the cluster."""
     return call.monitor.status()
@@ -78,6 +78,7 @@ async def _status(call: Call) -> StatusView:
     "/v1/events",
     role=READ,
     query=[MATCH, Parameter("limit", LIMITS, "How many of the latest to list; 100 by default.")],
+    in_lockdown=True,
 )
 async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
     """List this node's recent events, oldest first.
@@ -95,6 +96,7 @@ async def _events(call: Call) -> dict[Literal["events"], Sequence[EventView]]:
     "/v1/traffic",
     role=READ,
     query=[Parameter("scope", ("node", "cluster"), "Whose traffic to show; `node` by default.")],
+    in_lockdown=True,
 )
 async def _traffic(
     call: Call,
@@ -118,6 +120,7 @@ async def _traffic(
     role=STEER,
     confirm=Change(drains_node=True),
     body=[Parameter("state", OWN_STATES, "The state of this node.", is_required=True)],
+    in_lockdown=True,
 )
 async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     """Stop or resume directing new clients to this node.
@@ -146,6 +149,7 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     role=EVERYTHING,
     confirm=Change(exempt="it only begins; the new process' status shows the result"),
     errors={409: "not_upgraded"},
+    in_lockdown=True,
 )
 async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
     """Start the installed program, which takes this node over a moment later."""
@@ -162,6 +166,7 @@ async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
     "/v1/leave",
     role=EVERYTHING,
     confirm=Change(exempt="it only begins; `cost_of_leaving` warns beforehand"),
+    in_lockdown=True,
 )
 async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
     """Make this node drain, leave its cluster and exit."""
@@ -176,6 +181,7 @@ async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
     role=EVERYTHING,
     confirm=Change(exempt="it only begins; the response names the members that have agreed"),
     errors={409: "no_majority last_node not_confirmed"},
+    in_lockdown=True,
 )
 async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[str, ...]], 202]:
     """Make this node leave, and the other members end its vote afterwards."""

@@ -38,6 +38,7 @@ SESSION: Final = (
         Parameter("limit", LIMITS, "The most pins to list; 100 by default."),
     ],
     errors={404: "unknown_pool unknown_backend"},
+    in_lockdown=True,
 )
 async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     """List live pins."""
@@ -67,6 +68,7 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     confirm=BY_ALL_NODES,
     query=SESSION,
     errors={404: "no_pin unknown_pool", 503: "not_saved"},
+    in_lockdown=True,
 )
 async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     """Remove the pin of a session.
@@ -82,7 +84,14 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     return {"unpinned": True}
 
 
-@route("GET", "/v1/explain", role=READ, query=SESSION, errors={404: "no_pin unknown_pool"})
+@route(
+    "GET",
+    "/v1/explain",
+    role=READ,
+    query=SESSION,
+    errors={404: "no_pin unknown_pool"},
+    in_lockdown=True,
+)
 async def _explain(call: Call) -> Explanation:
     """Explain the pin of a session, from this node's replica.
 

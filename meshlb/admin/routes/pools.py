@@ -28,6 +28,7 @@ class PoolList(TypedDict):
     "/v1/pools",
     role=READ,
     query=[MATCH, Parameter("limit", LIMITS, "Beyond so many, pools with trouble come first.")],
+    in_lockdown=True,
 )
 async def _pools(call: Call) -> PoolList:
     """List the pools and their backends.
@@ -38,13 +39,13 @@ async def _pools(call: Call) -> PoolList:
     return {"pools": pools, "matching": matching, "nodes": call.node.usage.counted()}
 
 
-@route("GET", "/v1/pools/{pool}/results", role=READ)
+@route("GET", "/v1/pools/{pool}/results", role=READ, in_lockdown=True)
 async def _results(call: Call) -> PoolResults:
     """Ask all nodes how many clients each backend has served and failed."""
     return await call.parts.rollouts.results(call.pool().name)
 
 
-@route("GET", "/v1/pools/{pool}/rollout", role=READ)
+@route("GET", "/v1/pools/{pool}/rollout", role=READ, in_lockdown=True)
 async def _rollout(call: Call) -> RolloutView:
     """Return the record of the pool's rollout."""
     return call.parts.rollouts.record(call.pool().name)
@@ -62,6 +63,7 @@ async def _rollout(call: Call) -> RolloutView:
         Parameter("revision", str, "The revision that it has read.", is_required=True),
     ],
     errors={409: "rollout_running node_too_old too_many"},
+    in_lockdown=True,
 )
 async def _write_rollout(call: Call) -> RolloutView:
     """Replace the record, unless both `owner` and `revision` differ from the stored ones."""

@@ -12,7 +12,7 @@ from meshlb.monitoring.views import (
 )
 
 
-@route("GET", "/v1/rebalance", role=READ)
+@route("GET", "/v1/rebalance", role=READ, in_lockdown=True)
 async def _latest(call: Call) -> RebalanceView:
     """Show the running rebalance, or the last one."""
     return call.parts.rebalance.latest()
@@ -30,6 +30,7 @@ async def _latest(call: Call) -> RebalanceView:
         Parameter("dry_run", bool, "Only show the plan."),
     ],
     errors={409: "busy not_ready alone"},
+    in_lockdown=True,
 )
 async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
     """Spread connections evenly over the nodes; the status is 202 while that runs."""
@@ -62,6 +63,7 @@ async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
     role=STEER,
     confirm=Change(exempt="it returns the last state"),
     errors={409: "not_running unconfirmed"},
+    in_lockdown=True,
 )
 async def _stop(call: Call) -> RebalanceView:
     """Stop the rebalance."""

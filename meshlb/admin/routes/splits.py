@@ -21,7 +21,7 @@ class SplitOrder(ReceiptView):
     splits: Sequence[SplitView]
 
 
-@route("GET", "/v1/splits", role=READ)
+@route("GET", "/v1/splits", role=READ, in_lockdown=True)
 async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
     """List the splits.
 
@@ -40,6 +40,7 @@ async def _splits(call: Call) -> dict[Literal["splits"], Sequence[SplitView]]:
         Parameter("move", bool, "Like `meshlb split --move`."),
     ],
     errors={409: "node_too_old too_many"},
+    in_lockdown=True,
 )
 async def _set_split(call: Call) -> SplitOrder:
     """Override the weights of a split."""
@@ -51,7 +52,14 @@ async def _set_split(call: Call) -> SplitOrder:
     return _changed(call, receipt)
 
 
-@route("DELETE", "/v1/splits/{split}", role=STEER, confirm=BY_ALL_NODES, errors={409: "too_many"})
+@route(
+    "DELETE",
+    "/v1/splits/{split}",
+    role=STEER,
+    confirm=BY_ALL_NODES,
+    errors={409: "too_many"},
+    in_lockdown=True,
+)
 async def _reset_split(call: Call) -> SplitOrder:
     """Return to the configured weights of a split."""
     return _changed(call, await call.parts.splits.reset(call.path["split"]))

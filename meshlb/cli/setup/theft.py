@@ -73,6 +73,11 @@ class TheftCode(NamedTuple):
             " mistyped; nothing was changed"
         )
 
+    @property
+    def secret(self) -> bytes:
+        """The cluster's new secret."""
+        return self.derive(b"meshlb theft secret")
+
     def derive(self, purpose: bytes) -> bytes:
         """Return a key from which neither the code nor another key can be computed."""
         return derive(self.seed, salt=b"", purpose=purpose, size_bytes=CLUSTER_SECRET_BYTES)
@@ -89,9 +94,8 @@ def replace_stolen(
 ) -> None:
     """Replace the credentials of the node with the file `config`; `given` is the code, if any."""
     code = TheftCode(os.urandom(CLUSTER_SECRET_BYTES)) if given is None else TheftCode.parse(given)
-    secret = code.derive(b"meshlb theft secret")
     settings, cluster, file = _read(config)
-    theft, is_running = Theft(key_id_of(secret)), _is_bound(cluster.bind)
+    theft, is_running = Theft(key_id_of(code.secret)), _is_bound(cluster.bind)
 
     def reload(*, force: bool = False) -> Any:
         if not is_running:
@@ -105,10 +109,8 @@ def replace_stolen(
             "this machine already has a code; give it with `--code -`. If it is lost, add"
             " --reviewed for a new one, and give that to all machines"
         )
-    if secret not in cluster.secrets:
-        kept = keyring_file(settings.node.data_dir, cluster_label(cluster.name)).peek()
-        if kept and cookie_key_of(secret) in (each.key for each in kept.cookie_keys):
-            raise NodeRefusedError("this code is from an earlier theft; begin again without one")
+    if code.secret not in cluster.secrets:
+        _refuse_earlier_code(settings, cluster, code.secret)
         _write(config, {file: with_secrets(file, _stolen(cluster, theft), theft)})
         try:
             before = reload()
@@ -117,9 +119,17 @@ def replace_stolen(
             raise
         code = code._replace(push=before["push"]) if given is None else code
         theft = theft._replace(members=tuple(before["waiting_for"]))
-        remains = _replace_files(config, code, secret, theft, before["push"], is_reviewed)
-        for line in (*remains, REMAINS):
-            echo(line, err=True)
+        # The secret of a code becomes the first one when all machines have it.
+        replaces_code = bool(earlier and earlier.new_id in map(key_id_of, cluster.secrets[1:]))
+        try:
+            remains = _replace_files(
+                config, code, theft, before["push"], is_reviewed, replaces_code=replaces_code
+            )
+        except NodeRefusedError:
+            if replaces_code:  # The next attempt has to know that too.
+                _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
+            raise
+        echo("\n".join((*remains, REMAINS)), err=True)
     if given is None and not as_json:
         echo("Give this code to `meshlb keys rotate --stolen --code -` on each machine:", err=True)
         echo(str(code))
@@ -135,18 +145,31 @@ def replace_stolen(
         echo(_outcome(after) if is_running else "The node is stopped; start it now.", err=True)
 
 
+def _refuse_earlier_code(settings: Settings, cluster: ClusterSettings, secret: bytes) -> None:
+    kept = keyring_file(settings.node.data_dir, cluster_label(cluster.name)).peek()
+    if kept and cookie_key_of(secret) in (each.key for each in kept.cookie_keys):
+        raise NodeRefusedError("this code is from an earlier theft; begin again without one")
+
+
 def _replace_files(
-    config: Path, code: TheftCode, secret: bytes, theft: Theft, push: int | None, is_reviewed: bool
+    config: Path,
+    code: TheftCode,
+    theft: Theft,
+    push: int | None,
+    is_reviewed: bool,
+    *,
+    replaces_code: bool,
 ) -> list[str]:
     """Write all new credentials or none; return what remains for the operator."""
     settings, cluster, file = _read(config)  # A push may have changed it until now.
     try:
-        files, remains = after_theft(config, settings, code.derive(b"meshlb theft credentials"))
+        seed = code.derive(b"meshlb theft credentials")
+        files, remains = after_theft(config, settings, seed, replaces_code=replaces_code)
     except ValueError as error:
         raise NodeRefusedError(f"{error}; no credential was replaced") from None
     # The first secret goes on sealing, and the second one is held even if the keyring is full.
     first, *others = _stolen(cluster, theft)
-    secrets = (first, secret, *others)[:KEYRING_SECRETS_MAX]
+    secrets = (first, code.secret, *others)[:KEYRING_SECRETS_MAX]
     files[file] = with_secrets(file, secrets, theft)
     doubts = [*_doubts(settings, config.parent, files)]
     if push is not None and code.push is not None and push > code.push:

@@ -33,7 +33,7 @@ class MemberAddresses(NamedTuple):
     addresses: tuple[str, ...]
 
 
-CLIENT_ADDRESSES: Final = Topic("client-addresses", MemberAddresses)
+CLIENT_ADDRESSES: Final = Topic("client-addresses", MemberAddresses, in_lockdown=True)
 
 
 class ClientAddresses:

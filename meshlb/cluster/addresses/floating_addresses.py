@@ -55,9 +55,9 @@ class LeaseReply(NamedTuple):
     addresses: tuple[str, ...]
 
 
-ADDRESSES: Final = Topic("addresses", LeaseRequest)
-LEASED: Final = Topic("addresses-leased", LeaseReply)
-TAKEN: Final = Topic("addresses-taken", dict[str, tuple[float, str]])
+ADDRESSES: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
+LEASED: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
+TAKEN: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
 """How long the sender has held each of its addresses, and why."""
 
 HISTORY_EVERY_S: Final = 10.0

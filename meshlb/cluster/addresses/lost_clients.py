@@ -31,7 +31,7 @@ from meshlb.net.addresses.tickles import Tickler
 from meshlb.net.sockets.tcp_connections import connections_to
 from meshlb.wire.topics import Topic
 
-CLIENTS: Final = Topic("address-clients", ClientReport)
+CLIENTS: Final = Topic("address-clients", ClientReport, in_lockdown=True)
 
 CONNECTIONS_POLL_S: Final = 1.0
 """How often this member lists connections, as long as that is cheap."""

@@ -35,9 +35,9 @@ class BackendLoad(NamedTuple):
 
 Loads = tuple[BackendLoad, ...]
 
-CONNECTIONS: Final = Topic("connections", Loads)
-WAITING: Final = Topic("waiting", Loads)
-TUNNELS: Final = Topic("tunnels", Loads)
+CONNECTIONS: Final = Topic("connections", Loads, in_lockdown=True)
+WAITING: Final = Topic("waiting", Loads, in_lockdown=True)
+TUNNELS: Final = Topic("tunnels", Loads, in_lockdown=True)
 
 BROADCAST_EVERY_S: Final = 1.0
 """How often changed numbers are sent, and thus how old those of another node may be."""

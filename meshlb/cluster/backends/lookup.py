@@ -38,8 +38,8 @@ class LookupReply(NamedTuple):
     """When the configuration of that node was applied, by the wall clock."""
 
 
-SOUGHT: Final = Topic("backend-sought", BackendAddress)
-FOUND: Final = Topic("backend-found", LookupReply)
+SOUGHT: Final = Topic("backend-sought", BackendAddress, in_lockdown=True)
+FOUND: Final = Topic("backend-found", LookupReply, in_lockdown=True)
 
 ANSWER_S_MAX: Final = 1.0
 """How long to wait for answers, which delays a client. Members with a version that does not know

@@ -35,7 +35,7 @@ class ServingReport(NamedTuple):
     backends: tuple[ServingBackend, ...]
 
 
-SERVING: Final = Topic("backends-serving", ServingReport)
+SERVING: Final = Topic("backends-serving", ServingReport, in_lockdown=True)
 
 
 class SharedObservations:

@@ -26,9 +26,9 @@ from meshlb.wire.messages import Message, Override, Payload
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
-BACKEND_STATE: Final = Topic("backend-state", Payload)
-IN_USE: Final = Topic("overrides-in-use", Payload)
-REFUSED: Final = Topic("override-refused", Payload)
+BACKEND_STATE: Final = Topic("backend-state", Payload, in_lockdown=True)
+IN_USE: Final = Topic("overrides-in-use", Payload, in_lockdown=True)
+REFUSED: Final = Topic("override-refused", Payload, in_lockdown=True)
 
 SAVING_S: Final = 3.0
 """The extra time for a member that answers probes, and so may only be waiting for its disk."""

@@ -33,8 +33,8 @@ class ResultsReport(NamedTuple):
     backends: dict[str, Tally]
 
 
-QUESTION: Final = Topic("results-survey", ResultsQuestion)
-REPORT: Final = Topic("results-report", ResultsReport)
+QUESTION: Final = Topic("results-survey", ResultsQuestion, in_lockdown=True)
+REPORT: Final = Topic("results-report", ResultsReport, in_lockdown=True)
 
 ByNode = dict[NodeName, dict[str, Tally]]
 

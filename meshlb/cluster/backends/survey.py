@@ -73,9 +73,9 @@ class TunnelOrder(NamedTuple):
     upto: int
 
 
-QUESTION: Final = Topic("backend-survey", BackendQuestion)
-REPORT: Final = Topic("backend-report", BackendReport)
-CLOSE: Final = Topic("backend-close", TunnelOrder)
+QUESTION: Final = Topic("backend-survey", BackendQuestion, in_lockdown=True)
+REPORT: Final = Topic("backend-report", BackendReport, in_lockdown=True)
+CLOSE: Final = Topic("backend-close", TunnelOrder, in_lockdown=True)
 
 
 class ClusterUse(NamedTuple):
@@ -178,16 +178,21 @@ class Inquiry(Generic[Q, A]):
         *,
         feature: Feature = Feature.CONFIRM,
         with_witnesses: bool = False,
+        in_lockdown: bool = False,
+        refusal: Callable[[], A] | None = None,
     ) -> None:
         """Collect the questions of other members; `run` answers them with `check`.
 
-        Only members with `feature` are asked.
+        Only members with `feature` are asked. Without `in_lockdown`, a node that is locked down
+        after a theft asks nobody, and answers with `refusal`.
         """
+        assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
+        self._refusal = refusal
         self._feature, self._with_witnesses = feature, with_witnesses
         self._mesh, self._check, self._survey = mesh, check, Survey[A]()
         self._question, self._answer = PayloadCodec(question), PayloadCodec(answer)
-        self._question_topic = Topic(f"{name}-survey", tuple[int, Payload])
-        self._answer_topic = Topic(f"{name}-report", tuple[int, Payload])
+        self._question_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
+        self._answer_topic = Topic(f"{name}-report", tuple[int, Payload], in_lockdown=True)
         self._checking: set[tuple[NodeName, int]] = set()
         self._queue, self._queued = trio.open_memory_channel[tuple[NodeName, int, Q]](QUESTIONS_MAX)
         mesh.broadcasts.handle(self._question_topic, self._receive_question)
@@ -197,7 +202,7 @@ class Inquiry(Generic[Q, A]):
         """Answer until cancelled."""
 
         async def answer(sender: NodeName, number: int, question: Q) -> None:
-            found = self._answer.pack(await self._check(question))
+            found = self._answer.pack(await self._own_answer(question))
             self._mesh.best_effort.post(self._answer_topic, (number, found), to=sender)
             self._checking.remove((sender, number))
 
@@ -220,7 +225,7 @@ class Inquiry(Generic[Q, A]):
 
         async def send() -> None:
             said = number, self._question.pack(question)
-            while True:
+            while self._refused() is None:
                 for name in silent().difference(ignored):
                     mesh.best_effort.post(self._question_topic, said, to=name)
                 await trio.sleep(REPEAT_S)
@@ -229,7 +234,7 @@ class Inquiry(Generic[Q, A]):
         with self._survey.collecting(number) as answers, own_time.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send)
-                answers[mesh.name] = await self._check(question)
+                answers[mesh.name] = await self._own_answer(question)
                 await Waiter().until(lambda: silent().issubset(ignored), poll_s=POLL_S)
                 nursery.cancel_scope.cancel()
         missing = dict.fromkeys(silent(), SILENT) | unreachable_nodes(mesh)
@@ -238,6 +243,18 @@ class Inquiry(Generic[Q, A]):
             {name: missing[name] for name in sorted(missing) if name not in answers},
             older,
         )
+
+    def _refused(self) -> A | None:
+        """Return the refusal, if a lockdown forbids this inquiry now."""
+        if self._refusal and self._mesh.keys and self._mesh.keys.is_locked_down:
+            return self._refusal()
+        return None
+
+    async def _own_answer(self, question: Q) -> A:
+        if (refusal := self._refused()) is not None:
+            return refusal
+        answer = await self._check(question)
+        return answer if (refusal := self._refused()) is None else refusal
 
     def _receive_question(self, sender: NodeName, said: tuple[int, Payload]) -> None:
         number, question = said[0], self._question.unpack(said[1])

@@ -11,7 +11,7 @@ from meshlb.core.membership.membership import Membership
 from meshlb.model import MemberState, NodeName
 from meshlb.wire.topics import Topic
 
-RETIRING: Final = Topic("retiring", bytes)
+RETIRING: Final = Topic("retiring", bytes, in_lockdown=True)
 
 
 class Retirements:

@@ -18,8 +18,8 @@ from meshlb.net import alarms
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 
-PROGRAM: Final = Topic("program", Payload), re.compile(rb"[0-9A-Za-z.+-]{1,64}")
-ZONE: Final = Topic("zone", Payload), re.compile(rb"[A-Za-z0-9._-]{0,63}")
+PROGRAM: Final = Topic("program", Payload, in_lockdown=True), re.compile(rb"[0-9A-Za-z.+-]{1,64}")
+ZONE: Final = Topic("zone", Payload, in_lockdown=True), re.compile(rb"[A-Za-z0-9._-]{0,63}")
 
 POLL_S: Final = 1.0
 """How often this node looks for members that have not got its tag yet."""

@@ -18,7 +18,7 @@ from meshlb.cluster.reports import Reports, Until
 from meshlb.model import NodeName
 from meshlb.wire.topics import Topic
 
-WALL_CLOCK: Final = Topic("wall-clock", float)
+WALL_CLOCK: Final = Topic("wall-clock", float, in_lockdown=True)
 
 ANNOUNCE_EVERY_S: Final = 10.0
 

@@ -10,6 +10,8 @@
   caught up, it is announced like a member with a new stream, so that the sender can first bring it
   up to date.
 
+In the lockdown after a theft, both drop the messages of topics that are not declared for it.
+
 Must not know sockets, nor the content of messages: see `meshlb.wire.topics`.
 
 Spec: protocol/spec/broadcast.md.
@@ -58,6 +60,8 @@ Deferral = Callable[[Callable[[], None]], None]
 
 MaySkip = Callable[[Collection[NodeName]], bool]
 
+IsRefused = Callable[[Topic[Any]], bool]
+
 MALFORMED: Final = (ValueError, TypeError, WireError)
 """The exceptions that a payload from a faulty member may cause."""
 
@@ -83,8 +87,10 @@ def merged(receipts: Iterable[Receipt]) -> Receipt:
 
 
 class _UnderWay:
-    def __init__(self, message: Broadcast, members: Iterable[NodeName], may_skip: MaySkip) -> None:
-        self.message, self._may_skip = message, may_skip
+    def __init__(
+        self, topic: Topic[Any], message: Broadcast, members: Iterable[NodeName], may_skip: MaySkip
+    ) -> None:
+        self.topic, self.message, self._may_skip = topic, message, may_skip
         self.waiting_for = set(members)
         self.acknowledged: set[NodeName] = set()
         self.gone: set[NodeName] = set()
@@ -109,15 +115,19 @@ class Broadcasts:
         self,
         send: Callable[[NodeName, Message], None],
         members: Callable[[], Iterable[NodeName]],
+        is_refused: IsRefused = lambda topic: False,
     ) -> None:
         """Start without handlers.
 
         Args:
             send: queues a message on the stream to a member; drops it if there is no stream.
             members: returns the live members except this node.
+            is_refused: returns whether a lockdown forbids a topic now.
         """
-        self._send, self._members = send, members
-        self._handlers: dict[TopicName, tuple[Topic[Any], Handler[Any], Deferral]] = {}
+        self._send, self._members, self._is_refused = send, members, is_refused
+        self._handlers: dict[
+            TopicName, tuple[Topic[Any], Handler[Any], Handler[Any], Deferral]
+        ] = {}
         self._on_gone: list[OnPeer] = []
         self._under_way: dict[int, _UnderWay] = {}
         self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
@@ -131,14 +141,16 @@ class Broadcasts:
         handler: Handler[T],
         *,
         gone: OnPeer = lambda member: None,
+        refuse: Handler[T] = lambda member, said: None,
         defer_ack: Deferral = lambda send: send(),
     ) -> None:
         """Call `handler` with messages of other members on `topic`.
 
         `gone` is called with each member that is dead or has left, so that its messages can be
         forgotten. `defer_ack` gets a function that sends an acknowledgement, and may call it later.
+        `refuse` replaces `handler` while a lockdown forbids the topic, and can tell the sender so.
         """
-        self._handlers[topic.name] = topic, handler, defer_ack
+        self._handlers[topic.name] = topic, handler, refuse, defer_ack
         self._on_gone.append(gone)
 
     def send_once(self, topic: Topic[T], said: T) -> None:
@@ -146,7 +158,11 @@ class Broadcasts:
         self._numbers += 1
         message = Broadcast(self._numbers, topic.name, topic.pack(said))
         for member in self._members():
-            self._send(member, message)
+            self._tell(member, topic, message)
+
+    def _tell(self, peer: NodeName, topic: Topic[T], message: Broadcast) -> None:
+        if not self._is_refused(topic):
+            self._send(peer, message)
 
     async def broadcast(
         self,
@@ -173,9 +189,9 @@ class Broadcasts:
         async with self._slots:
             self._numbers += 1
             message = Broadcast(self._numbers, topic.name, payload)
-            under_way = _UnderWay(message, self._members(), may_skip)
+            under_way = _UnderWay(topic, message, self._members(), may_skip)
             for member in sorted(under_way.waiting_for):
-                self._send(member, message)
+                self._tell(member, topic, message)
             self._under_way[message.number] = under_way
             try:
                 if under_way.waiting_for:
@@ -193,7 +209,7 @@ class Broadcasts:
         self._streams.pop(peer, None)
         for under_way in self._under_way.values():
             if peer in under_way.waiting_for:
-                self._send(peer, under_way.message)
+                self._tell(peer, under_way.topic, under_way.message)
 
     def gone(self, member: NodeName) -> None:
         """Stop waiting for `member`, which is dead or has left."""
@@ -212,7 +228,7 @@ class Broadcasts:
             return
         if message.topic not in self._handlers:
             return  # As this node does not acknowledge, the sender's receipt lists it as missing.
-        if message.number == POSTED:
+        if message.number == POSTED or self._is_refused(self._handlers[message.topic][0]):
             self._handle(peer, message)
         else:
             self._handle_once(peer, boot_id, message)
@@ -235,9 +251,9 @@ class Broadcasts:
         defer_ack(acknowledge)
 
     def _handle(self, peer: NodeName, message: Broadcast) -> None:
-        topic, handler, _ = self._handlers[message.topic]
+        topic, handler, refuse, _ = self._handlers[message.topic]
         try:
-            handler(peer, topic.unpack(message.payload))
+            (refuse if self._is_refused(topic) else handler)(peer, topic.unpack(message.payload))
         except MALFORMED as error:
             _log.warning(
                 "ignored a malformed broadcast from a member",
@@ -268,9 +284,11 @@ class BestEffortBroadcasts:
         missed: how often a member with a stream has missed a call of `post`.
     """
 
-    def __init__(self, links: Callable[[], Iterable[Link]]) -> None:
+    def __init__(
+        self, links: Callable[[], Iterable[Link]], is_refused: IsRefused = lambda topic: False
+    ) -> None:
         """Store `links`, which returns the open links."""
-        self._links = links
+        self._links, self._is_refused = links, is_refused
         self._waiting: dict[NodeName, _Waiting] = defaultdict(_Waiting)
         self._on_opened: list[OnPeer] = []
         self._on_closed: list[OnPeer] = []
@@ -300,6 +318,8 @@ class BestEffortBroadcasts:
         Messages that belong together must be sent in one call: a member that falls behind between
         two calls would miss the second.
         """
+        if self._is_refused(topic):
+            return
         encoded = [encode_message(Broadcast(POSTED, topic.name, topic.pack(each))) for each in said]
         defer = self._batched.get(topic.name)
         for link in self._links():

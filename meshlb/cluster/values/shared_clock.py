@@ -33,8 +33,8 @@ from meshlb.store.damaged_files import set_file_aside
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.topics import PayloadCodec, Topic
 
-TIME: Final = Topic("time", TimeReport)
-CLOCK: Final = Topic("clock", ClockReport)
+TIME: Final = Topic("time", TimeReport, in_lockdown=True)
+CLOCK: Final = Topic("clock", ClockReport, in_lockdown=True)
 
 CLOCK_FILE: Final = "clock"
 """The file next to the values in which releases 0.3.2 and 0.4.0 keep the time.

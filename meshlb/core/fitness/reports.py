@@ -138,4 +138,4 @@ def _duties(bits: int) -> Duty:
     return Duty(bits & int(ALL_DUTIES))
 
 
-FITNESS: Final = Topic("fitness", Posting)
+FITNESS: Final = Topic("fitness", Posting, in_lockdown=True)

@@ -31,7 +31,13 @@ class ClusterTraffic:
         """Prepare to answer with `periods`, which is `Traffic.periods`."""
         self._mesh, self._periods = mesh, periods
         self._inquiry = Inquiry(
-            mesh, "traffic", int, tuple[Period, ...], self._answer, feature=Feature.TRAFFIC
+            mesh,
+            "traffic",
+            int,
+            tuple[Period, ...],
+            self._answer,
+            feature=Feature.TRAFFIC,
+            in_lockdown=True,
         )
         self._asking = trio.Lock()
         self._latest: ClusterTrafficView | None = None

@@ -33,7 +33,7 @@ class OutcomeRow(NamedTuple):
     clients: int
 
 
-OUTCOMES: Final = Topic("outcomes", tuple[OutcomeRow, ...])
+OUTCOMES: Final = Topic("outcomes", tuple[OutcomeRow, ...], in_lockdown=True)
 
 ROWS_PER_STEP: Final = 500
 """The rows that all nodes together report in a step for healthy services, and as many for the

@@ -33,7 +33,7 @@ class AnswersReport(NamedTuple):
     """Rows of pool, backend, and the numbers of `ResponseStatistics`."""
 
 
-ANSWERS: Final = Topic("answers", AnswersReport)
+ANSWERS: Final = Topic("answers", AnswersReport, in_lockdown=True)
 
 LATELY_S: Final = 300.0
 """The minimum period that the totals cover, in seconds; they cover at most twice as much."""

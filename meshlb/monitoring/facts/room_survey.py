@@ -20,7 +20,13 @@ class RoomSurvey:
         """`here` returns the number of this node's connections at each backend."""
         self._here = here
         self._inquiry = Inquiry(
-            mesh, "room", SessionKey, dict[str, int], self._answer, feature=Feature.ROOMS
+            mesh,
+            "room",
+            SessionKey,
+            dict[str, int],
+            self._answer,
+            feature=Feature.ROOMS,
+            in_lockdown=True,
         )
 
     async def run(self) -> None:

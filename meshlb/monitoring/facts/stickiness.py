@@ -42,7 +42,7 @@ class SessionsReport(NamedTuple):
     """Rows of a pool, one of `ARRIVALS` or a `MoveReason`, and a count."""
 
 
-SESSIONS: Final = Topic("sessions", SessionsReport)
+SESSIONS: Final = Topic("sessions", SessionsReport, in_lockdown=True)
 
 
 class SessionFigures:

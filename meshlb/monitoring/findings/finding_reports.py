@@ -64,7 +64,7 @@ class FindingsPage(NamedTuple):
     findings: tuple[ReportedFinding, ...]
 
 
-FINDINGS: Final = Topic("findings", FindingsPage)
+FINDINGS: Final = Topic("findings", FindingsPage, in_lockdown=True)
 
 
 class FindingReports:

@@ -51,6 +51,7 @@ class Health:
             now=now,
             unserved=unserved,
             has_stolen_secrets=bool((keys := self._node.mesh.keys) and keys.theft),
+            lacks_new_secret=bool(keys and keys.lacks_new_secret),
             refused_credentials=self._node.reloader.credentials.refused,
             pools={pool: self._backends_of(pool) for pool in ailing},
             panics=[

@@ -37,6 +37,7 @@ def _has_trouble(node: "Node") -> bool:
             each.check is Check.DISK_HUNG and node.mesh.name in each.members
             for each in node.mesh.fitness.diagnoses()
         )
+        or (node.mesh.keys is not None and node.mesh.keys.lacks_new_secret)
         or node.absent.hosts()
         or node.reloader.last_failure
         or node.reloader.credentials.refused

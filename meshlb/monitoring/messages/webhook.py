@@ -71,7 +71,7 @@ class WebhookNews(NamedTuple):
     posted: tuple[Notice, ...]
 
 
-WEBHOOK: Final = Topic("webhook", WebhookNews)
+WEBHOOK: Final = Topic("webhook", WebhookNews, in_lockdown=True)
 
 UNDELIVERED: Final = Trouble(
     "webhook", WARNING, "Findings cannot be posted to the webhook", detail="{reason}"

@@ -74,6 +74,8 @@ class Evidence(NamedTuple):
     """The troubles of all live members."""
     has_stolen_secrets: bool = False
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
+    lacks_new_secret: bool = False
+    """Whether that command has stopped half-way, or its note has outlived its secret."""
     refused_credentials: Sequence["CredentialFile"] = ()
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()

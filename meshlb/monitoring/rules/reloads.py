@@ -16,6 +16,13 @@ STOLEN_SECRETS: Final = Trouble(
     "Stolen secrets still work",
     detail="run `meshlb keys rotate --stolen` on the remaining machines",
 )
+LEFTOVER_NOTE: Final = Trouble(
+    "stolen_secrets",
+    WARNING,
+    "The `secrets_file` has a `# Stolen` line, but not the new secret that it names",
+    detail="finish `meshlb keys rotate --stolen` on that machine; if the stolen secrets are gone"
+    " already, delete the line, also in any tool that writes the file, and send the node a SIGHUP",
+)
 REVOKED_CREDENTIAL: Final = Trouble(
     "revoked_credential",
     WARNING,
@@ -47,7 +54,7 @@ def of_changes(evidence: Evidence) -> Iterator[Finding]:
     for member, why in config.get("differing", {}).items():
         yield OTHER_FILE(member=member, why=why)
     if evidence.has_stolen_secrets:
-        yield STOLEN_SECRETS()
+        yield LEFTOVER_NOTE() if evidence.lacks_new_secret else STOLEN_SECRETS()
     for file in evidence.refused_credentials:
         yield REVOKED_CREDENTIAL(credential=file.label, path=str(file.path))
     for credential in config.get("overdue_rotations", ()):

@@ -68,7 +68,7 @@ class ExpectedChallenge(NamedTuple):
     """The digest of the expected response, by name."""
 
 
-CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
+CERTIFICATES: Final = Topic("certificates", ExpectedChallenge, in_lockdown=True)
 
 CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
 """The prefix of the keys under which the values are stored."""

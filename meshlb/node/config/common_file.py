@@ -25,7 +25,7 @@ import trio
 from meshlb.bounded import cache_key, keep_newest
 from meshlb.cluster.asking import shortened
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import GUARDED
+from meshlb.cluster.secrets import LOCKED_DOWN
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
@@ -137,10 +137,10 @@ class RunningConfig(NamedTuple):
     """Why the node does not use the common file: a refusal, `TO_UPGRADE` or `NOT_RUN`."""
 
 
-RUNNING: Final = Topic("configuration", RunningConfig)
-TOKEN: Final = Topic("admin-token", bytes)
+RUNNING: Final = Topic("configuration", RunningConfig, in_lockdown=True)
+TOKEN: Final = Topic("admin-token", bytes, in_lockdown=True)
 PROPOSED: Final = Topic("configuration-proposed", FileProposal)
-TRIED: Final = Topic("configuration-tried", ProposalReply)
+TRIED: Final = Topic("configuration-tried", ProposalReply, in_lockdown=True)
 
 _TAKEN: Final = PayloadCodec(tuple[int, bytes])
 
@@ -234,7 +234,7 @@ class CommonFile:
         self.may_have_missed_rotation = False
         mesh.broadcasts.handle(RUNNING, self._receive_running)
         mesh.broadcasts.handle(TOKEN, self.tokens.__setitem__)
-        mesh.broadcasts.handle(PROPOSED, self._receive_proposal)
+        mesh.broadcasts.handle(PROPOSED, self._receive_proposal, refuse=self._refuse_proposal)
         mesh.broadcasts.handle(TRIED, lambda sender, answer: self.on_answer(sender, answer))
         mesh.broadcasts.handle(EFFECTS, lambda sender, effects: self.on_effects(sender, effects))
         mesh.best_effort.watch(opened=self._broadcast_running, closed=self._forget)
@@ -277,11 +277,11 @@ class CommonFile:
                 await news.wait()
 
     @property
-    def _is_guarded(self) -> bool:
-        return self._mesh.keys is not None and self._mesh.keys.is_guarded
+    def _is_locked_down(self) -> bool:
+        return self._mesh.keys is not None and self._mesh.keys.is_locked_down
 
     def _update_doubt(self, *, is_withdrawn: bool = False) -> None:
-        """Record whether the last push may be a thief's; the guard itself may end much earlier."""
+        """Record whether the last push may be a thief's; the lockdown may end much earlier."""
 
         def save() -> None:
             try:
@@ -289,7 +289,7 @@ class CommonFile:
             except StoreError as error:
                 _log.error("cannot record whether the last push is trusted", reason=str(error))
 
-        is_doubted = self._is_guarded or (self._is_doubted and not is_withdrawn)
+        is_doubted = self._is_locked_down or (self._is_doubted and not is_withdrawn)
         if is_doubted != self._is_doubted:
             self._is_doubted = is_doubted
             self._mesh.disk.submit("pushed", save)
@@ -299,9 +299,9 @@ class CommonFile:
             number, digest = self._taken
             self._kept.save((number, _DOUBTED + digest if self._is_doubted else digest))
 
-    def _refuse_if_guarded(self) -> None:
-        if self._is_guarded:
-            raise ConfigError([GUARDED])
+    def _refuse_in_lockdown(self) -> None:
+        if self._is_locked_down:
+            raise ConfigError([LOCKED_DOWN])
 
     async def catch_up(self) -> None:
         """Wait until this node uses the file that others have applied, for a limited time."""
@@ -324,7 +324,7 @@ class CommonFile:
             ValuesError: the change is impossible now, but may still take effect later.
         """
         self._update_doubt()
-        keys, ends_doubt = self._mesh.keys, self._is_doubted and not self._is_guarded
+        keys, ends_doubt = self._mesh.keys, self._is_doubted and not self._is_locked_down
 
         def change(present: Value | None) -> tuple[Value | None, AgreedFile | None]:
             if self._values.is_alone:
@@ -407,6 +407,9 @@ class CommonFile:
         self._answer(sender, ProposalReply(proposal.ident, FileVote.TRYING))
         self._nursery.start_soon(self._try_out, sender, proposal)
 
+    def _refuse_proposal(self, sender: NodeName, proposal: FileProposal) -> None:
+        self._send_answer(sender, ProposalReply(proposal.ident, FileVote.REFUSED, (LOCKED_DOWN,)))
+
     def _answer(self, asker: NodeName, answer: ProposalReply) -> None:
         keep_newest(self._answers, answer.ident, answer, ANSWERS_MAX)
         self._send_answer(asker, answer)
@@ -427,7 +430,7 @@ class CommonFile:
         ident, is_forced, is_for_upgrade = proposal
         self._on_trial.add(ident)
         try:
-            self._refuse_if_guarded()
+            self._refuse_in_lockdown()
             agreed = await self.read_agreed()
             file = agreed.proposed
             if file is None or file.ident != ident:
@@ -473,7 +476,7 @@ class CommonFile:
                 return agreed is not None
 
             def load() -> Settings:
-                self._refuse_if_guarded()  # A reload may have come first.
+                self._refuse_in_lockdown()  # A reload may have come first.
                 settings = self.file.load(file.content, has_drafts=bool(new))
                 check_push(self._reloader.settings, settings, self.file.path, new)
                 self._effects = effects_of(file, self.file, self._reloader, settings, new)
@@ -578,7 +581,7 @@ class CommonFile:
     # The agreed file -----------------------------------------------------------------------
 
     def _is_behind(self, agreed: AgreedFile) -> bool:
-        file = None if self._is_guarded else agreed.file
+        file = None if self._is_locked_down else agreed.file
         return (
             file is not None and agreed.number > self._taken[0] and file.ident not in self._on_trial
         )

@@ -38,7 +38,7 @@ class TablesPage(NamedTuple):
     rows: tuple[tuple[str, bytes], ...]
 
 
-TABLES: Final = Topic("configuration-tables", TablesPage)
+TABLES: Final = Topic("configuration-tables", TablesPage, in_lockdown=True)
 
 
 class _MemberTables(NamedTuple):

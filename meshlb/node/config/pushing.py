@@ -227,8 +227,8 @@ class ConfigPusher:
         """Check a push at this node; return it, and the result of `_parts_of`."""
         secret = None
         if self._mesh.keys is not None:
-            self._mesh.keys.refuse_if_guarded()
-            secret = self._mesh.keys.keyring.secrets[0]  # Now, as a guard may begin and end.
+            self._mesh.keys.refuse_in_lockdown()
+            secret = self._mesh.keys.keyring.secrets[0]  # Now, as a lockdown may begin and end.
         if minority := why_minority(self._mesh.membership):
             raise _cut_off(minority)
         await self._know_all()

@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import dropwhile
 from pathlib import Path
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 import structlog
 import trio
@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshlb.cluster.asking import FAULT_CHARACTERS_MAX
 from meshlb.cluster.backends.survey import Inquiry
 from meshlb.cluster.mesh import Mesh
+from meshlb.cluster.secrets import LOCKED_DOWN
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues
 from meshlb.config import Settings
 from meshlb.config.credential_changes import (
@@ -115,6 +116,7 @@ def _cipher(file: CredentialFile) -> AESGCM:
 Rotations = tuple[Rotation, ...]
 
 _VALUE: Final = PayloadCodec(Rotations)
+_ROWS: Final = PayloadCodec(tuple[Any, ...])
 ROTATED: Final = Topic("rotated", tuple[bytes, ...])
 
 
@@ -172,6 +174,13 @@ def with_rotation(new: Rotation, rotations: Rotations) -> Rotations:
     return tuple(new if each.new == new.new and new.is_finished else each for each in rotations)
 
 
+def repacked(rotations: Rotations, before: bytes) -> bytes:
+    """Return the value, in which each rotation keeps the unknown fields that it had `before`."""
+    rows = _ROWS.unpack(before) if before else ()
+    unknown = {row[1:3]: row[len(Rotation._fields) :] for row in rows}
+    return _ROWS.pack(tuple((*it, *unknown.get((it.old, it.new), ())) for it in rotations))
+
+
 class CredentialRotator:
     """One node's part in rotations, during one membership.
 
@@ -195,6 +204,7 @@ class CredentialRotator:
             RotationReport,
             self._report,
             feature=Feature.ROTATION,
+            refusal=lambda: RotationReport(False, LOCKED_DOWN),
         )
         common.follow_rotations = self._follow
         mesh.broadcasts.handle(ROTATED, self._receive_rotated)
@@ -237,7 +247,6 @@ class CredentialRotator:
         Raises:
             AdminError: nothing has changed, unless the error says so.
         """
-        self._refuse_if_guarded()
         if older := self._mesh.lacking(Feature.ROTATION):
             raise _refused(
                 f"{name}: its release cannot do this; upgrade it first" for name in older
@@ -260,10 +269,6 @@ class CredentialRotator:
             away=away,
             failed=faults,
         )
-
-    def _refuse_if_guarded(self) -> None:
-        if self._mesh.keys is not None:
-            self._mesh.keys.refuse_if_guarded()
 
     async def _next_step(self, label: str, *, finish: bool) -> tuple[CredentialFile, Rotation]:
         if (file := self._files.get(label)) is None:
@@ -289,7 +294,8 @@ class CredentialRotator:
         self, rotation: Rotation, *, is_trial: bool
     ) -> tuple[dict[NodeName, RotationReport], dict[str, str], tuple[NodeName, ...]]:
         """Return the reports, the faults of live members, and the members that are away."""
-        self._refuse_if_guarded()  # With a new digest, a thief could make any token its old one.
+        if keys := self._mesh.keys:  # With a new digest, a thief could make any token its old one.
+            keys.refuse_in_lockdown()
         question = RotationQuestion(rotation, is_trial)
         reports, missing, _ = await self._inquiry.ask(question, timeout_s=ANSWER_S_MAX)
         live = {member.name for member in self._mesh.proxies() if member.is_live}
@@ -306,7 +312,9 @@ class CredentialRotator:
             except ValueError:
                 before = ()
             after = step(before)
-            return present if after == before else Value(_VALUE.pack(after), 0), after
+            if after == before:
+                return present, after
+            return Value(repacked(after, present.data if present and before else b""), 0), after
 
         self._rotations = await self._values.change(KEY, change)
 
@@ -324,9 +332,8 @@ class CredentialRotator:
     async def _report(self, question: RotationQuestion) -> RotationReport:
         rotation, is_trial = question
         try:
-            self._refuse_if_guarded()
             await self._follow()
-        except (AdminError, ValuesError, StoreError) as error:
+        except (ValuesError, StoreError) as error:
             return RotationReport(False, str(error))
         file, fault = self._files.get(rotation.label), self.faults.get(rotation.label, "")
         if file is None or file.digest not in (rotation.old, rotation.new):
@@ -354,17 +361,17 @@ class CredentialRotator:
                 if fault and fault != self.faults.get(label):
                     log.error("cannot apply a rotated credential", credential=label, reason=fault)
             self.faults = {label: fault for label, fault in faults.items() if fault}
-            self._followed = None if self._is_guarded else state
+            self._followed = None if self._is_locked_down else state
 
     @property
-    def _is_guarded(self) -> bool:
+    def _is_locked_down(self) -> bool:
         """Whether a thief's rotation could overwrite what `keys rotate --stolen` is writing."""
-        return self._mesh.keys is not None and self._mesh.keys.is_guarded
+        return self._mesh.keys is not None and self._mesh.keys.is_locked_down
 
     async def _apply(self, label: str, rotations: Rotations, *, is_trial: bool = False) -> str:
         """Apply the rotations of one credential; return why that has failed, if it has."""
         settings, file = self._reloader.settings, self._files.get(label)
-        if file is None or self._is_guarded or not (rotations or label == CA):
+        if file is None or self._is_locked_down or not (rotations or label == CA):
             return ""
         if file in self._reloader.credentials.refused and not can_restore(file, rotations):
             return why_refused(file) if is_trial else ""  # It has a finding of its own.

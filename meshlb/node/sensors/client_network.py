@@ -56,7 +56,7 @@ class NetworkEnd(NamedTuple):
     """The ports of other members that have ever answered it, and whether they do now."""
 
 
-NETWORKS: Final = Topic("address-networks", dict[str, NetworkEnd])
+NETWORKS: Final = Topic("address-networks", dict[str, NetworkEnd], in_lockdown=True)
 
 
 class ClientNetwork:

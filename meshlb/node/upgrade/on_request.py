@@ -17,7 +17,7 @@ import trio
 from meshlb.cluster.asking import shortened
 from meshlb.cluster.backends.survey import Inquiry
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.secrets import GUARDED
+from meshlb.cluster.secrets import LOCKED_DOWN
 from meshlb.errors import UpgradeError
 from meshlb.model import NodeName
 from meshlb.node.config.reloading import Reloader
@@ -60,6 +60,7 @@ class RequestedUpgrades:
             self._answer,
             feature=Feature.UPGRADES,
             with_witnesses=True,
+            refusal=lambda: UpgradeReport(*self._state(), faults=(LOCKED_DOWN,)),
         )
 
     async def run(self) -> None:
@@ -74,7 +75,7 @@ class RequestedUpgrades:
                     for name, each in (await self.ask(UpgradeQuestion())).items()
                     if each.not_ready == UPGRADING and name != self._mesh.name
                 )
-                if not self._refusals and not self._is_guarded():
+                if not self._refusals and not self._is_locked_down():
                     with suppress(UpgradeError):  # The log and the next report have the reason.
                         await self._upgrade()
                 self._ordered = trio.Event()
@@ -88,8 +89,7 @@ class RequestedUpgrades:
         upgrader = self._upgrader
         if (question.member, question.pid) == (self._mesh.name, os.getpid()):
             self._ordered.set()
-        is_busy = self._ordered.is_set() or upgrader.is_under_way
-        state = os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container
+        state = self._state()
         found = obstacles.Prospect(faults=self._refusals or upgrader.faults)
         if question.checks:
             async with self._one_check:
@@ -97,9 +97,15 @@ class RequestedUpgrades:
                     found = await obstacles.of_release(self._path, question.release)
                 else:
                     found = await obstacles.of_installed(self._path, self._reloader.settings)
-        faults = (GUARDED,) if self._is_guarded() else shortened(found.faults)  # They quote files.
+        faults = shortened(found.faults)
         warnings = () if faults else shortened(self._losses(question.release), "… and more")
         return UpgradeReport(*state, found.installed, found.has_changes, faults, warnings)
 
-    def _is_guarded(self) -> bool:
-        return self._mesh.keys is not None and self._mesh.keys.is_guarded
+    def _state(self) -> tuple[int, str, bool]:
+        """Return the first three fields of a report."""
+        upgrader = self._upgrader
+        is_busy = self._ordered.is_set() or upgrader.is_under_way
+        return os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container
+
+    def _is_locked_down(self) -> bool:
+        return self._mesh.keys is not None and self._mesh.keys.is_locked_down

@@ -40,8 +40,8 @@ from meshlb.redis.pubsub.subscriptions import (
 from meshlb.redis.turns import TaskPace, Turns, Work, slices
 from meshlb.wire.topics import Topic
 
-PUBLICATIONS: Final = Topic("publications", PublicationPart)
-SUBSCRIPTIONS: Final = Topic("subscriptions", SubscriberCounts)
+PUBLICATIONS: Final = Topic("publications", PublicationPart, in_lockdown=True)
+SUBSCRIPTIONS: Final = Topic("subscriptions", SubscriberCounts, in_lockdown=True)
 
 MESSAGE_HEADS: Final = {
     SubscriptionKind.CHANNEL: b"3\r\n" + resp.bulk(b"message"),

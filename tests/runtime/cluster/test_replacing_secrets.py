@@ -114,7 +114,7 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
         files.append(reload(b, tmp_path, SECRET, NEW, theft=THEFT))
         await until(lambda: a.keys.theft is b.keys.theft is None)
         late.keys.install(ClusterSecret(b"q" * 32))  # Its links last for a few more seconds.
-        await until(lambda: not (a.keys.is_guarded or b.keys.is_guarded))
+        await until(lambda: not (a.keys.is_locked_down or b.keys.is_locked_down))
         assert NEW not in late.keys.keyring.secrets
         for node, file in zip((a, b), files, strict=True):
             await node.mesh.disk.wait()
@@ -127,7 +127,7 @@ async def test_a_member_without_the_code_is_left_with_no_secret_of_the_cluster(
             assert sealer(node.keys.cookie_secrets).open(cookie(SECRET, 4_000))
 
         reload(a, tmp_path, SECRET, NEW, theft=THEFT)  # A tool has put an older file back.
-        assert (a.keys.is_guarded, a.keys.keyring.secrets) == (False, (NEW,))
+        assert (a.keys.is_locked_down, a.keys.keyring.secrets) == (False, (NEW,))
 
 
 async def test_a_planted_secret_with_the_id_of_the_new_one_does_not_stay(

@@ -31,3 +31,15 @@ def test_after_a_theft_machines_make_the_same_credentials_but_for_own_tokens(
     }
     assert in_force(other, "token").digest != digest_of(b"mine")
     assert NodeSecrets.read(load(config)).earlier_password is None
+
+
+def test_a_machine_that_has_had_lost_codes_gets_the_token_of_the_others(tmp_path: Path) -> None:
+    config, earlier = node_in(tmp_path), set()
+    twin = shutil.copytree(config.parent, config.parents[1] / "twin") / config.name
+    for seed in (b"lost", b"lost too", b"last"):
+        earlier.add(in_force(config, "token").digest)
+        replace_all(config, seed, replaces_code=seed != b"lost")
+    replace_all(twin, b"last")
+    token = in_force(config, "token")
+    assert token.content == in_force(twin, "token").content
+    assert {each.old for each in token.history if each.is_finished} == earlier

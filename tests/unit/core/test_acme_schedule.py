@@ -151,11 +151,12 @@ def test_an_authority_is_left_alone_for_as_long_as_it_asks_and_not_for_ever(
     assert fail(Issuance(), retry_after_s=asked_s).retry_ms == NOW + waited_s * SECOND_MS
 
 
-def test_the_issuance_survives_packing_and_ignores_unknown_fields() -> None:
+def test_the_issuance_survives_packing_and_keeps_unknown_fields() -> None:
     known = replace(issued(), digests={"a.test": b"digest"}, order="https://ca/1", fault="é")
     assert issuance.unpack(issuance.pack(known)) == known
     later = {**msgpack.unpackb(issuance.pack(known)), "added": 1}
-    assert issuance.unpack(msgpack.packb(later)) == known
+    held = issuance.held(issuance.unpack(msgpack.packb(later)), "a", NOW)
+    assert msgpack.unpackb(issuance.pack(issuance.released(held))) == later
 
 
 def test_of_a_long_fault_the_beginning_is_kept() -> None:

@@ -113,3 +113,12 @@ def test_a_pushed_file_is_not_unpacked_beyond_the_limit() -> None:
     assert (len(pushed.content), pushed.beside) == (FILE_BYTES_MAX, {})
     with pytest.raises(ValueError, match="incomplete"):
         _ = pushed._replace(packed=small + huge).beside
+
+
+def test_the_fields_of_a_later_release_outlast_a_push_but_not_a_theft():
+    value = msgpack.unpackb(common_file.pack(proposed(AgreedFile(), file(b"a")))) | {"made-up": 1}
+    value["proposed"].append(["trailing"])
+    agreed = common_file.accepted(common_file.unpack(msgpack.packb(value)), b"a", 5)
+    after = msgpack.unpackb(common_file.pack(agreed))
+    assert (after.keys(), after["made-up"], after["file"][5:]) == (value.keys(), 1, [["trailing"]])
+    assert b"made-up" not in common_file.pack(common_file.withdrawn(agreed, None))

@@ -109,7 +109,7 @@ async def test_a_node_works_once_on_each_question_and_on_a_limited_number() -> N
         checked.append(question)
         return ""
 
-    inquiry = Inquiry(mesh, "some", int, str, check)
+    inquiry = Inquiry(mesh, "some", int, str, check, in_lockdown=True)
     for question in ("malformed", 0, *range(QUESTIONS_MAX + 1)):
         number = question if isinstance(question, int) else 0
         mesh.hear("b", Topic("some-survey", bytes), pack((number, pack(question))))

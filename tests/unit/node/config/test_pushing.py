@@ -102,7 +102,9 @@ class Member:
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
         self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
-        self.handle = lambda topic, handler, gone=None: self.handlers.update({topic: handler})
+        self.handle = lambda topic, handler, gone=None, refuse=None: self.handlers.update(
+            {topic: handler}
+        )
         self.common = CommonFile(
             self,  # type: ignore[arg-type]  # all that it asks
             self.file,
@@ -329,12 +331,12 @@ async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
 
     async def theft() -> None:
         keys = keys_in(tmp_path / "keys", STOLEN)
-        keys.is_guarded = True
+        keys.is_locked_down = True
         for member in cluster.members.values():
             member.keys = keys
             member.common.wake()
         await trio.sleep(3)
-        cluster.value, keys.is_guarded = planted, False  # A member can write until the end.
+        cluster.value, keys.is_locked_down = planted, False  # A member can write until the end.
 
     await theft()
     await trio.sleep(3)
@@ -358,13 +360,13 @@ async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
 ) -> None:
     await cluster.members[NAMES[0]].push(OTHER)
     keys = keys_in(tmp_path / "keys", STOLEN)
-    keys.is_guarded = was_stopped
+    keys.is_locked_down = was_stopped
     start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4", keys)
     member = start()
     if not was_stopped:
-        keys.is_guarded = True
+        keys.is_locked_down = True
         member.common.file_changed()
-    keys.is_guarded = False
+    keys.is_locked_down = False
     assert (await start().common.read_agreed()).file is None
     assert cluster.agreed.file is None
 

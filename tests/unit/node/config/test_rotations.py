@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import msgpack
 import pytest
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -28,6 +29,7 @@ from meshlb.node.config.rotations import (
     CredentialRotator,
     Rotation,
     RotationQuestion,
+    repacked,
     rotated,
     with_rotation,
     write_rotated,
@@ -71,8 +73,8 @@ def contents(config: Path) -> dict[str, bytes]:
     return {each.name: each.read_bytes() for each in config.parent.iterdir()}
 
 
-def replace_all(config: Path, seed: bytes = b"s" * 32) -> list[str]:
-    files, lines = after_theft(config, load(config), seed)
+def replace_all(config: Path, seed: bytes = b"s" * 32, **how: bool) -> list[str]:
+    files, lines = after_theft(config, load(config), seed, **how)
     with drafts(config, files) as made:
         made.commit()
     return lines
@@ -284,11 +286,11 @@ def test_rotating_a_token_does_not_revoke_a_password_that_equals_it(config: Path
 
 async def test_no_rotation_is_followed_while_a_thief_may_be_a_member(config: Path) -> None:
     node, before = node_with_rotations(config, "ca"), contents(config)
-    node.keys = SimpleNamespace(is_guarded=True)
+    node.keys = SimpleNamespace(is_locked_down=True)
     CredentialRotator(node, node, values=node, reloader=node)
     await node.follow_rotations()
     assert contents(config) == before
-    node.keys.is_guarded = False
+    node.keys.is_locked_down = False
     await node.follow_rotations()
     assert contents(config) != before
 
@@ -312,8 +314,15 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
         await rotator.rotate("ca", finish=True)
     assert refusal.value.faults == ("lb-3: its release cannot do this; upgrade it first",)
 
-    refusals = [None, AdminError(409, "stolen", "the guard has begun meanwhile")]
-    node.keys = SimpleNamespace(is_guarded=False, refuse_if_guarded=Mock(side_effect=refusals))
+    refusals = [AdminError(409, "stolen", "the lockdown has begun meanwhile")]
+    node.keys = SimpleNamespace(is_locked_down=False, refuse_in_lockdown=Mock(side_effect=refusals))
     node.lacking = lambda feature: []
     with pytest.raises(AdminError, match="meanwhile"):
         await rotator.rotate("redis-password", finish=False)
+
+
+def test_a_rotation_keeps_the_fields_of_a_later_release() -> None:
+    begun, other = Rotation("token", b"a", b"b", False), Rotation("ca", b"c", b"d", False)
+    finished = begun._replace(is_finished=True)
+    after = repacked((finished, other), msgpack.packb([[*begun, {"made-up": 1}]]))
+    assert msgpack.unpackb(after) == [[*finished, {"made-up": 1}], [*other]]
