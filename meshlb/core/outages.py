@@ -8,6 +8,7 @@ wider scope too: its pool, its backend, its route and so on. A scope has three d
 * Refusals, such as 404 or a failed handshake, are what scanners get all day. They are an outage
   only if they have taken the place of clients that were served regularly, or are proven to hit
   what was served before. Redirects, waits and brief connections that are new count as refusals.
+  Where nobody was served yet, a steady run of `MISMATCHED` clients is enough for a warning.
 * While others are served, refusals are an outage if their share is surely above the usual one.
 
 Thresholds count clients, and waits follow the gaps between clients, so the same rules fit one
@@ -80,6 +81,11 @@ MISSING: Final = labels(Reason.STATUS_404, Reason.FILE_MISSING)
 
 IGNORED: Final = labels(Reason.UNANSWERED, Reason.CLOSED_UNANSWERED)
 """Healthy TCP and UDP servers treat junk like this, and no sample says who has sent it."""
+
+MISMATCHED: Final = labels(
+    Reason.PROXY_HEADER, Reason.CLOSED_UNANSWERED, Reason.NOT_TLS, Reason.BAD_REQUEST
+)
+"""All clients get one of these if a balancer in front, or a backend, expects another protocol."""
 
 LUCK_MAX: Final = 16
 """This many clients of a service in a row may miss one of its backends or nodes by chance."""
@@ -316,6 +322,10 @@ class _Habit:
         never_served = () if reloaded_at >= self.served_at - LINGER_S else BY_SETTINGS
         counts, periods = _by_reason(refusals), silent_s / (self.period_s or 1.0)
         ended = refusals.failed - counts.get(WAITING, 0)
+        is_steady = refusals.steps >= STEADY_STEPS and refusals.gap_s <= SILENCE_S
+        telling = NEVER_ROUTINE
+        if is_untried and is_steady:
+            telling |= MISMATCHED.difference(BY_SETTINGS if self.steps else ())
         return [
             reason
             for reason, count in counts.items()
@@ -327,7 +337,7 @@ class _Habit:
                     and (is_regular or reason in UNLIKE_SCANNERS)
                 )
                 or (reason in proven and (self.steps or count >= ALIKE * ended))
-                or (reason in NEVER_ROUTINE and count >= ALIKE * ended)
+                or (reason in telling and count >= ALIKE * ended)
             )
         ]
 
@@ -468,7 +478,9 @@ class OutageDetector:
                 is_telling = each.proofs or reason in NEVER_ROUTINE
                 if not is_telling and self._was_never_open(place):
                     continue
-                if (is_telling or not any(place[2:])) and len(self._habits) < SCOPES_MAX:
+                is_first = reason in MISMATCHED and not self._scopes_of_refusal(place)
+                needs_habit = is_telling or is_first or not any(place[2:])
+                if needs_habit and len(self._habits) < SCOPES_MAX:
                     self._habits.setdefault(place.service, _Habit(now, steps=0))
                 proofs[place.service, reason] = max(proofs[place.service, reason], each.proofs)
                 for scope in self._scopes_of_refusal(place):
@@ -635,6 +647,8 @@ class OutageDetector:
         if reasons <= MISSING:
             return episode.steps < STEPS_MIN and episode.failed < THRONG
         habit, mix = self._habits.get(service), self._mixes.get(service)
+        if habit and not habit.steps and reasons <= MISMATCHED:
+            return not self._proven(scope, episode)  # It may be one persistent scanner.
         if not (habit and mix) or episode.last - habit.served_at >= habit.overdue_s:
             return False
         if reasons <= IGNORED and scope != service:

@@ -81,6 +81,7 @@ class AppliedOverrides:
 
     def apply_to_found(self, pool: Pool, new: Iterable[Backend]) -> None:
         """Apply overrides to backends that were not discovered yet when operators made them."""
+        self._known.note_discovery(pool.name)
         for backend in new:
             if (override := self._known.latest(pool.name, backend.name)) is not None:
                 backend.set_admin_state(override.state, override.stamp_ms / 1_000)

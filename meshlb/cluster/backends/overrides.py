@@ -146,13 +146,16 @@ class _Entry:
     quiet_s: int = 0
     """The time since a member last vouched for it."""
 
-    def see(self, sighting: Sighting) -> None:
-        """Note that this node has the subject."""
+    def see(self, sighting: Sighting | None) -> None:
+        """Note whether this node has the subject."""
+        if sighting is None:
+            self.is_here = None if self.is_here is None else False
+            return
         self.address = self.address or sighting.address
         if self.is_here is False:
             self.is_inherited |= sighting.is_discovered
         self.is_inherited |= sighting.address != self.address
-        self.is_here, self.is_vouched, self.absent_s = True, True, 0
+        self.is_here = True
 
 
 class _Age(NamedTuple):
@@ -297,6 +300,7 @@ class Overrides:
                 new[subject] = override
                 if (sighting := self.locate(override)) is not None:
                     entry.see(sighting)
+                    entry.is_vouched = True
             if is_vouched:
                 entry.is_vouched, entry.absent_s = True, 0
                 entry.quiet_s = 0 if override == entry.override else VOUCH_EVERY_S
@@ -334,22 +338,28 @@ class Overrides:
         due, last_hour_s = [], ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._latest.values():
             entry.quiet_s += elapsed_s
-            if (sighting := self.locate(entry.override)) is None:
+            entry.see(sighting := self.locate(entry.override))
+            if sighting is None:
                 entry.absent_s += elapsed_s
                 if entry.absent_s > last_hour_s and (
                     not hears_all or self.is_undiscovered(entry.override)
                 ):
                     entry.absent_s = last_hour_s
-                entry.is_here = None if entry.is_here is None else False
                 continue
             others_may_lack = entry.absent_s > 0 or not entry.is_vouched
-            entry.see(sighting)
+            entry.is_vouched, entry.absent_s = True, 0
             if others_may_lack or entry.quiet_s >= VOUCH_EVERY_S:
                 entry.quiet_s = 0
                 due.append(entry.override)
         self._forget([name for name, it in self._latest.items() if it.absent_s >= ABSENT_S_MAX])
         self.save()
         return due
+
+    def note_discovery(self, pool: PoolName) -> None:
+        """Look for the backends of `pool` now, as one may go and return between two reviews."""
+        for subject, entry in self._latest.items():
+            if subject[-2] == pool:
+                entry.see(self.locate(entry.override))
 
     def save_ages(self) -> None:
         """Write the ages if they have changed, so that restarts do not keep overrides alive."""

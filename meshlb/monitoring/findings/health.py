@@ -59,6 +59,10 @@ class Health:
                 for name, pool in self._node.serving.plane.pools.items()
                 if (reason := panic_reason(pool))
             ],
+            unstable=[
+                (target.pool, target.backend, fault)
+                for target, fault in self._node.serving.plane.backend_watch.prober.unstable()
+            ],
             certificates=self._node.reloader.dates.lifetimes,
             trust=[
                 *self._node.reloader.dates.of_trust(today),

@@ -21,6 +21,11 @@ STARTING: Final = DOWN.stage(WARNING, "Backend {backend} of pool {pool} is not u
 TAKEN_OUT: Final = DOWN.stage(
     WARNING, "Backend {backend} of pool {pool} is out of service, and still down"
 )
+UNSTABLE: Final = DOWN.stage(
+    WARNING,
+    "Backend {backend} of pool {pool} keeps failing and coming back",
+    detail="{reason}; look for crashes in its log",
+)
 PANIC: Final = Trouble(
     "panic",
     ERROR,
@@ -72,7 +77,7 @@ def after_grace(finding: Finding) -> Finding:
 
 
 def of_backends(evidence: Evidence) -> Iterator[Finding]:
-    """Yield backends that are down, and pools that ignore their checks."""
+    """Yield backends that are down or unstable, and pools that ignore their checks."""
     for pool, backends in evidence.pools.items():
         is_served = pool in evidence.status["backends_down"]  # Else one finding names them all.
         for each in (it for it in backends if it.has_failed):
@@ -85,6 +90,8 @@ def of_backends(evidence: Evidence) -> Iterator[Finding]:
                 since=None if each.role_known_s else iso_time(evidence.now - each.for_s),
                 after_s=each.role_known_s if is_served and each.is_wanted else ONLY_IF_OPEN,
             )
+    for pool, backend, reason in evidence.unstable:
+        yield UNSTABLE(pool=pool, backend=backend, reason=reason)
     for pool, reason in evidence.panics:
         yield PANIC(pool=pool, reason=reason)
 

@@ -66,6 +66,8 @@ class Evidence(NamedTuple):
     """The recent reloads, upgrades and orders, oldest first."""
     panics: Sequence[tuple[str, str]] = ()
     """Each pool that ignores its health checks, and why a backend fails them."""
+    unstable: Sequence[tuple[str, str, str]] = ()
+    """The pool, name and latest fault of each backend that often fails for a moment."""
     votes_unsaved: str | None = None
     """Why the node cannot save its votes."""
     unusable_stores: Sequence[str] = ()

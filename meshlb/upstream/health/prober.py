@@ -24,7 +24,7 @@ import math
 import random
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -38,7 +38,7 @@ from meshlb.core.protocols import mysql
 from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyVersion, write_own_header
 from meshlb.core.rise_fall import Health
 from meshlb.errors import UpstreamError
-from meshlb.model import Address, PoolName, UnixAddress
+from meshlb.model import Address, BackendState, PoolName, UnixAddress
 from meshlb.net import own_time
 from meshlb.net.descriptors import left_to_probes
 from meshlb.net.sockets.connecting import connect_failure, describe_address, status_of
@@ -94,6 +94,12 @@ LATELY_S: Final = 10.0
 PROOF_S_MAX: Final = 3.0
 """A probe that another node waits for is brought forward if it is due later than this."""
 
+LAPSES_MAX: Final = 4
+LAPSES_S: Final = 300.0
+"""A backend with this many lapses in this time is unstable, as in a crash loop; deployments cause
+fewer. In a lapse it fails probes, but is back before they take it down. Time-outs are not counted,
+because a lossy network causes them too."""
+
 log = structlog.get_logger()
 
 
@@ -147,6 +153,7 @@ class ProbeState(NamedTuple):
     starts_for_s: float = 0.0
     """Releases up to 0.4.1 hand over neither of the two."""
     asks_for_drain: bool = False
+    lapses: Sequence[tuple[float, str]] = ()
 
 
 @dataclass(slots=True)
@@ -168,6 +175,20 @@ class _Watch:
     passed_at: float = -math.inf
     """When the latest probe of either kind began."""
     detector: mysql.Detector = field(default_factory=mysql.Detector)
+    fault: str = ""
+    """Why the latest probe has failed, unless it has timed out."""
+    lapses: tuple[tuple[float, str], ...] = ()
+    """When each of the latest lapses ended, and its fault; see `LAPSES_MAX`."""
+
+    def note_probe(self, backend: Backend, reason: str, began_at: float) -> None:
+        """Record the time of a probe, and the lapse that it ends, if any."""
+        if reason:
+            is_prompt = trio.current_time() - began_at < self.pool.settings.health.timeout_s
+            self.failed_at, self.fault = began_at, reason if is_prompt else ""
+            return
+        if self.fault and _is_in_service(backend):
+            self.lapses = (*self.lapses, (began_at, self.fault))[-LAPSES_MAX:]
+        self.passed_at, self.fault = began_at, ""
 
     @property
     def is_resting(self) -> bool:
@@ -238,6 +259,7 @@ class Prober:
                 failing_for_s=now - watch.failing_since,
                 stands_by=backend.stands_by,
                 asks_for_drain=backend.asks_for_drain,
+                lapses=[(at - now, fault) for at, fault in watch.lapses],
                 starts_for_s=backend.whole.starts_until - time.monotonic(),
             )
             for backend, watch in self._watches.items()
@@ -264,6 +286,7 @@ class Prober:
         watch.health.against = state.against
         is_left = state.healthy and _is_left_to_kubernetes(watch.pool)
         watch.due_at = now + min(state.due_in_s, math.inf if is_left else settings.interval_s)
+        watch.lapses = tuple((now + in_s, fault) for in_s, fault in state.lapses)
         watch.rests_until = now + state.rests_for_s
         watch.failing_since = now - state.failing_for_s
         self._unprobed.discard(backend)
@@ -317,6 +340,14 @@ class Prober:
     def rests(self, backend: Backend) -> bool:
         """Return whether `backend` is down for failed requests, which probes do not show."""
         return not backend.healthy and any(each.is_resting for each in self._watches_of(backend))
+
+    def unstable(self) -> Iterator[tuple[ProbeTarget, str]]:
+        """Yield the targets with too many recent lapses, each with its latest fault."""
+        since = trio.current_time() - LAPSES_S
+        for backend, watch in self._watches.items():
+            lapses = watch.lapses
+            if len(lapses) >= LAPSES_MAX and lapses[0][0] > since and _is_in_service(backend):
+                yield ProbeTarget.of(backend, watch.pool), lapses[-1][1]
 
     def has_ever_passed(self, backend: Backend) -> bool:
         """Return whether `backend` has passed a probe since this process began to watch it."""
@@ -452,10 +483,7 @@ class Prober:
                 if self._watches.get(backend) is not watch:
                     return
                 reason = _note_drain(backend, watch.pool, reason)
-                if reason:
-                    watch.failed_at = began_at
-                else:
-                    watch.passed_at = began_at
+                watch.note_probe(backend, reason, began_at)
                 if not (watch.is_resting or watch.is_too_early(good=not reason)):
                     if self._cuts_off(backend, watch, reason):
                         await self._record_after_cut_off(backend, watch, reason)
@@ -616,6 +644,10 @@ async def _sit_out_rest(watch: _Watch) -> None:
         next_at = trio.current_time() + watch.pool.settings.health.interval_s
         await trio.sleep_until(min(watch.rests_until, next_at))
     watch.rests_until = -math.inf
+
+
+def _is_in_service(target: Backend) -> bool:
+    return target.healthy and target.whole.state is BackendState.UP
 
 
 def _can_do_without(backend: Backend, pool: Pool) -> bool:

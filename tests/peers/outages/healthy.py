@@ -69,7 +69,8 @@ def _operate(tier: Tier, pause_s: float, failures: list[str]) -> None:
 
 def false_alarms(folder: Path, duration_s: float) -> list[str]:
     """Return each finding, post and failed command of about `duration_s` of healthy traffic."""
-    distinct = {(each.listener, each.pool, each.client): each for each in OUTAGES}.values()
+    served_first = (each for each in OUTAGES if not each.never_served)
+    distinct = {(each.listener, each.pool, each.client): each for each in served_first}.values()
     # Scanners would fill these tiny limits, which is a true finding.
     services = [each for each in distinct if "max_connections" not in each.listener + each.pool]
     services.append(Outage("front", print, "", listener='pool = "shop"', pause_s=0.1))

@@ -3,8 +3,9 @@
 import socket
 import ssl
 import struct
+import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Event, ThreadPoolExecutor
 from contextlib import suppress
 from threading import Thread
 
@@ -75,6 +76,7 @@ class Origin:
     def __init__(self) -> None:
         self.port = free_port()
         self.behaviour: Behaviour = serves
+        self.has_lost_logins = False
         self.tls: ssl.SSLContext | None = None
         self._start()
 
@@ -92,6 +94,15 @@ class Origin:
     def stop(self) -> None:
         with suppress(OSError), self._socket:
             self._socket.shutdown(socket.SHUT_RDWR)
+
+    def keep_crashing(self, is_over: Event) -> None:
+        """Stop again and again, each time for less long than the nodes let clients wait."""
+        while not is_over.wait(2):
+            self.stop()
+            self.has_lost_logins = True
+            time.sleep(1.5)
+            self._start()
+        self.stop()
 
     def drop_packets(self) -> None:
         """Look like a firewall: the kernel drops each SYN once the backlog is full."""

@@ -11,6 +11,7 @@ from contextlib import closing
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from string import Template
+from threading import Event
 
 import grpc
 import redis
@@ -50,6 +51,11 @@ def web(service: "Service", host: str, path: str = "/", body: bytes | None = Non
 
 def patient(service: "Service", host: str) -> bool:
     return _ask(http.client.HTTPConnection(host, service.port, 40), "/")
+
+
+def logged_in(service: "Service", host: str) -> bool:
+    was_logged_out, service.origin.has_lost_logins = service.origin.has_lost_logins, False
+    return web(service, host) and not was_logged_out
 
 
 def upload(service: "Service", host: str) -> bool:
@@ -128,6 +134,10 @@ class Outage:
     """Faults of a whole node would affect the other services, so they get another cluster."""
     named_as: str = ""
     """A pattern for what findings call the service, if it has no listener."""
+    never_served: bool = False
+    """Whether its first client comes after the fault."""
+    severity: str = "error"
+    """The least severity that counts as a report."""
 
 
 class Service:
@@ -139,7 +149,8 @@ class Service:
         self.outage, self.folder, self.port = outage, folder / outage.name, free_port()
         self.origin, self.second = outage.origin(), Origin()
         self.listener, self.pool = outage.listener, outage.pool
-        self.values_last_s = 5
+        self.values_last_s, self.is_over = 5, Event()
+        self.has_clients = not outage.never_served
         self.held: list[socket.socket] = []
         (self.folder / "www").mkdir(parents=True)
         (self.folder / "www" / "index.html").write_text("ok")
@@ -178,6 +189,7 @@ class Service:
             return False
 
     def close(self) -> None:
+        self.is_over.set()
         self.origin.stop()
         self.second.stop()
         for connection in self.held:

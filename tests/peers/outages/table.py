@@ -15,6 +15,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import cycle
 from pathlib import Path
+from threading import Thread
 
 import redis
 
@@ -53,6 +54,10 @@ def tls(options: str = "resumption = true") -> str:
 
 def stops(service: Service) -> None:
     service.origin.stop()
+
+
+def keeps_crashing(service: Service) -> None:
+    Thread(target=service.origin.keep_crashing, args=(service.is_over,), daemon=True).start()
 
 
 def second_stops(service: Service) -> None:
@@ -163,6 +168,7 @@ Udp = partial(
     origin=origins.DatagramOrigin,
     pool='health = { protocol = "udp" }',
 )
+New = partial(Outage, never_served=True, severity="warning")
 Forward = partial(Outage, client=clients.tunnel, listener=FORWARD)
 Parent = partial(Forward, listener=FORWARD + 'parent = "http://$second"')
 Redis = partial(Outage, client=clients.values, named_as="redis")
@@ -170,6 +176,14 @@ Redis = partial(Outage, client=clients.values, named_as="redis")
 OUTAGES = (
     # The application fails, mostly behind a good health check (Heroku 2023, Stack Exchange).
     Web("app-dead", stops, REFUSED),
+    Web(
+        "app-crash-loop",
+        keeps_crashing,
+        "keeps failing",
+        clients.logged_in,
+        pool='health = { path = "/health", fall = 10 }',  # A busy machine prolongs each crash.
+        severity="warning",
+    ),
     Web("app-errors", backend(status(500)), "500|5xx"),
     Web("app-errors-at-night", backend(status(500)), "500|5xx", pause_s=5),
     Web("app-half-fails", fails_every_second, "503|5xx"),
@@ -230,6 +244,10 @@ OUTAGES = (
         "file|404",
         listener='routes = [{ files = "$folder/www" }]',
     ),
+    # A service that has never worked.
+    New("new-header-expected", listener(POOL + "proxy_protocol = true"), "proxy.header"),
+    New("new-tls-expected", listener(tls()), "speak TLS"),
+    New("new-tcp-resets", backend(resets), CLOSED, clients.tcp, listener=TCP),
     # Maintenance of the wrong thing (Amazon's load balancers).
     Web("last-drained", order("drain"), "drain"),
     Web("last-weightless", order("weight", "0"), "weight"),

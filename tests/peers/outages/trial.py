@@ -63,7 +63,7 @@ class Record:
         name = self.service.outage.named_as or self.service.outage.name
         subject = " ".join([finding["text"], *finding["about"].values()])
         is_named = re.search(rf"(?i)(?<![\w-]){name}(-2)?(?![\w-])", subject)
-        return finding["severity"] == "error" and bool(is_named)
+        return finding["severity"] in ("error", self.service.outage.severity) and bool(is_named)
 
     @property
     def has_cause(self) -> bool:
@@ -96,6 +96,8 @@ class Tier:
             record.service.outage.fault(record.service)
         if self.records[0].service.outage.cluster in RELOADED:
             self.reload(self.mesh.nodes)
+        for record in self.records:
+            record.service.has_clients = True
 
     def alarms(self) -> list[dict[str, Any]]:
         """Return the findings that count as reports; a busy machine causes others."""
@@ -163,7 +165,8 @@ def _send_clients(record: Record, is_over: Event) -> None:
             if is_over.wait(record.service.outage.pause_s):
                 clients.shutdown(cancel_futures=True)
                 return
-            clients.submit(record.visit, node)
+            if record.service.has_clients:
+                clients.submit(record.visit, node)
 
 
 @contextmanager
@@ -221,7 +224,7 @@ def failing(
                 tier.dashboard.wait_for('typeof refresh === "function"')
                 tier.dashboard.evaluate(READ_DASHBOARD)
         time.sleep(max(0, faults_at - time.monotonic()))
-        for record in records:
+        for record in (each for each in records if each.service.has_clients):
             wait_until(lambda each=record: each.served > 3, f"{record.service.outage.name} serves")
         for tier in tiers:
             wait_until(lambda each=tier: not each.alarms(), "no service fails", timeout_s=180)

@@ -226,3 +226,12 @@ def test_a_steady_client_that_hangs_is_an_outage_unless_waiting_is_usual() -> No
         assert not any(scene.run(30, USERS))
         scene.run(2, every(2, refused(1, APP, "still_waiting")))
         assert scene.run(40)[6:] == [outages] * 14
+
+
+@pytest.mark.parametrize(("place", "reason"), [(DOOR, "proxy_header"), (APP, "closed_unanswered")])
+def test_steady_clients_of_which_none_was_ever_served_are_a_warning(place, reason) -> None:
+    assert not any(Scene().run(3_000, every(60, refused(30, place, reason))))
+    scene = Scene()
+    scene.run(20, every(1, refused(1, place, reason)))
+    assert [each.is_minor for each in scene.detector.outages()] == [True]
+    assert scene.run(2, USERS) == [0]

@@ -237,6 +237,16 @@ def test_a_briefly_absent_backend_keeps_its_drain(tmp_path, back, is_doubted) ->
     assert node.known.inherited() == []
 
 
+def test_a_backend_that_goes_and_returns_between_two_reviews_is_doubted() -> None:
+    node, found = Member(), Sighting("10.0.0.1:80", is_discovered=True)
+    node.backends["s1"] = found
+    (order,) = node.order("s1")
+    for sighting, doubted in ((found, []), (None, []), (found, [order])):
+        node.backends["s1"] = sighting
+        node.known.note_discovery(order.pool)
+        assert node.known.inherited() == doubted
+
+
 def test_a_backend_that_is_discovered_late_after_a_start_is_not_doubted(tmp_path) -> None:
     Member("s1", folder=tmp_path).drain("s1")
     node = Member(folder=tmp_path)

@@ -29,6 +29,7 @@ def test_findings_include_certificate_files_that_have_expired_or_soon_will() -> 
         ),
     )
     watch = SimpleNamespace(outages=tuple, tls_files=lambda place: ())
+    node.serving.plane.backend_watch = SimpleNamespace(prober=SimpleNamespace(unstable=tuple))
     found = Health(node, watch).findings(fake.status(), fake.members())
     assert [(each.severity, each.text) for each in found] == [
         ("error", "Member lb-3 is dead"),
