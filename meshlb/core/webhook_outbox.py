@@ -37,6 +37,12 @@ STANDBY_S: Final = 60.0
 RETRY_S_MAX: Final = 30.0
 """The longest pause after a failed post; it doubles from one second."""
 
+PAUSE_S_MAX: Final = 3_600.0
+"""The longest pause that a receiver can ask for; it is tried again then."""
+
+BUNDLE_MAX: Final = 100
+"""The most notices in one message; further ones go into the next."""
+
 QUEUED_MAX: Final = 1_000
 """The most notices that wait. Further findings are queued once there is room, if they last."""
 
@@ -93,6 +99,8 @@ class PostFailure(NamedTuple):
     """Whether some recipients have got it, so that it must not be sent again."""
     deferred: tuple[str, ...] = ()
     """The other recipients, as far as the relay has refused them only for now."""
+    pause_s: float = 0.0
+    """The pause that the receiver asks for."""
 
 
 class SenderState(NamedTuple):
@@ -138,7 +146,7 @@ class Outbox:
 
     def __init__(self, me: str, now: float, queued: Iterable[Notice] = ()) -> None:
         self._me, self._started_at, self._retry_at = me, now, -math.inf
-        self._announced_at = now
+        self._announced_at, self._paused_until = now, -math.inf
         self.state = SenderState()
         self.observe_at = now + LISTEN_S
         """When the delay of a start, or the wait for a ticket, is over."""
@@ -227,18 +235,37 @@ class Outbox:
     @property
     def may_post_at(self) -> float:
         """The time from which this node may post; infinity unless it is the sender."""
-        return max(self._retry_at, self._announced_at) if self.is_sender else math.inf
+        at = max(self._retry_at, self._announced_at, self._paused_until)
+        return at if self.is_sender else math.inf
 
     def due(self, now: float) -> Notice | None:
         """Return the notice to post now; report the result to `note_posted` or `note_failure`."""
+        if -math.inf < self._paused_until <= now:
+            self.end_pause()
+            self.pass_turn()
         self.queue.sort(key=lambda row: self._rejections.get(row[0].id, 0))
         while self.queue and now >= self.may_post_at:
-            notice = self.queue[0][0]
-            last = self.posted.get(notice.id)
-            if _is_news(notice, last):
-                return notice._replace(serial=last.serial + 1 if last else 1)
+            if notice := self._numbered(self.queue[0][0]):
+                return notice
             del self.queue[0]
         return None
+
+    def bundle(self, due: Notice) -> list[Notice]:
+        """Return `due`, and the notices that can share its message: all starts, or all ends."""
+        if due.id in self._rejections:
+            return [due]
+        firsts: dict[str, Notice] = {}
+        for each, _ in self.queue:
+            if each.id not in self._rejections:
+                firsts.setdefault(each.id, each)
+        alike = [each for each in firsts.values() if each.is_start == due.is_start]
+        return [*filter(None, map(self._numbered, alike[:BUNDLE_MAX]))]
+
+    def _numbered(self, notice: Notice) -> Notice | None:
+        """Return a queued notice with its serial; None if it says nothing new."""
+        last = self.posted.get(notice.id)
+        serial = last.serial + 1 if last else 1
+        return notice._replace(serial=serial) if _is_news(notice, last) else None
 
     def note_posted(self, notice: Notice) -> None:
         """Record that the receiver has accepted a notice, from this node or another."""
@@ -274,16 +301,28 @@ class Outbox:
         """End the pause after a failure."""
         self.state, self._retry_at = SenderState(self.state.ticket), -math.inf
 
-    def note_failure(self, notice: Notice, now: float, *, is_rejected: bool = False) -> None:
+    def note_failure(
+        self, notice: Notice, now: float, *bundled: Notice, is_rejected: bool = False
+    ) -> None:
         """Pass the turn on. If the receiver rejects the content, other findings go first."""
         self._retry_at = now + min(RETRY_S_MAX, 2 ** min(self.state.failures, 16))
-        self._go_last(self.state.failures + 1)
-        if is_rejected:
-            self._rejections[notice.id] = self._rejections.get(notice.id, 0) + 1
+        self.state = SenderState(self.state.ticket, self.state.failures + 1)
+        self.pass_turn()
+        for each in (notice, *bundled) if is_rejected else ():
+            self._rejections[each.id] = self._rejections.get(each.id, 0) + 1
+
+    def pause(self, pause_s: float, now: float) -> None:
+        """Post nothing for so long. This node keeps the turn until then, so the others wait too."""
+        self._paused_until = now + min(pause_s, PAUSE_S_MAX)
+
+    def end_pause(self) -> None:
+        """Forget the pause that a receiver has asked for."""
+        self._paused_until = -math.inf
 
     def pass_turn(self) -> None:
-        """Let the next node try a repeated message, without making notices wait."""
-        self._go_last(self.state.failures)
+        """Let the next node try; during a pause, `due` does that at its end."""
+        if self.state.ticket and self._paused_until == -math.inf:
+            self._go_last(self.state.failures)
 
     def is_hopeless(self, notice: Notice) -> bool:
         """Return whether to give a notice up, by treating it as posted."""

@@ -8,10 +8,15 @@ import socket
 import ssl
 from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
-from typing import Final
+from typing import Any, Final
 from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
 PORTS: Final = {"smtp": 25, "smtp+starttls": 587, "smtps": 465}
+
+REPLY_S: Final = 300.0
+CONFIRM_S: Final = 600.0
+"""How long a relay may take to greet or to answer a command, and to confirm the mail, by RFC 5321,
+4.5.3.2. A client that gives up sooner sends duplicates."""
 
 HEAD_BYTES_MAX: Final = 8_192
 """The longest response of a proxy to CONNECT."""
@@ -25,6 +30,16 @@ class MailError(Exception):
         self.is_about_content = is_about_content
 
 
+class _PatientClient(smtplib.SMTP):
+    def data(self, msg: Any) -> tuple[int, bytes]:
+        """Send the content, and wait up to `CONFIRM_S` for the relay to confirm it."""
+        assert self.sock is not None
+        self.sock.settimeout(CONFIRM_S)
+        reply = super().data(msg)
+        self.sock.settimeout(self.timeout)  # Nothing depends on later replies.
+        return reply
+
+
 def send(
     url: str,
     text: str,
@@ -36,7 +51,7 @@ def send(
 ) -> dict[str, int]:
     """Send `text`, whose first line is the subject; return the refused recipients with codes.
 
-    With `only`, the other recipients of the URL are left out.
+    With `only`, the other recipients of the URL are left out. `timeout_s` is for connecting.
 
     Raises:
         MailError: the relay or the proxy refuses.
@@ -46,12 +61,13 @@ def send(
     mail = _mail(relay.query, text)
     to = [each.addr_spec for each in mail["To"].addresses if not only or each.addr_spec in only]
 
-    class Client(smtplib.SMTP):
+    class Client(_PatientClient):
         def _get_socket(self, host: str, port: int, timeout: float) -> socket.socket:
             if proxy:
                 sock = _tunnel(urlsplit(proxy), host, port, timeout)
             else:
                 sock = socket.create_connection((host, port), timeout)
+            sock.settimeout(REPLY_S)
             return tls.wrap_socket(sock, server_hostname=host) if relay.scheme == "smtps" else sock
 
     host, port = relay.hostname or "", relay.port or PORTS[relay.scheme]

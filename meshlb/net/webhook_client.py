@@ -4,6 +4,10 @@ Every call blocks, so it belongs in a thread. Loads many modules: import it wher
 """
 
 import re
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +21,7 @@ from meshlb.core.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
 
 TIMEOUT_S: Final = 5.0
-"""How long the receiver may take to accept the connection, and to send anything."""
+"""How long the receiver may take to accept the connection, and with HTTP to send anything."""
 
 AUTHORIZATION: Final = r"(?:Bearer|Basic) [!-~]{1,8192}"
 """The scheme is required, so that a pushed configuration cannot send another file of the node."""
@@ -34,9 +38,7 @@ def post(
     try:
         if (settings.url is None) == (settings.url_file is None):
             return PostFailure("set either `webhook.url` or `webhook.url_file`")
-        url = str(settings.url)
-        if file := settings.url_file:
-            url = _read(file, URL, RECEIVER.allowed)
+        url = _url(settings)
         if conflict := settings.mail_conflict(url):
             return PostFailure(conflict)
         if file := settings.authorization_file:
@@ -50,6 +52,18 @@ def post(
     if url.startswith("smtp"):
         return _mail(settings, url, text, only)
     return None if only else _request(settings, "POST", url, headers, body)
+
+
+def is_mail(settings: WebhookSettings) -> bool:
+    """Return whether the receiver is a mail relay."""
+    with suppress(ValueError):
+        return _url(settings).startswith("smtp")
+    return False
+
+
+def _url(settings: WebhookSettings) -> str:
+    file = settings.url_file
+    return _read(file, URL, RECEIVER.allowed) if file else str(settings.url)
 
 
 def ping(settings: WebhookSettings) -> PostFailure | None:
@@ -100,7 +114,19 @@ def _request(
     if status // 100 == 2:
         return None
     hint = "; check `webhook.format`" if body and status in (400, 422) else ""
-    return PostFailure(f"the response has status {status}{hint}", status in (400, 413, 422))
+    reason = f"the response has status {status}{hint}"
+    return PostFailure(reason, status in (400, 413, 422), pause_s=_pause_s(response.headers))
+
+
+def _pause_s(fields: Mapping[str, str]) -> float:
+    """Return the pause that `Retry-After` asks for; a date is by the receiver's clock."""
+    after = fields.get("Retry-After", "")
+    with suppress(ValueError):
+        return max(0.0, float(after))
+    with suppress(ValueError, OverflowError):
+        now = parsedate_to_datetime(fields["Date"]).timestamp() if "Date" in fields else time.time()
+        return max(0.0, parsedate_to_datetime(after).timestamp() - now)
+    return 0.0
 
 
 def _unreachable(settings: WebhookSettings, error: Exception) -> PostFailure:

@@ -1,8 +1,10 @@
 """A real SMTP server that keeps its mails.
 
-It refuses the recipient nobody@example.test, and defers grey@example.test once.
+It refuses the recipient nobody@example.test, and defers grey@example.test once. It takes a
+moment to confirm a mail to slow@example.test.
 """
 
+import asyncio
 import contextlib
 import email
 import email.policy
@@ -40,6 +42,7 @@ def relaying(scheme: str = "smtp", tls: Files | None = None) -> Iterator[tuple[s
             mail = email.message_from_bytes(envelope.content, policy=email.policy.default)
             mail["Delivered-To"] = ",".join(envelope.rcpt_tos)
             mails.append(mail)
+            await asyncio.sleep(1.2 * ("slow@example.test" in envelope.rcpt_tos))
             return "250 OK"
 
     def check(server, session, envelope, mechanism, login):

@@ -4,7 +4,7 @@ import contextlib
 import json
 import ssl
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, NamedTuple
@@ -20,7 +20,10 @@ class Post(NamedTuple):
 
 @contextlib.contextmanager
 def receiving(
-    *refusals: int, host: str = "127.0.0.1", tls: Files | None = None
+    *refusals: int,
+    host: str = "127.0.0.1",
+    tls: Files | None = None,
+    fields: Sequence[tuple[str, str]] = (),
 ) -> Iterator[tuple[str, list[Post]]]:
     """Yield the URL and the accepted posts; the first posts get the statuses in `refusals`."""
     posts: list[Post] = []
@@ -37,6 +40,8 @@ def receiving(
             if (status := next(statuses, 204)) == 204:
                 posts.append(Post(self.path, dict(self.headers), body))
             self.send_response_only(status)
+            for each in fields:
+                self.send_header(*each)
             self.end_headers()
 
     with ThreadingTCPServer((host, 0), Handler) as server:

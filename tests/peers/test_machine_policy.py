@@ -31,6 +31,7 @@ if sys.argv[2] == "upstream":
 from meshlb.cli import client
 from meshlb.config import load
 from meshlb.config.certificates.loading import trusting
+from meshlb.net.requests_trust import PolicyAdapter, TrustingAdapter
 from meshlb.net.tls.to_backends import ClientTls
 from meshlb.net.tls.to_clients import ServerTls
 
@@ -40,6 +41,8 @@ contexts = [
     ServerTls(tls, listener="web", protocols=(), secrets=[b"s"], now=time.time)._default,
     ClientTls(settings.pools["app"].tls, pool="app").context,
     trusting(None),
+    PolicyAdapter().poolmanager.connection_pool_kw["ssl_context"],
+    TrustingAdapter(None).proxy_manager_for("https://localhost").proxy_config.ssl_context,
     client.ClientTls().context(),
 ]
 older = lambda it: [each["name"] for each in it.get_ciphers() if each["protocol"] != "TLSv1.3"]
@@ -104,7 +107,7 @@ def test_a_key_whose_ciphers_are_forbidden_is_not_chosen() -> None:
 def test_a_lax_policy_weakens_no_default(config: Path) -> None:
     found = contexts(config, "MinProtocol = TLSv1\nCipherString = ALL:eNULL:@SECLEVEL=0", "own")
     keeps_level = sysconfig.get_config_var("PY_SSL_DEFAULT_CIPHERS") == 2  # As in Debian's build.
-    assert [level for _, level, _ in found] == [2, *[0 if keeps_level else 2] * 3]
+    assert [level for _, level, _ in found] == [2, *[0 if keeps_level else 2] * 5]
     for version, _, ciphers in found:
         assert version == ssl.TLSVersion.TLSv1_2
         assert not [name for name in ciphers if "NULL" in name or "ADH" in name]

@@ -188,15 +188,19 @@ def test_alertmanager_has_an_alert_until_its_end_also_after_losing_it(
 def test_a_deferred_recipient_alone_gets_the_mail_again(start_mesh: StartMesh) -> None:
     with relaying() as (url, mails):
         table = f'[webhook]\nurl = "{url},grey@example.test,nobody@example.test"\n'
-        (node,) = start_mesh(size=1, tables=lambda _: table, workers=0).nodes
-        node.config.write_text("[nonsense")
-        node.ask("/v1/reload", method="POST")
+        table += "".join(
+            f'[[listener]]\nname = "{name}"\nbind = "127.0.0.1:{free_port()}"\npool = "{name}"\n'
+            f'[[pool.{name}.backend]]\nname = "s"\naddress = "127.0.0.1:{free_port()}"\n'
+            for name in ("left", "right")
+        )
+        start_mesh(size=1, tables=lambda _: table, workers=0)
 
         def recipients() -> list[str]:
             return [it["Delivered-To"] for it in mails if it["Subject"] == mails[0]["Subject"]]
 
         wait_until(lambda: len(recipients()) > 1, "the mail is sent again")
         assert recipients() == ["a+b@example.test", "grey@example.test"]
+        wait_until(lambda: any("more)" in it["Subject"] for it in mails), "findings share a mail")
 
 
 def test_many_dead_backends_are_one_incident_that_can_be_muted(start_mesh: StartMesh) -> None:

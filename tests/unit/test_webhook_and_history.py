@@ -76,3 +76,12 @@ def test_a_secret_url_is_neither_shown_nor_compared(line: str, tmp_path: Path) -
         shown.append(caught.value.faults)
     assert [each for each in shown if "s3cret" in str(each)] == []
     assert table_digests(text.encode(), {}) == table_digests(other.encode(), {})
+
+
+@pytest.mark.parametrize(
+    ("after", "pause_s"), [("20", 20), ("Mon, 01 Jan 2001 00:01:00 GMT", 60), ("-1", 0), ("x", 0)]
+)
+def test_a_receiver_can_ask_for_a_pause(after: str, pause_s: int) -> None:
+    fields = ("Retry-After", after), ("Date", "Mon, 01 Jan 2001 00:00:00 GMT")
+    with receiving(429, fields=fields) as (url, _):
+        assert post(WebhookSettings.model_construct(url=url), {}).pause_s == pause_s

@@ -9,7 +9,7 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.options import admin_options
 
-TIMEOUT_S: Final = 30.0
+TIMEOUT_S: Final = 150.0
 """How long to wait for the node, which gives up on the receiver sooner."""
 
 

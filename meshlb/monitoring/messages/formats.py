@@ -1,6 +1,7 @@
 """The JSON that each kind of receiver takes. Must not know when it is posted.
 
-A text may quote a backend or a client, so no format lets it mention anybody.
+A text may quote a backend or a client, so no format lets it mention anybody. Chats show names
+such as `*.example.com` or `__init__` as they are, and not as Markdown.
 """
 
 import html
@@ -10,13 +11,30 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from meshlb.monitoring.findings.finding import ERROR
-from meshlb.monitoring.messages.webhook_messages import Message
+from meshlb.monitoring.messages.webhook_messages import Message, joined
 from meshlb.monitoring.views import iso_time
 
 DISCORD_BYTES_MAX: Final = 2_000
 """Discord refuses more characters than this."""
 
+BUNDLE_BYTES_MAX: Final = {"discord": DISCORD_BYTES_MAX} | dict.fromkeys(
+    ("google_chat", "slack", "teams"), 3_500
+)
+"""The longest text of several findings in each chat; Slack splits one beyond 4,000 characters."""
+
 _SUPPRESS_EMBEDS: Final = 4
+
+_CODE: Final = r"`[^`\n]+`"
+_MARKUP: Final = r"[*~`\\]|\b_|_\b|\]\(|^#"
+
+
+def fitting(format_name: str, messages: Sequence[Message]) -> int:
+    """Return how many of `messages` go into one post; a program gets each in its own."""
+    for count in range(1, len(messages)):
+        text = _escaped(joined(messages[: count + 1]).text)
+        if len(text.encode()) > BUNDLE_BYTES_MAX.get(format_name, 0):
+            return count
+    return len(messages)
 
 
 def body_of(format_name: str, message: Message, replaced: Message | None = None) -> object:
@@ -62,17 +80,16 @@ def _meshlb(message: Message) -> dict[str, Any]:
 
 
 def _slack(message: Message) -> dict[str, Any]:
-    return {"text": _without_mentions(html.escape(message.text, quote=False))}
+    return {"text": _without_mentions(html.escape(_quoted(message.text), quote=False))}
 
 
 def _google_chat(message: Message) -> dict[str, Any]:
-    return {"text": _without_mentions(message.text)}
+    return {"text": _without_mentions(_quoted(message.text))}
 
 
 def _discord(message: Message) -> dict[str, Any]:
-    text = re.sub(r"[\\*_~`|\[\]]", r"\\\g<0>", _without_mentions(message.text))
     return {
-        "content": text.encode()[:DISCORD_BYTES_MAX].decode(errors="ignore"),
+        "content": _escaped(message.text).encode()[:DISCORD_BYTES_MAX].decode(errors="ignore"),
         "allowed_mentions": {"parse": []},
         "flags": _SUPPRESS_EMBEDS,
     }
@@ -87,10 +104,25 @@ def _teams(message: Message) -> dict[str, Any]:
         "body": [
             {"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]}
             for line in _without_mentions(message.text).splitlines()
+            if line
         ],
     }
     attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": None}
     return {"type": "message", "attachments": [{**attachment, "content": card}]}
+
+
+def _escaped(text: str) -> str:
+    return re.sub(r"[\\*_~`|\[\]#]", r"\\\g<0>", _without_mentions(text))
+
+
+def _quoted(text: str) -> str:
+    """Turn words with markup into code, as Slack and Google Chat have no escape character."""
+
+    def quote(word: re.Match[str]) -> str:
+        has_markup = "``" in word[0] or re.search(_MARKUP, re.sub(_CODE, " ", word[0]))
+        return "`" + word[0].replace("`", "'") + "`" if has_markup else word[0]
+
+    return re.sub(rf"(?:{_CODE}|\S)+", quote, text)
 
 
 def _without_mentions(text: str) -> str:

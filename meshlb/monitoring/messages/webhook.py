@@ -6,6 +6,7 @@ Owns what the nodes tell each other about it, and its file. Spec: protocol/spec/
 import contextlib
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -26,8 +27,14 @@ from meshlb.monitoring.findings.earlier_releases import still_open, unless_poste
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
 from meshlb.monitoring.findings.verdict import PASSING_KINDS, PASSING_S
 from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
-from meshlb.monitoring.messages.formats import body_of, firing_alerts
-from meshlb.monitoring.messages.webhook_messages import Source, message_of, sign_of_life, start_of
+from meshlb.monitoring.messages.formats import BUNDLE_BYTES_MAX, body_of, firing_alerts, fitting
+from meshlb.monitoring.messages.webhook_messages import (
+    Source,
+    joined,
+    message_of,
+    sign_of_life,
+    start_of,
+)
 from meshlb.net import alarms
 from meshlb.wire.topics import Topic
 
@@ -36,6 +43,13 @@ if TYPE_CHECKING:
 
 POST_S_MAX: Final = 15.0
 """How long a post may take in all, also if the receiver answers byte by byte."""
+
+MAIL_S_MAX: Final = 900.0
+TEST_MAIL_S_MAX: Final = 120.0
+"""The same for a mail, which a relay may scan before it confirms it, and for an operator's test."""
+
+SLOW_S: Final = 60.0
+"""A relay that takes longer than this is a finding, although the node goes on waiting."""
 
 THREADS_MAX: Final = 4
 """The most posts that may hang after they were given up."""
@@ -93,6 +107,8 @@ class Webhook:
         self._restore(saved)
         self._wake, self._threads = trio.Event(), trio.CapacityLimiter(THREADS_MAX)
         self._ping_threads = trio.CapacityLimiter(THREADS_MAX)
+        self._test_threads = trio.CapacityLimiter(THREADS_MAX)
+        self._is_mail, self._posting, self._posting_since = False, trio.CancelScope(), math.inf
         self._heartbeat, self._renewal = Schedule(), Schedule()
         self._muted: set[str] = set()
         self._announced = SenderState()
@@ -118,6 +134,8 @@ class Webhook:
 
     def _delivery_failure(self) -> str:
         now, is_stuck = trio.current_time(), self._outbox.state.failures and self._outbox.queue
+        if now - self._posting_since >= SLOW_S:
+            return "the relay is slow to answer"
         is_failing = is_stuck and now - self._failing_since >= FAILING_S
         return self._unusable or (self._failure if is_failing else self._renewal.failure(now))
 
@@ -128,9 +146,12 @@ class Webhook:
             raise AdminError(409, "no_webhook", f"node {name} has no webhook; set `webhook.url`")
         message = sign_of_life("test", self._source)
         body = body_of(self._settings.format, message)
-        if failure := await self._post(self._settings, body, message.text):
+        send = partial(self._send, self._settings, body, message.text, ())
+        limit = trio.move_on_after(TEST_MAIL_S_MAX if self._is_mail else POST_S_MAX)
+        if failure := await _in_thread(send, self._test_threads, limit):
             raise AdminError(409, "webhook_failed", f"the test message failed: {failure.reason}")
         self._outbox.note_success()
+        self._outbox.end_pause()
         return {"node": name, "delivered": True}
 
     async def wait_for_news(self) -> None:
@@ -159,6 +180,7 @@ class Webhook:
                 if settings != self._checked:
                     self._heartbeat, self._renewal = Schedule(), Schedule()
                     self._outbox.deferred.clear()
+                    self._outbox.end_pause()
                 failure = await self._post(settings, None)
                 self._checked, self._unusable = settings, failure.reason if failure else ""
             if settings and (notice := self._outbox.due(trio.current_time())):
@@ -179,12 +201,22 @@ class Webhook:
         return min((each.due_at for each in waiting), default=math.inf)
 
     async def _mail_deferred(self, settings: WebhookSettings) -> None:
-        _, notice, to, attempts = min(self._outbox.deferred.values())
-        del self._outbox.deferred[notice.id]
-        if failure := await self._post(settings, {}, message_of(notice, self._source).text, to):
+        deferred = self._outbox.deferred
+        due_at, _, to, attempts = min(deferred.values())
+        notices = [
+            it.notice for it in deferred.values() if (it.due_at, it.recipients) == (due_at, to)
+        ]
+        for each in notices:
+            del deferred[each.id]
+        message = joined([message_of(each, self._source) for each in notices])
+        if failure := await self._post(settings, {}, message.text, to):
             left = failure.deferred if failure.is_partial else to
-            if not self._outbox.defer(notice, left, trio.current_time(), attempts):
+            if not self._defer(notices, left, attempts):
                 _log_dropped(failure)
+
+    def _defer(self, notices: list[Notice], to: tuple[str, ...], attempts: int = 0) -> bool:
+        now = trio.current_time()  # The same time keeps them in one mail.
+        return all(self._outbox.defer(each, to, now, attempts) for each in notices)
 
     def _open_notices(self) -> list[Notice]:
         posted = self._outbox.posted.values()
@@ -240,6 +272,8 @@ class Webhook:
                     self._outbox.queue.append((notice, trio.current_time()))
 
     def _observe(self, found: list[Finding]) -> None:
+        if self._is_mail and self._settings != self._checked:
+            self._posting.cancel()  # A relay that hangs must not delay its replacement.
         if (settings := self._settings) is None:
             self._outbox.withdraw()
             self._checked = None
@@ -262,14 +296,20 @@ class Webhook:
         )
 
     async def _deliver(self, settings: WebhookSettings, notice: Notice) -> None:
-        message, last = message_of(notice, self._source), self._outbox.posted.get(notice.id)
+        is_for_people = self._is_mail or settings.format in BUNDLE_BYTES_MAX
+        notices = self._outbox.bundle(notice) if is_for_people else [notice]
+        messages = [message_of(each, self._source) for each in notices]
+        if not self._is_mail:
+            notices = notices[: fitting(settings.format, messages)]
+        message, last = joined(messages[: len(notices)]), self._outbox.posted.get(notice.id)
         replaced = message_of(last, self._source) if last and last.is_start else None
         body = body_of(settings.format, message, replaced)
         failure = await self._post(settings, body, message.text)
         if failure is None or failure.is_partial:
-            self._outbox.note_posted(notice)
-            self._announce(notice)
-            if failure and self._outbox.defer(notice, failure.deferred, trio.current_time()):
+            for each in notices:
+                self._outbox.note_posted(each)
+                self._announce(each)
+            if failure and self._defer(notices, failure.deferred):
                 log.warning("cannot post to the webhook; retrying", reason=failure.reason)
             elif failure:
                 _log_dropped(failure)
@@ -278,7 +318,9 @@ class Webhook:
         if not self._outbox.state.failures:
             self._failing_since = trio.current_time()
             log.warning("cannot post to the webhook; retrying", reason=self._failure)
-        self._outbox.note_failure(notice, trio.current_time(), is_rejected=failure.is_rejected)
+        self._outbox.note_failure(
+            notice, trio.current_time(), *notices[1:], is_rejected=failure.is_rejected
+        )
         if self._outbox.is_hopeless(notice):
             _log_dropped(failure)
             self._outbox.note_posted(notice)
@@ -287,12 +329,25 @@ class Webhook:
     async def _post(
         self, settings: WebhookSettings, body: object, text: str = "", only: tuple[str, ...] = ()
     ) -> PostFailure | None:
-        def post() -> PostFailure | None:
-            from meshlb.net import webhook_client
+        limit = trio.move_on_after(POST_S_MAX)
+        if self._is_mail and body is not None:
+            limit = self._posting = trio.move_on_after(MAIL_S_MAX)
+            self._posting_since = trio.current_time()
+        send = partial(self._send, settings, body, text, only)
+        failure = await _in_thread(send, self._threads, limit)
+        self._posting_since = math.inf
+        if failure and failure.pause_s:
+            self._outbox.pause(failure.pause_s, trio.current_time())
+        return failure
 
-            return webhook_client.post(settings, body, text, only)
+    def _send(
+        self, settings: WebhookSettings, body: object, text: str, only: tuple[str, ...]
+    ) -> PostFailure | None:
+        """Post in a thread, and note the kind of receiver, which may take reading `url_file`."""
+        from meshlb.net import webhook_client
 
-        return await _in_thread(post, self._threads)
+        self._is_mail = webhook_client.is_mail(settings)
+        return webhook_client.post(settings, body, text, only)
 
     async def _ping(self, settings: WebhookSettings) -> PostFailure | None:
         def ping() -> PostFailure | None:
@@ -300,7 +355,7 @@ class Webhook:
 
             return webhook_client.ping(settings)
 
-        return await _in_thread(ping, self._ping_threads)
+        return await _in_thread(ping, self._ping_threads, trio.move_on_after(POST_S_MAX))
 
     def _announce(self, *posted: Notice) -> None:
         if posted or self._outbox.state != self._announced:
@@ -329,9 +384,9 @@ class Webhook:
 
 
 async def _in_thread(
-    send: Callable[[], PostFailure | None], threads: trio.CapacityLimiter
+    send: Callable[[], PostFailure | None], threads: trio.CapacityLimiter, limit: trio.CancelScope
 ) -> PostFailure | None:
-    with trio.move_on_after(POST_S_MAX):
+    with limit:
         try:
             return await trio.to_thread.run_sync(send, abandon_on_cancel=True, limiter=threads)
         except Exception as error:  # Threads or descriptors may have run out.

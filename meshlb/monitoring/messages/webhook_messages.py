@@ -2,6 +2,7 @@
 
 import json
 import secrets
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from meshlb.core.webhook_outbox import Course, Notice
@@ -73,6 +74,16 @@ def message_of(notice: Notice, source: Source) -> Message:
             lines.append(f"It has come back, so it ends only after {minutes} quiet minutes")
     event, text = "start" if notice.is_start else "end", "\n".join(filter(None, lines))
     return Message(event, notice.id, f"{notice.id}-{notice.serial}", text, source, finding)
+
+
+def joined(messages: Sequence[Message]) -> Message:
+    """Return one message for people with the texts of all, errors first."""
+    first, *others = sorted(messages, key=lambda it: (it.finding or {}).get("severity") != ERROR)
+    if not others:
+        return first
+    headline, newline, rest = first.text.partition("\n")
+    text = f"{headline} (and {len(others)} more){newline}{rest}"
+    return first._replace(text="\n\n".join([text, *(each.text for each in others)]))
 
 
 def sign_of_life(event: str, source: Source) -> Message:

@@ -6,12 +6,14 @@ code has drawn their ids and sampled them long before.
 """
 
 import logging
+import os
 import socket
 import threading
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit
 
+import requests
 import structlog
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -23,6 +25,7 @@ from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, Trace
 from meshlb import __version__
 from meshlb.core.protocols.http.trace_context import TraceParent
 from meshlb.counters import ProxyCounters
+from meshlb.net.requests_trust import PolicyAdapter
 from meshlb.proxy.logs.access_line import AccessLine
 from meshlb.proxy.traces.attributes import TEXT_BYTES_MAX, attributes_of, error_type, span_name
 from meshlb.proxy.traces.variables import variable
@@ -70,7 +73,7 @@ class SpanExport(SpanExporter):
             endpoint = endpoint.removesuffix("/") + "/v1/traces"
         self._counters = counters
         self._resource = _resource(service)
-        self._exporter = OTLPSpanExporter(endpoint)
+        self._exporter = OTLPSpanExporter(endpoint, session=_session())
         self._spans_max = int(variable("OTEL_BSP_MAX_QUEUE_SIZE") or SPANS_MAX)
         self._queued = self._taken = 0  # Each of the two threads writes one of them.
         self._is_failing = False
@@ -135,6 +138,16 @@ class SpanExport(SpanExporter):
         """Return whether the last spans have been sent or dropped, after `close_soon`."""
         self._closing.join(timeout_s)
         return not self._closing.is_alive()
+
+
+def _session() -> requests.Session | None:
+    """Return a session under the machine's TLS policy; None if a plug-in of the SDK brings one."""
+    provider = "OTEL_PYTHON_EXPORTER_OTLP_HTTP_{}CREDENTIAL_PROVIDER"
+    if any(os.environ.get(provider.format(signal)) for signal in ("", "TRACES_")):
+        return None
+    session = requests.Session()
+    session.mount("https://", PolicyAdapter())
+    return session
 
 
 def _resource(service: str | None) -> Resource:

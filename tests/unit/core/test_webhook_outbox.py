@@ -3,9 +3,11 @@
 import pytest
 
 from meshlb.core.webhook_outbox import (
+    BUNDLE_MAX,
     DEFERRED_S,
     ENDED_MAX,
     HOLD_S_MAX,
+    PAUSE_S_MAX,
     QUEUED_MAX,
     REJECTIONS_MAX,
     Course,
@@ -173,3 +175,26 @@ def test_a_deferred_mail_is_given_up_at_last_and_never_follows_a_later_one() -> 
     box.note_posted(start._replace(serial=2, is_start=False))
     box.defer(start, ("a@b",), 0)
     assert not box.deferred
+
+
+@pytest.mark.parametrize(("asked_s", "pause_s"), [(100, 100), (10**9, PAUSE_S_MAX)])
+def test_no_node_gets_the_turn_during_a_pause_that_the_receiver_asks_for(asked_s, pause_s) -> None:
+    box = Outbox("a", 0)
+    notice = see(box, 50, START)
+    box.peers["b"] = SenderState(2)
+    box.pause(asked_s, 60)
+    box.note_failure(notice, 60)
+    assert (box.due(59 + pause_s), box.is_sender) == (None, True)
+    assert (box.due(60 + pause_s), box.is_sender) == (None, False)
+
+
+def test_starts_are_bundled_without_their_ends_and_go_singly_once_rejected() -> None:
+    box, found = Outbox("a", 0), [START._replace(id=str(n)) for n in range(BUNDLE_MAX + 1)]
+    see(box, 50, *found)
+    first, *others = box.bundle(see(box, 70))
+    assert [first, *others] == [each._replace(serial=1) for each in found[:-1]]
+    box.note_failure(first, 80, *others, is_rejected=True)
+    for name in (found[-1].id, found[-1].id, first.id):
+        (notice,) = box.bundle(box.due(90))
+        assert notice.id == name
+        box.note_posted(notice)

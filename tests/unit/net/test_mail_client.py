@@ -6,6 +6,7 @@ import pytest
 
 from meshlb.config.schema.webhook import RECEIVER, WebhookSettings
 from meshlb.core.webhook_outbox import PostFailure
+from meshlb.net import mail_client
 from meshlb.net.webhook_client import post
 from tests.fakes.certificates import Authority
 from tests.fakes.mail_relay import relaying
@@ -54,3 +55,9 @@ def test_a_login_goes_only_to_a_verified_relay(scheme: str, tmp_path: Path) -> N
 def test_a_plain_login_and_anything_but_addresses_are_refused(url: str) -> None:
     with pytest.raises(ValueError, match="does not match"):
         RECEIVER.read(url, Path())
+
+
+def test_a_relay_may_take_longer_to_confirm_than_to_accept_the_connection() -> None:
+    with relaying() as (url, _):
+        url = url.replace("a+b", "slow")
+        assert mail_client.send(url, TEXT, (), proxy=None, tls=None, timeout_s=1) == {}

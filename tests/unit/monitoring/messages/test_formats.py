@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.config.schema.webhook import FORMATS
 from meshlb.monitoring.messages import webhook_messages
-from meshlb.monitoring.messages.formats import body_of
+from meshlb.monitoring.messages.formats import BUNDLE_BYTES_MAX, body_of, fitting
 
 MENTIONS = ("@everyone", "<!channel>", "<users/all>", "<at>", "<@1>")
 FINDING = {"kind": "disk", "severity": "warning"}
@@ -41,3 +41,20 @@ def test_a_page_replaces_the_ticket_of_its_finding() -> None:
     ends = [(each["labels"]["severity"], "endsAt" in each) for each in alerts]
     assert ends == [("page", False), ("ticket", True)]
     assert ["endsAt" in each for each in body_of("alertmanager", START, START)] == [False]
+
+
+@pytest.mark.parametrize("name", ["meshlb", "slack", "google_chat"])
+def test_names_are_not_read_as_markdown(name: str) -> None:
+    plain = "[shop] my_pool: run `meshlb ready _a_`,"
+    body = body_of(name, START._replace(text=f"{plain} *.shop __x__ ~y~ [a](b) c`d"))
+    assert body["text"] == f"{plain} `*.shop` `__x__` `~y~` `[a](b)` `c'd`"
+
+
+@pytest.mark.parametrize("name", BUNDLE_BYTES_MAX)
+def test_a_bundle_begins_with_its_error_and_is_not_cut(name: str) -> None:
+    error = START._replace(text="Dead", finding={"severity": "error"})
+    messages = [START, error, *[START._replace(text="_" * 100 + " end")] * 90]
+    count = fitting(name, messages)
+    body = str(body_of(name, webhook_messages.joined(messages[:count])))
+    assert f"Dead (and {count - 1} more)" in body
+    assert 0 < body.count(" end") == count - 2 < 90
