@@ -79,6 +79,11 @@ class ClusterStore:
         """See `ValueStore`."""
         return int((self.status.get("values") or {}).get("keys", 0))
 
+    def free_bytes(self) -> int:
+        """Return how much was left of `redis.max_total` at the start."""
+        values = self.status.get("values") or {}
+        return max(0, int(values.get("room_bytes", 0) - values.get("size_bytes", 0)))
+
     def scan(self) -> Iterator[Sequence[bytes]]:
         """See `ValueStore`."""
         start = b""

@@ -46,6 +46,7 @@ class CopyOptions(NamedTuple):
 
     force: bool
     trust_state: bool
+    match: tuple[str, ...]
     key_file: Path | None
     state: Path | None
     password_file: Path | None
@@ -68,6 +69,8 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
     function = click.option("--force", is_flag=True, help=meaning)(admin_options(function))
     meaning = "Copy changes and deletions even if a side seems emptied or replaced."
     function = click.option("--trust-state", is_flag=True, help=meaning)(function)
+    meaning = "For Redis: copy only keys like 'session:*'. Repeat it for several patterns."
+    function = click.option("--match", metavar="PATTERN", multiple=True, help=meaning)(function)
     for name, meaning in reversed(files.items()):
         kind = click.Path(
             exists=name not in ("--state", "--key-file"), dir_okay=False, path_type=Path
@@ -264,7 +267,9 @@ def _copy_redis(
     try:
         with _file_errors(options.state), closing(redis), ExitStack() as stack:
             server = redis.connect()
-            state = stack.enter_context(closing(CopyState(options.state, redis.database)))
+            state = stack.enter_context(
+                closing(CopyState(options.state, redis.database, options.match))
+            )
             copy = CopyPass(source, target, state, cluster.now_ms)
             before = state.swap_server(server)
             if is_backup:
@@ -276,11 +281,16 @@ def _copy_redis(
                 copy.check_sides()
                 check_servers(before, server, is_other_cluster=is_other)
             if not is_backup:
+                # The check reads all keys once more, which a much smaller Redis does not need.
+                if not 0 < redis.memory_bytes < cluster.free_bytes() / 4:
+                    copy.check_room(cluster.free_bytes())
                 for number, count in redis.sizes.items():
                     if number >= records.DATABASES:
                         tally.fail("values", count, f"meshlb has no database {number}")
             with tally.progress(source.count()):
                 copy.run(tally)
+            if options.match and source.count() and not tally.total("values"):
+                raise click.ClickException(f"no key of {source.name} matches; check --match")
     except RedisError as error:
         remedy = "; check --password-file" * isinstance(error, AuthenticationError)
         raise click.ClickException(f"Redis: {str(error).rstrip('.')}{remedy}") from None
@@ -293,7 +303,7 @@ def _copy_redis(
 def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = False) -> bytes:
     if any(options._replace(force=False, key_file=None)):
         raise CommandUsageError(
-            "--state, --trust-state, --password-file and --redis-… need a redis:// URL"
+            "--state, --match, --trust-state, --password-file and --redis-… need a redis:// URL"
         )
     if (path := options.key_file) is not None and not os.path.lexists(path):
         if not may_be_new:

@@ -9,12 +9,13 @@ import hashlib
 import os
 import sqlite3
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.redis.protocol.patterns import compiled
 from meshlb.wire.backup import DATABASES, PAGE_KEYS, SavedValue
 
 APPLICATION_ID: Final = int.from_bytes(b"mlb1")
@@ -60,8 +61,9 @@ class RedisRun(NamedTuple):
 class CopyState:
     """The version of each key at the source of its last copy; raises `sqlite3.Error`."""
 
-    def __init__(self, path: Path, database: int | None) -> None:
-        """Open or create the file, and lock it; list only the keys of `database`, if given."""
+    def __init__(self, path: Path, database: int | None, patterns: Sequence[str] = ()) -> None:
+        """Open or create the file, and lock it; `database` and `patterns` choose the keys."""
+        self._patterns = tuple(compiled(os.fsencode(each)) for each in patterns or ("*",))
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         found = os.fstat(descriptor)
         os.close(descriptor)
@@ -79,9 +81,14 @@ class CopyState:
                     f"{path} is not a state file of meshlb; choose another name"
                 )
             self._db.executescript(_SCHEMA)
+            self._db.create_function("is_chosen", 1, self.is_chosen)
             on_error.pop_all()
         self.prefix = b"" if database is None else bytes([database])
         self.databases = range(DATABASES) if database is None else range(database, database + 1)
+
+    def is_chosen(self, key: bytes) -> bool:
+        """Return whether this pass deals with `key`; it neither copies nor deletes other keys."""
+        return key.startswith(self.prefix) and any(it.fullmatch(key, 1) for it in self._patterns)
 
     def close(self) -> None:
         """Close the file; what was not committed is dropped."""
@@ -144,6 +151,7 @@ class CopyState:
         return self._keys(bytes([database]), database, f"{alive} ORDER BY random()", SAMPLE_KEYS)
 
     def _keys(self, start: bytes, last_database: int, clause: str, limit: int) -> list[bytes]:
+        clause = f"is_chosen(key) AND {clause}"
         query = f"SELECT key FROM copied WHERE key >= ? AND key < ? AND {clause} LIMIT ?"
         rows = self._db.execute(query, (start, bytes([last_database + 1]), limit))
         return [key for (key,) in rows]

@@ -23,7 +23,8 @@ import click
 
 from meshlb.cli.backup.copy_state import CopyState, KeyVersion, RedisRun
 from meshlb.cli.backup.tally import Tally
-from meshlb.wire.backup import CopyOutcome, SavedValue, ValueWrite
+from meshlb.core.consensus.value import VALUE_BYTES_MAX
+from meshlb.wire.backup import CopyOutcome, SavedValue, ValueWrite, unpack_content
 
 JITTER_MS: Final = 2_000
 """Expiry times that differ by less are equal: Redis tells durations, which arrive late."""
@@ -33,6 +34,9 @@ MISSING_KEYS_MIN: Final = 3
 
 CLOCK_JUMP_MS_MAX: Final = 60_000
 """If two clocks move further apart between passes, expired keys may look like deleted ones."""
+
+FREE_SHARE_MAX: Final = 0.9
+"""The part of the cluster's free room that a pass may take; clients need the rest meanwhile."""
 
 
 class ValueStore(Protocol):
@@ -142,6 +146,24 @@ class CopyPass:
                 self._check_sample(store, database)
             yield page
 
+    def check_room(self, free_bytes: int) -> None:
+        """Refuse if the changed keys would fill the target, whose clients could then not write."""
+        needed_bytes = 0
+        for keys in self._source.scan():
+            sizes = {
+                value.key: _size_bytes(value)
+                for value in _values(self._source, [*filter(self._state.is_chosen, keys)])
+                if value.content and value.digest != self._state.get(value.key).digest
+            }
+            for present in _values(self._target, [*sizes]):
+                needed_bytes += max(0, sizes[present.key] - _size_bytes(present))
+            if needed_bytes > FREE_SHARE_MAX * free_bytes:
+                raise click.ClickException(
+                    f"the cluster has no room for this copy, which needs at least {needed_bytes:,}"
+                    f" bytes and may take {FREE_SHARE_MAX:.0%} of the {free_bytes:,} that are free."
+                    " Nothing was copied; choose keys with --match, or raise redis.max_total"
+                )
+
     def run(self, tally: Tally) -> None:
         """Copy the changed keys, and then the deletions."""
         state = self._state
@@ -152,7 +174,7 @@ class CopyPass:
                     state.put(value.key, pending[value.key])
         state.commit()
         listed = (
-            [key for key in page if key.startswith(state.prefix) and state.see(key)]
+            [key for key in page if state.is_chosen(key) and state.see(key)]
             for page in self._source.scan()
         )
         for keys in chain(listed, state.unseen()):
@@ -192,6 +214,12 @@ class CopyPass:
                     self._state.put(value.key, KeyVersion.of(value))
         if changed:
             self._state.commit()
+
+
+def _size_bytes(value: SavedValue) -> int:
+    if len(value.content) > VALUE_BYTES_MAX and unpack_content(value.content)[0] == "string":
+        return 0  # It will be named and left out.
+    return len(value.key) + len(value.content) if value.content else 0
 
 
 def _is_missing(value: SavedValue) -> bool:

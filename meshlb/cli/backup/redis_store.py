@@ -83,6 +83,8 @@ class RedisStore:
         self.database = None if path[1] is None else int(path[1])
         self.sizes: dict[int, int] = {}
         """The number of keys in each database, or only in the one that the URL names."""
+        self.memory_bytes = 0
+        """The memory that the whole server uses; 0 if it does not tell."""
 
     def connect(self) -> RedisRun:
         """Log in, count the keys, and return which server this is."""
@@ -101,6 +103,8 @@ class RedisStore:
         if not self.sizes:
             self._ask(("SELECT", self.database or 0))  # It raises the server's own error.
         facts = dict(re.findall(rb"\n(\w+):(\w+)", report))
+        used = facts.get(b"used_memory", b"")
+        self.memory_bytes = int(used) if used.isdigit() else 0
         time_us = facts.get(b"server_time_usec", b"")
         ahead_ms = int(time_us) // 1_000 - now_ms if time_us.isdigit() else 0
         return RedisRun(facts.get(b"run_id", b""), ahead_ms)
