@@ -156,6 +156,8 @@ class ListenerCounters:
     """A few of the latest clients: each key is a packed `ClientSample`."""
     tunnel_bytes: Counter[str] = field(default_factory=Counter)
     """The bytes of tunnels and UDP flows, by `direction/pool/backend`."""
+    tunnel_use: Counter[str] = field(default_factory=Counter)
+    """The `active_s`, `websockets` and `dropped` of a `Tally`, by `figure/pool/backend`."""
 
     def count(self, reason: Reason, place: str = AT_LISTENER, times: int = 1) -> None:
         """Count an outcome at `place`, which is `pool/backend/route`."""

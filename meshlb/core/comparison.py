@@ -36,6 +36,9 @@ DENIED_MARGIN: Final = 0.5
 DETOUR_MARGIN: Final = 0.4
 """The same for redirects and brief connections; a redirect to an error page makes up a half."""
 
+DROPPED_MARGIN: Final = 0.2
+"""The same for dropped WebSockets; a sound server drops those whose clients have vanished."""
+
 FAILED_MARGIN: Final = 0.05
 REFUSED_MARGIN: Final = 0.2
 SLOWDOWN_MAX: Final = 5.0
@@ -74,6 +77,16 @@ class Tally(NamedTuple):
     redirected: int = 0
     brief: int = 0
     """Connections that the backend has answered and closed at once."""
+    active_s: int = 0
+    """The seconds in which the backend has sent bytes, summed over connections older than 4 s."""
+    websockets: int = 0
+    dropped: int = 0
+    """WebSockets that the backend has ended unasked, at any age."""
+
+    @property
+    def traffic(self) -> int:
+        """The figure that has to reach `--min-requests`."""
+        return self.served + self.active_s
 
     @property
     def bad_share(self) -> float:
@@ -212,8 +225,8 @@ def compare(
         return max(excesses, key=lambda excess: excess.result == "worse")
     if ours.failed > ours.clients * (_bound(theirs.failed, theirs.clients, 0) + limits.errors_max):
         return Comparison("unclear", errors)
-    if ours.served < limits.requests_min:
-        found = f"only {ours.served:,} of the {limits.requests_min:,} clients needed were served"
+    if ours.traffic < limits.requests_min:
+        found = f"only {ours.traffic:,} of the {limits.requests_min:,} clients needed were served"
         return Comparison("scarce", f"{found}, and {errors}" if ours.failed else found)
     return Comparison("good", f"{errors}, {times}" if new_s else errors)
 
@@ -240,6 +253,14 @@ def _excesses(ours: Tally, theirs: Tally, limits: Thresholds) -> Iterator[Compar
             is_sure = exceeds((hits, count), (old_hits, old_count), margin, factor)
             found = f"{hits:,} of {count:,} {words} (old: {old_hits:,} of {old_count:,})"
             yield Comparison("worse" if is_sure else "unclear", found)
+    drops, old_drops = (ours.dropped, ours.websockets), (theirs.dropped, theirs.websockets)
+    margin = max(DROPPED_MARGIN, limits.doubtful_max)
+    if ours.dropped >= FAILURES_MIN and min(1, _bound(*drops, 0)) > _bound(*old_drops, 0) + margin:
+        found = (
+            f"the backend ended {ours.dropped:,} of {ours.websockets:,} WebSockets"
+            f" (old: {theirs.dropped:,} of {theirs.websockets:,})"
+        )
+        yield Comparison("worse" if exceeds(drops, old_drops, margin) else "unclear", found)
 
 
 def _batches(periods: Sequence[Tally]) -> list[Tally]:

@@ -1,7 +1,7 @@
-"""Judges by the first seconds of a tunnel whether its client is served.
+"""Judges whether a tunnel's client is served: by its first seconds, and by a WebSocket's end.
 
-The evidence is which sides have sent bytes, and which one has closed first. Must not know what the
-bytes mean.
+The evidence is which sides have sent bytes, and which one has closed first. Frames are not parsed:
+a Close frame is noticed only if a read consists of it.
 """
 
 from typing import Final
@@ -20,6 +20,18 @@ CLIENT_RESET: Final = 32
 WAS_BRIEF: Final = 64
 """The C code sets this in place of an age below `WAITED_S`."""
 CLIENT_SENT_LAST: Final = 128
+CLIENT_SENT_CLOSE: Final = 256
+BACKEND_SENT_CLOSE: Final = 512
+"""Only the side whose Close frame comes first has its bit set."""
+END_JUDGED: Final = 1_024
+CLOSING: Final = CLIENT_SENT_CLOSE | BACKEND_SENT_CLOSE | END_JUDGED
+
+CLOSE_FRAME: Final = 0x88
+"""The first byte of a Close frame."""
+
+POLICY_VIOLATION: Final = 1_008
+APPLICATION_CODE_MIN: Final = 3_000
+"""The close codes with which applications ask for a login, as they do after a user has moved."""
 
 
 def judge(seen: int, age_s: float, *, is_websocket: bool) -> Reason:
@@ -40,6 +52,29 @@ def judge(seen: int, age_s: float, *, is_websocket: bool) -> Reason:
 
 def is_cut_short(seen: int, age_s: float, *, is_websocket: bool) -> bool:
     """Return whether the backend has answered and closed at once, which some protocols do."""
+    if seen & BACKEND_SENT_CLOSE:
+        return age_s < WAITED_S
     if is_websocket and seen & CLIENT_SENT and not seen & CLIENT_SENT_LAST:
         return False  # A server confirms a client's Close frame, and then has to close first.
     return age_s < WAITED_S and bool(seen & BACKEND_SENT and seen & BACKEND_ENDED)
+
+
+def close_frame_in(read: bytes, *, is_from_backend: bool) -> int:
+    """Return the evidence in a read that begins with `CLOSE_FRAME`; see `note_close` in C."""
+    if len(read) < 2 or read[1] != (len(read) - 2 if is_from_backend else len(read) - 6 + 0x80):
+        return 0  # The second byte is the length; a client adds a mask, and a bit that says so.
+    if not is_from_backend:
+        return CLIENT_SENT_CLOSE
+    code = int.from_bytes(read[2:4])
+    return BACKEND_SENT_CLOSE | END_JUDGED * (
+        code == POLICY_VIOLATION or code >= APPLICATION_CODE_MIN
+    )
+
+
+def is_dropped(seen: int, *, by_backend: bool) -> bool:
+    """Return at a WebSocket's first FIN or reset whether the backend has ended it unasked."""
+    # A client's Close frame that gets no reply was itself the reply to one.
+    was_asked = seen & CLIENT_SENT_CLOSE and not seen & CLIENT_SENT_LAST
+    return not seen & END_JUDGED and bool(
+        seen & BACKEND_SENT_CLOSE or (by_backend and not was_asked)
+    )

@@ -20,7 +20,7 @@ from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.outcomes import WAITED_S
-from meshlb.tunnel.opening import WAS_BRIEF, is_cut_short, judge
+from meshlb.tunnel.opening import CLOSING, WAS_BRIEF, is_cut_short, judge
 from meshlb.tunnel.room_register import RoomPlace, RoomRegister
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import Tunnel, TunnelHost, TunnelState, TunnelTerms
@@ -95,6 +95,7 @@ class TunnelPlan:
         tunnels: those that are open.
         backend: the backend, or the endpoint of it, that they lead to.
         is_shared: whether all of them are in the `RoomRegister`.
+        active_s, dropped: see `comparison.Tally`.
         evidence: how many tunnels are to be judged by each combination of the bits of `opening`.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
             `proxy.listeners.tcp_plan`.
@@ -112,6 +113,8 @@ class TunnelPlan:
     up_bytes: int
     down_bytes: int
     connects: int
+    active_s: int
+    dropped: int
     evidence: dict[int, int]
     address: bytes
     connect_s: float
@@ -119,11 +122,13 @@ class TunnelPlan:
     take_back: Callable[..., None] | None
 
     __slots__ = (
+        "active_s",
         "address",
         "backend",
         "connect_s",
         "connects",
         "down_bytes",
+        "dropped",
         "evidence",
         "host",
         "idle_s",
@@ -147,7 +152,7 @@ class TunnelPlan:
         self.idle_s, self.renew_every_s = terms.idle_s, terms.renew_every_s
         self.is_websocket, self.is_logged = terms.is_websocket, is_logged
         self.is_shared = owner.registry.rooms.is_shared(terms.backend.pool, terms.rule)
-        self.up_bytes = self.down_bytes = self.connects = 0
+        self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
         self.evidence = {}
         self.address, self.take_back = b"", None
         self.connect_s = self.short_of_ports_until = 0.0
@@ -165,12 +170,15 @@ class TunnelPlan:
             counters.relayed_up_bytes += self.up_bytes
             counters.relayed_down_bytes += self.down_bytes
             terms.host.count_bytes(terms.backend, self.up_bytes, self.down_bytes)
-        self.up_bytes = self.down_bytes = self.connects = 0
+        terms.host.count_use(terms.backend, "active_s", self.active_s)
+        terms.host.count_use(terms.backend, "dropped", self.dropped)
+        self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
         for seen, times in self.evidence.items() if terms.place else ():
             age_s = 0.0 if seen & WAS_BRIEF else WAITED_S
             reason = judge(seen, age_s, is_websocket=terms.is_websocket)
             is_brief = is_cut_short(seen, age_s, is_websocket=terms.is_websocket)
             terms.host.tunnel_judged(reason, terms.place, times, is_brief=is_brief)
+            terms.host.count_use(terms.backend, "websockets", times * terms.is_websocket)
         self.evidence.clear()
 
     # Calls from the C code
@@ -222,6 +230,7 @@ class TunnelPlan:
         tunnel = self.owner.registry.take_over(
             self.terms, history.key, states, admission, seen=seen, renew_at=renew_at
         )
+        tunnel.closing = history.seen & CLOSING
         if tally is not None:
             tally.add(history.received_bytes, history.sent_bytes, history.seen)
             tunnel.tally = tally

@@ -321,13 +321,16 @@ class Tunnels:
                 known &= ~CLIENT_SENT_LAST
             self._open[tunnel] = known | (seen & ~ENDED if known & ENDED else seen)
 
-    def judge(self, tunnel: Tunnel) -> None:
-        """Count the outcome of `tunnel`, unless that has been done."""
+    def judge(self, tunnel: Tunnel) -> bool:
+        """Count the outcome of `tunnel`; return False if that has been done before."""
         if (seen := self._open[tunnel]) is not None:
             self._open[tunnel], terms = None, tunnel.terms
+            seen |= tunnel.closing
             reason = judge(seen, tunnel.age_s, is_websocket=terms.is_websocket)
             is_brief = is_cut_short(seen, tunnel.age_s, is_websocket=terms.is_websocket)
             terms.host.tunnel_judged(reason, terms.place, is_brief=is_brief)
+            terms.host.count_use(terms.backend, "websockets", terms.is_websocket)
+        return seen is not None
 
     def renew(self, tunnel: Tunnel) -> None:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""

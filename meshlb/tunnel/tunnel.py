@@ -43,6 +43,10 @@ from meshlb.tunnel.opening import (
     CLIENT_ENDED,
     CLIENT_SENT,
     CLIENT_SENT_LAST,
+    CLOSE_FRAME,
+    END_JUDGED,
+    close_frame_in,
+    is_dropped,
 )
 
 if TYPE_CHECKING:
@@ -258,8 +262,15 @@ class TunnelEnd(ReactorStream):
         self.progress_at = self._reactor.now
         self.moved_bytes += len(chunk)
         self.is_bulky = len(chunk) >= BULKY_BYTES_MIN
+        if chunk[0] == CLOSE_FRAME:
+            self._note_close(chunk)
         self._pass_on(chunk)
         return True
+
+    def _note_close(self, chunk: bytes) -> None:
+        tunnel = self.tunnel
+        if tunnel.terms.is_websocket and not tunnel.closing:
+            tunnel.closing = close_frame_in(chunk, is_from_backend=self is tunnel.upstream)
 
     def _splice(self) -> bool:
         """Do as `_relay_read`, without a copy in user space. This pays off only for bulk data."""
@@ -405,6 +416,10 @@ class TunnelHost(Hashable, Protocol):
         """Count further bytes of one of its tunnels."""
         ...
 
+    def count_use(self, backend: "Backend", figure: str, count: int) -> None:
+        """Add to one of the figures in `ListenerCounters.tunnel_use`."""
+        ...
+
     def tunnel_ended(self) -> None:
         """Note that one of its tunnels has ended or moved to another process."""
         ...
@@ -415,6 +430,9 @@ RECHECK_S_MAX = 30.0
 
 Until the next check, the timer wheel keeps a tunnel that has ended in memory.
 """
+
+MESSAGE_BYTES_MIN = 4
+"""The size of a tiny message, so that one heartbeat is not taken for seconds of activity."""
 
 STALL_S_MAX = 30.0
 """How long the side that is to be reset may acknowledge none of the bytes before the reset.
@@ -435,8 +453,8 @@ class TunnelOwner(Protocol):
         """Add evidence for the outcome of `tunnel`; `seen` has bits of `opening`."""
         ...
 
-    def judge(self, tunnel: "Tunnel") -> None:
-        """Count the outcome of `tunnel`, unless that has been done."""
+    def judge(self, tunnel: "Tunnel") -> bool:
+        """Count the outcome of `tunnel`; return False if that has been done before."""
         ...
 
     def renew(self, tunnel: "Tunnel") -> None:
@@ -456,6 +474,7 @@ class Tunnel:
 
     Attributes:
         admission: what the client has presented to the guards; only the tunnel's `host` uses it.
+        closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
         key: the key of the pin that the tunnel keeps alive; None: there is no pin.
         tally: the figures for the access log; None: the tunnel is not logged.
     """
@@ -469,6 +488,7 @@ class Tunnel:
         "_upstream",
         "admission",
         "closed",
+        "closing",
         "key",
         "tally",
         "terms",
@@ -501,6 +521,7 @@ class Tunnel:
         self.terms = terms
         self.key = key
         self.closed = False
+        self.closing = 0
         self._join(downstream, upstream)
         self._renew_at = reactor.now + terms.renew_every_s if renew_at is None else renew_at
         first_s = SILENT_S - self.age_s if terms.place else RECHECK_S_MAX
@@ -618,8 +639,10 @@ class Tunnel:
         """Close the tunnel if it has been idle for too long. Renew its pin when that is due."""
         if self.closed:
             return None
+        active_s = self._estimate_active_s(now)
         self.count_bytes()
-        self._owner.judge(self)
+        if not self._owner.judge(self) and active_s:
+            self.terms.host.count_use(self.terms.backend, "active_s", active_s)
         if self._is_delivering:
             return self._deliver(now)
         terms = self.terms
@@ -637,8 +660,26 @@ class Tunnel:
         self.rest()
         return min(idle_at, self._renew_at, now + RECHECK_S_MAX)
 
+    def _estimate_active_s(self, now: float) -> int:
+        """Return in about how many seconds since the last check the backend has sent bytes.
+
+        The last second stands for all of them, so that a message costs nothing.
+        """
+        if self._is_at_rest or not (sent_bytes := self.upstream.moved_bytes):
+            return 0
+        is_busy = now < self.upstream.progress_at + 1
+        most_s = min(RECHECK_S_MAX, self.terms.renew_every_s, sent_bytes / MESSAGE_BYTES_MIN)
+        return max(1, int(most_s)) if is_busy else 1
+
     def note_end(self, end: TunnelEnd, *, is_reset: bool = False) -> None:
         """Note for the outcome that the connection of `end` was closed or reset from afar."""
+        if self.terms.is_websocket:
+            is_last = self.downstream.progress_at > self.upstream.progress_at
+            if is_dropped(
+                self.closing | CLIENT_SENT_LAST * is_last, by_backend=end is self._upstream
+            ):
+                self.terms.host.count_use(self.terms.backend, "dropped", 1)
+            self.closing |= END_JUDGED
         if end is self._downstream:
             self._owner.note(self, CLIENT_ENDED)
             if self.tally is not None:
@@ -649,7 +690,8 @@ class Tunnel:
                 self.tally.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if is_reset else None)
 
     def note_ended_by(self, ended_by: EndedBy) -> None:
-        """Note for the access log that this node begins to end the tunnel in an orderly way."""
+        """Note that this node begins to end the tunnel in an orderly way."""
+        self.closing |= END_JUDGED
         if self.tally is not None:
             self.tally.note_end(ended_by)
 

@@ -228,6 +228,18 @@ async def quiet(shop: Shop) -> None:
     assert await shop.serves_all()
 
 
+async def idle(shop: Shop) -> None:
+    await shop.log_in(12)
+    words = [*shop.rolling("new"), "--timeout=5s", "--min-requests=9999", *ANY_SPEED]
+    words += ["--rollback", shop.install("old"), "--max-errors=100"]
+    code, report = await shop.command("rollout", *words)
+    assert (code, "needs traffic" in str(report)) == (3, False)
+    await shop.log_in(60)
+    code, report = await shop.roll_out(*words)
+    assert (code, shop.releases()) == (3, ["new old new", "", ""])
+    assert "s1" in {await user.get() for user in shop.paths}
+
+
 async def canary(shop: Shop) -> None:
     words = ("--canary", "green", "--steps", "30,100", *QUICK, *ANY_SPEED)
     (shop.folder / "s1").write_text("500")
@@ -272,7 +284,7 @@ async def interrupted(shop: Shop) -> None:
 
 STORIES: dict[str, Callable[[Shop], Awaitable[None]]] = {
     story.__name__: story
-    for story in (good, sick, slow, lost, hanging, tcp, failing, late, quiet, canary)
+    for story in (good, sick, slow, lost, hanging, tcp, failing, late, quiet, idle, canary)
 }
 
 

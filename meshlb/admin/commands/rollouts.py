@@ -108,4 +108,7 @@ def _results_in(counters: WorkerCounters, pool: PoolName) -> dict[str, Tally]:
             count(place, tally_of(label, clients))
         for row in listener.outcome_rows(listener.brief_tunnels):
             count(f"{row.pool}/{row.backend}", Tally(brief=row.clients))
+        for key, number in listener.tunnel_use.items():
+            figure, _, place = key.partition("/")
+            count(place, Tally._make(number * (name == figure) for name in Tally._fields))
     return found

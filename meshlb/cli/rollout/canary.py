@@ -10,7 +10,12 @@ from meshlb.cli.client import in_path
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.rollout.cluster import RolloutCluster, is_failing, is_spare, order_of
 from meshlb.cli.rollout.journal import Journal
-from meshlb.cli.rollout.report import BadReleaseError, Narrator, RolloutStopError
+from meshlb.cli.rollout.report import (
+    BadReleaseError,
+    Narrator,
+    RolloutStopError,
+    ScarceTrafficError,
+)
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
 
 
@@ -65,7 +70,7 @@ class CanaryRelease:
 
     def run(self) -> str:
         """Raise the canary to its last step, and return the last words."""
-        progress, step = self._progress, self._pool
+        progress, step, move = self._progress, self._pool, True
         try:
             steps = self.plan()
             serving = self._in_service() if steps else []
@@ -79,7 +84,8 @@ class CanaryRelease:
         except BadReleaseError as error:
             self._narrator.step(step, error.outcome, str(error))
             progress.failure = [error.outcome, f"{step}: {error}"]
-        left = self._roll_back() if progress.failure else ""
+            move = not isinstance(error, ScarceTrafficError)
+        left = self._roll_back(move=move) if progress.failure else ""
         progress.plan = ""
         if progress.failure:
             raise BadReleaseError(progress.failure[0], f"{progress.failure[1]}; {left}")
@@ -119,10 +125,12 @@ class CanaryRelease:
         old = [(pool, name) for pool in others for name in self._cluster.backends(pool)]
         return self._watch.judge(step, meter, new=new, old=old, tend=tend).found
 
-    def _roll_back(self) -> str:
+    def _roll_back(self, *, move: bool) -> str:
         if not self._has_way_back():
             return "it was not rolled back, as no other pool takes sessions"
-        self._set({**self._progress.weights, self._pool: 0}, move=True)
+        self._set({**self._progress.weights, self._pool: 0}, move=move)
+        if not move:
+            return "it gets no new sessions, and keeps those that it has"
         return "it was rolled back, and its sessions move at their next request"
 
     def _set(self, weights: dict[str, int], *, move: bool) -> None:

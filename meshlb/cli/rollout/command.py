@@ -71,6 +71,7 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
     show_default=True,
     type=click.IntRange(0),
     help="The requests, connections or flows that a step must serve."
+    " An open connection counts again for each second in which the backend sends something."
     " A backend with too few gets up to half of the next one's sessions. The last backend"
     " and backups may end as `unjudged`.",
 )
@@ -87,8 +88,8 @@ def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> 
     show_default=True,
     type=NumberRange(0, 100),
     help="By how many percentage points 4xx statuses may exceed those of the old release."
-    " 401 and 403 may grow by 50, and redirects by 40. Raise it if the 404s of scanners stop"
-    " a good release.",
+    " 401 and 403 may grow by 50, redirects by 40, and WebSockets that the backend ends by 20."
+    " Raise it if the 404s of scanners stop a good release.",
 )
 @click.option(
     "--max-slowdown",
@@ -121,8 +122,8 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     gets more and more of the new sessions.
 
     Each step compares errors and response times with those of the old release. One that is worse
-    (exit code 1) or has too little traffic (3) is taken out of service. After an interruption,
-    repeat the command to go on.
+    (exit code 1) is taken out of service. So is one with too little traffic (3), unless it has
+    users. After an interruption, repeat the command to go on.
 
     Both releases are also compared with the pool before the rollout, as a migration may break what
     they share. If only the old one has got worse, the rollout stops with the new one in service.

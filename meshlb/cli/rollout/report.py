@@ -47,6 +47,10 @@ class BadReleaseError(RolloutStopError):
         self.backend = backend
 
 
+class ScarceTrafficError(BadReleaseError):
+    """A step has shown no fault, but had too little traffic. No user is moved back for that."""
+
+
 @dataclass(frozen=True, slots=True)
 class RolloutStep:
     """The result for one backend, or for one share of a canary."""

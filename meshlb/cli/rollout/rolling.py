@@ -11,7 +11,12 @@ from typing import Final
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.rollout.cluster import is_failing, order_of
 from meshlb.cli.rollout.journal import NAMES_BYTES_MAX, Journal
-from meshlb.cli.rollout.report import BadReleaseError, Narrator, RolloutStopError
+from meshlb.cli.rollout.report import (
+    BadReleaseError,
+    Narrator,
+    RolloutStopError,
+    ScarceTrafficError,
+)
 from meshlb.cli.rollout.scripts import Scripts
 from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
@@ -113,6 +118,8 @@ class RollingDeployment:
                 progress.done[progress.done.index(error.backend)] = name
                 name = progress.current = error.backend
             self._narrator.step(name, error.outcome, str(error))
+            if isinstance(error, ScarceTrafficError):
+                self._stop_if_in_use(name, later, error)
             progress.failure, progress.is_installed = [error.outcome, f"{name}: {error}"], False
         else:
             self._narrator.step(name, "passed" if result == "good" else "unjudged", found)
@@ -124,6 +131,16 @@ class RollingDeployment:
             progress.done.append(name)
             progress.current, progress.is_installed = "", False
         self._journal.save()
+
+    def _stop_if_in_use(self, name: str, later: Sequence[str], error: ScarceTrafficError) -> None:
+        """End the rollout where it is, if users would have to move to take the release out."""
+        progress, backends = self._progress, self._steering.backends()
+        released = [each for each in (*progress.done, name) if each in backends]
+        if any(backends[each]["pins"] or backends[each]["cluster"]["tunnels"] for each in released):
+            progress.plan, progress.current, progress.is_installed = "", "", False
+            left = f"the release has users, so it stays in service on {', '.join(released)}"
+            rest = f"; to go on, name only {' '.join(later)}" if later else ""
+            raise RolloutStopError(error.outcome, f"{name}: {error}; {left}{rest}")
 
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
         """Run a command for the emptied backend; return its handicap before that."""
@@ -162,7 +179,11 @@ class RollingDeployment:
                     raise BadReleaseError("failed", reason, backend=each)
             if lender not in backends or steering.is_foreign(backends[lender]):
                 return False
-            has_users = backends[lender]["pins"] or backends[lender]["cluster"]["tunnels"]
+            # Idle sessions bring no traffic, and may yet end before they have to move.
+            is_used = (self._pool, lender) in meter.used
+            has_users = (is_used and backends[lender]["pins"]) or backends[lender]["cluster"][
+                "tunnels"
+            ]
             is_lending = lacks_traffic and has_users and self._lend(lender, name, warmth)
             return bool(is_lending or warmth < 1)
 

@@ -11,7 +11,12 @@ from operator import sub
 from typing import Final
 
 from meshlb.cli.rollout.cluster import POLL_S, RolloutCluster
-from meshlb.cli.rollout.report import BadReleaseError, Narrator, RolloutStopError
+from meshlb.cli.rollout.report import (
+    BadReleaseError,
+    Narrator,
+    RolloutStopError,
+    ScarceTrafficError,
+)
 from meshlb.cli.steer.backend_waiting import BackendKey
 from meshlb.core.comparison import Comparison, Tally, Thresholds, compare, summed
 from meshlb.outcomes import SILENT_S
@@ -32,12 +37,13 @@ class Meter:
     Attributes:
         missing: which nodes the latest reading lacks; their counts are in a later one.
         earlier: the counts from before the first period.
+        used: the backends that have had traffic since then.
     """
 
     def __init__(self, cluster: RolloutCluster, pools: Sequence[str]) -> None:
         self._cluster, self._pools = cluster, pools
         self._last: dict[tuple[str, str], dict[str, Tally]] = {}
-        self.missing = ""
+        self.missing, self.used = "", set[BackendKey]()
         self.read()
         self.earlier = defaultdict[BackendKey, Tally](Tally)
         for (pool, _), counts in self._last.items():
@@ -56,6 +62,7 @@ class Meter:
                     more = Tally(*map(sub, tally, before.get(name, Tally())))
                     if min(more) >= 0:  # Otherwise the node has restarted.
                         grown[pool, name] = summed((grown[pool, name], more))
+        self.used.update(place for place, tally in grown.items() if any(tally))
         return grown
 
 
@@ -90,9 +97,11 @@ class ReleaseWatch:
             each.get("failing") for pool in pools for each in self._cluster.backends(pool).values()
         )
         has_recovered = lately.clients and compare([ever], [lately], limits).is_worse
-        self._past = lately if self._was_failing or has_recovered else summed((ever, lately))
+        self._past = summed(
+            (_websockets_of(ever) if self._was_failing or has_recovered else ever, lately)
+        )
         if self._was_failing and lately.clients >= self.limits.requests_min:
-            self._baseline = [lately]
+            self._baseline = [self._past]
 
     def forget_past(self) -> None:
         """Compare with the past no more: a rollback has to go on while the pool is worse."""
@@ -146,7 +155,9 @@ class ReleaseWatch:
             theirs.append(summed(grown[place] for place in old))
             # The old release has no clients in the last step, so it is known from before.
             is_enough = summed(theirs).clients >= max(1, self.limits.requests_min)
-            self._baseline = theirs if is_enough else [*earlier, *theirs]
+            self._baseline = (
+                [_websockets_of(summed(earlier)), *theirs] if is_enough else [*earlier, *theirs]
+            )
             is_due = now >= began_at + self.observe_s
             result, found = self._compare(ours, handicap)
             if result == "broken" or (result == "worse" and is_due):
@@ -157,10 +168,9 @@ class ReleaseWatch:
             if is_due and result == "good" and since.keys().isdisjoint(old):
                 self._check_old(theirs)
             served, failed = summed(ours)[:2]
-            is_scarce = served < self.limits.requests_min
-            is_fine = result == "good" or (
-                result == "scarce" and failed <= served and excuse(served, now >= deadline)
-            )
+            is_scarce = summed(ours).traffic < self.limits.requests_min
+            is_blameless = result == "scarce" and failed <= served
+            is_fine = result == "good" or (is_blameless and excuse(served, now >= deadline))
             shown_at = min(shown_at, now + HANG_SHOWS_S) if is_fine else math.inf
             if tend(is_due and is_scarce and not is_fine):
                 deadline = max(deadline, now + self.timeout_s)
@@ -168,7 +178,9 @@ class ReleaseWatch:
                 if now >= shown_at or not self._may_hang(new):
                     return Comparison(result, found)
             elif now >= deadline:
-                raise _timed_out(found, meter.missing, is_scarce=is_scarce)
+                raise _timed_out(
+                    found, meter.missing, is_scarce=is_scarce, is_blameless=is_blameless
+                )
             self._narrator.waiting(f"{step}: so far, {meter.missing or found}")
 
     def _compare(self, ours: Sequence[Tally], handicap: float) -> Comparison:
@@ -190,6 +202,8 @@ class ReleaseWatch:
 
     def _check_old(self, theirs: Sequence[Tally]) -> None:
         """Stop if only the old release has got worse; taking the new one out would add to that."""
+        # The WebSockets that end there have begun earlier, so their share means nothing.
+        theirs = [each._replace(dropped=0) for each in theirs]
         past = compare(theirs, [self._past], self.limits.for_past())
         if past.is_worse and self._past.clients and not self._was_failing:
             raise RolloutStopError(
@@ -218,10 +232,18 @@ class ReleaseWatch:
         )
 
 
-def _timed_out(found: str, missing: str, *, is_scarce: bool) -> RolloutStopError:
+def _websockets_of(tally: Tally) -> Tally:
+    """Return only the counts of WebSockets, too few of which begin and end in a short period."""
+    return Tally(websockets=tally.websockets, dropped=tally.dropped)
+
+
+def _timed_out(
+    found: str, missing: str, *, is_scarce: bool, is_blameless: bool
+) -> RolloutStopError:
     if missing:
         return RolloutStopError("unknown", missing)
     if is_scarce:
         advice = "raise --timeout, or lower --min-requests"
-        return BadReleaseError("inconclusive", f"too little traffic: {found}; {advice}")
+        kind = ScarceTrafficError if is_blameless else BadReleaseError
+        return kind("inconclusive", f"too little traffic: {found}; {advice}")
     return BadReleaseError("failed", found)

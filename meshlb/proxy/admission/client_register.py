@@ -177,6 +177,11 @@ class ListenerClients:
         self._counters.tunnel_bytes[f"upstream/{name}"] += up_bytes
         self._counters.tunnel_bytes[f"downstream/{name}"] += down_bytes
 
+    def count_use(self, backend: Backend, figure: str, count: int) -> None:
+        """Add to one of the figures in `ListenerCounters.tunnel_use`."""
+        if count and backend.pool != FORWARD and not backend.is_retired:
+            self._counters.tunnel_use[f"{figure}/{backend.pool}/{backend.name}"] += count
+
     def tunnel_ended(self) -> None:
         """Note that a tunnel of this listener has ended or moved to another process."""
         self.tunnels_open -= 1

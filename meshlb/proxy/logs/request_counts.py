@@ -211,7 +211,12 @@ class RequestCounts:
 
 def forget_outcomes(counters: ListenerCounters, pools: Mapping[PoolName, Pool]) -> None:
     """Drop the outcomes and bytes of pools and backends that are not among `pools` any more."""
-    for counts in (counters.outcomes, counters.brief_tunnels, counters.tunnel_bytes):
+    for counts in (
+        counters.outcomes,
+        counters.brief_tunnels,
+        counters.tunnel_bytes,
+        counters.tunnel_use,
+    ):
         for key in list(counts):
             _, pool, backend, *_ = key.split("/")
             if find_counted(f"{pool}/{backend}", pools) is None:

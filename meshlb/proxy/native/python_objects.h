@@ -58,6 +58,13 @@
     LIMIT(int, BACKEND_ENDED, "tunnel.opening") \
     LIMIT(int, CLIENT_RESET, "tunnel.opening") \
     LIMIT(int, BACKEND_RESET, "tunnel.opening") \
+    LIMIT(int, CLIENT_SENT_CLOSE, "tunnel.opening") \
+    LIMIT(int, BACKEND_SENT_CLOSE, "tunnel.opening") \
+    LIMIT(int, END_JUDGED, "tunnel.opening") \
+    LIMIT(int, CLOSING, "tunnel.opening") \
+    LIMIT(int, CLOSE_FRAME, "tunnel.opening") \
+    LIMIT(int, POLICY_VIOLATION, "tunnel.opening") \
+    LIMIT(int, APPLICATION_CODE_MIN, "tunnel.opening") \
     LIMIT(int, WAS_BRIEF, "tunnel.opening") \
     LIMIT(long, SPLICED_FROM_BYTES, "tunnel.owned_tunnels") \
     LIMIT(long, UNLOGGED_MAX, "tunnel.owned_tunnels") \

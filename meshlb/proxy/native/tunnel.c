@@ -23,6 +23,9 @@ relay_read(FastPath *self, PyObject *end)
     SET(tunnel_end, is_bulky, end, boolean(size >= BULKY_BYTES_MIN));
     if (ADD_INTEGER(tunnel_end, moved_bytes, end, size) < 0)
         return -1;
+    if ((uint8_t)self->in[0] == CLOSE_FRAME &&
+        call_with_bytes(self, end, "_note_close", (Span){self->in, size}) < 0)
+        return -1;
     Span unsent = send_some(peer, (Span){self->in, size});
     return unsent.size && call_with_bytes(self, end, "_pass_on", unsent) < 0 ? -1 : 1;
 }

@@ -36,7 +36,8 @@ def serves(connection: socket.socket, request: bytes) -> None:
     elif b"websocket" in request:
         upgrades(connection, request)
         connection.sendall(b"\x81\x02ok")
-        connection.recv(65_536)
+        while connection.recv(65_536).startswith(b"\x81"):
+            connection.sendall(b"\x81\x02ok")
         connection.sendall(b"\x88\x02\x03\xe8")
     elif b" HTTP/1." in request:
         while request.startswith(b"POST") and not request.endswith(b"END"):
@@ -50,6 +51,12 @@ def upgrades(connection: socket.socket, request: bytes) -> None:
     protocol = ServerProtocol()
     protocol.receive_data(request)
     connection.sendall(protocol.accept(*protocol.events_received()).serialize())
+
+
+def fails_at_first_message(connection: socket.socket, request: bytes) -> None:
+    upgrades(connection, request)
+    connection.recv(65_536)
+    connection.sendall(b"\x88\x02\x03\xf3")
 
 
 def hangs(connection: socket.socket, _: bytes) -> None:

@@ -88,6 +88,12 @@ def websocket(service: "Service", host: str) -> bool:
         return client.recv(GIVES_UP_S) == "ok"
 
 
+def chat(service: "Service", host: str) -> bool:
+    with connect(f"ws://{host}:{service.port}", open_timeout=GIVES_UP_S, proxy=None) as client:
+        client.send("hi")
+        return client.recv(GIVES_UP_S) == client.recv(GIVES_UP_S) == "ok"
+
+
 def rpc(service: "Service", host: str) -> bool:
     with grpc.insecure_channel(f"{host}:{service.port}", [("grpc.enable_http_proxy", 0)]) as link:
         return link.unary_unary("/Echo/Say")(b"ok", timeout=GIVES_UP_S) == b"ok"

@@ -222,6 +222,7 @@ OUTAGES = (
         listener='routes = [{ path = "/pay", pool = "$name" }, { pool = "$name" }]',
     ),
     Web("ws-refused", backend(status(400)), "upgrade|websocket", clients.websocket),
+    Web("ws-first-message", backend(origins.fails_at_first_message), CLOSED, clients.chat),
     Web("ws-dropped", backend(origins.upgrades), CLOSED, clients.websocket),
     Outage(
         "rpc-errors",

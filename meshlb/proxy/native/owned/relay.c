@@ -83,13 +83,39 @@ count_evidence(FastPath *self, Relay *relay)
         return 0;
     relay->is_judged = 1;
     int is_brief = self->now_s - relay->owned.began_at - relay->wait_s < WAITED_S;
-    PyObject *seen = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF); /* It is preallocated. */
+    PyObject *seen = PyLong_FromLong(relay->seen | is_brief * WAS_BRIEF);
+    if (seen == NULL)
+        return -1;
     PyObject *before = PyDict_GetItem(relay->plan->evidence, seen);
     PyObject *times = PyLong_FromLong(before == NULL ? 1 : PyLong_AsLong(before) + 1);
     int result = times == NULL ? -1 : PyDict_SetItem(relay->plan->evidence, seen, times);
     Py_DECREF(seen);
     Py_XDECREF(times);
     return result;
+}
+
+/* Does as `close_frame_in`. */
+static void
+note_close(Relay *relay, int side, const uint8_t *read, ssize_t size)
+{
+    if (!relay->plan->is_websocket || relay->seen & CLOSING || size < 2 ||
+        read[1] != (side == BACKEND_END ? size - 2 : size - 6 + 0x80))
+        return;
+    relay->seen |= side == BACKEND_END ? BACKEND_SENT_CLOSE : CLIENT_SENT_CLOSE;
+    int code = side == BACKEND_END && size >= 4 ? read[2] << 8 | read[3] : 0;
+    if (code == POLICY_VIOLATION || code >= APPLICATION_CODE_MIN)
+        relay->seen |= END_JUDGED;
+}
+
+/* Counts a WebSocket that `is_dropped`, at a FIN or a reset from `side`. */
+static void
+judge_end(Relay *relay, int side)
+{
+    if (!relay->plan->is_websocket || relay->seen & END_JUDGED)
+        return;
+    int was_asked = relay->seen & CLIENT_SENT_CLOSE && !(relay->seen & CLIENT_SENT_LAST);
+    relay->plan->dropped += relay->seen & BACKEND_SENT_CLOSE || (side == BACKEND_END && !was_asked);
+    relay->seen |= END_JUDGED;
 }
 
 /* Returns the fields of a `TunnelHistory`; NULL with an exception. */
@@ -204,6 +230,7 @@ static int
 pass_fin_on(FastPath *self, Relay *relay, int side)
 {
     RelayEnd *from = &relay->ends[side], *to = &relay->ends[!side];
+    judge_end(relay, side);
     if (from->channel && to->channel && records_at(from)->was_cut && !relay->plan->is_websocket &&
         call(self, to->channel, "omit_close_notify", NULL) < 0)
         return -1;
@@ -225,6 +252,7 @@ static int
 pass_reset_on(FastPath *self, Relay *relay, int side)
 {
     int owed_bytes, error = errno;
+    judge_end(relay, side);
     if (relay->ends[!side].has_ended || ioctl(relay->ends[!side].fd, TIOCOUTQ, &owed_bytes) < 0 ||
         owed_bytes) {
         errno = error;
@@ -254,6 +282,13 @@ relay_event(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
     relay->seen |= side == CLIENT_END ? CLIENT_SENT | CLIENT_SENT_LAST : BACKEND_SENT;
     *(side == CLIENT_END ? &plan->up_bytes : &plan->down_bytes) += size;
     from->read_bytes += size;
+    if (side == BACKEND_END && relay->is_judged) {
+        uint8_t second = (uint8_t)(long long)self->now_s;
+        plan->active_s += second != relay->active_second;
+        relay->active_second = second;
+    }
+    if ((uint8_t)self->in[0] == CLOSE_FRAME)
+        note_close(relay, side, (const uint8_t *)self->in, size);
     if (pass_on(self, relay, side, (Span){self->in, size}) < 0)
         return -1;
     int is_bulk = size >= BULKY_BYTES_MIN && from->read_bytes >= SPLICED_FROM_BYTES;

@@ -24,9 +24,10 @@ typedef struct {
     PyObject *attempt;              /* Only while `tcp.c` connects to the backend. */
     RelayEnd ends[2];
     double progress_at, renew_at;
-    float wait_s; /* The time from `began_at` to the start of the tunnel. */
-    uint8_t seen; /* The evidence for its outcome; see `tunnel/opening.py`. */
-    char is_judged, lacks_keep_alive;
+    float wait_s;          /* The time from `began_at` to the start of the tunnel. */
+    uint16_t seen;         /* The evidence for its outcome; see `tunnel/opening.py`. */
+    uint8_t active_second; /* The latest second that `active_s` has, modulo 256. */
+    uint8_t is_judged : 1, lacks_keep_alive : 1;
 } Relay;
 
 extern const OwnedKind RELAY;

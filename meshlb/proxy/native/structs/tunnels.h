@@ -25,6 +25,8 @@ STRUCT(OwnedTunnels);
     F(int, up_bytes) \
     F(int, down_bytes) \
     F(int, connects) \
+    F(int, active_s) \
+    F(int, dropped) \
     F(dict, evidence) \
     F(bytes, address) \
     F(float, connect_s) \

@@ -167,6 +167,60 @@ async def test_a_websocket_is_cut_short_only_if_the_backend_begins_to_close(
         assert rig.tally.brief_tunnels.total() == is_dismissed
 
 
+FRAMES = {
+    "click": b"\x81\x82maskhi",
+    "close": b"\x88\x80mask",
+    "TEXT": b"\x81\x02ok",
+    "CLOSE": b"\x88\x02\x03\xf3",
+    "LOGIN": b"\x88\x02\x11\x31",
+    "BOTH": b"\x81\x02no\x88\x00",
+}
+"""The backend's frames have names in upper case."""
+
+
+@pytest.mark.parametrize("has_objects", [False, True])
+@pytest.mark.parametrize(
+    ("story", "dropped"),
+    [
+        *((it, 1) for it in ("click CLOSE fin", "CLOSE close FIN", "click FIN", "BOTH close FIN")),
+        *((it, 0) for it in ("close CLOSE FIN", "click TEXT fin", "click LOGIN close FIN")),
+    ],
+)
+async def test_a_websocket_is_dropped_if_the_backend_ends_it_unasked(
+    tmp_path, story, dropped, has_objects, unhurried
+):
+    async with scripted(tmp_path) as rig:
+        ends = await tunnel(rig)
+        await trio.sleep(SILENT_S + 2)
+        for each in rig.plane.tunnels if has_objects else ():
+            each.wake()
+        for word in story.split():
+            await trio.sleep(0.01)
+            sender, receiver = reversed(ends) if word.isupper() else ends
+            if word in FRAMES:
+                await sender.say(FRAMES[word])
+                await receiver.hear(FRAMES[word])
+        await sender.close()
+        await receiver.rest()
+        await receiver.close()
+        await eventually(lambda: not rig.plane.tunnels)
+        use = rig.tally.tunnel_use
+        assert (use["websockets/app/s1"], use["dropped/app/s1"]) == (1, dropped)
+
+
+@pytest.mark.parametrize("has_objects", [False, True])
+async def test_a_busy_websocket_counts_about_once_a_second(tmp_path, has_objects, unhurried):
+    async with scripted(tmp_path) as rig:
+        client, backend = await tunnel(rig)
+        for each in rig.plane.tunnels if has_objects else ():
+            each.wake()
+        for _ in range(80):
+            await trio.sleep(0.5)
+            await backend.say(FRAMES["TEXT"])
+            await client.hear(FRAMES["TEXT"])
+        assert 25 <= rig.tally.tunnel_use["active_s/app/s1"] <= 45
+
+
 async def test_failures_are_sampled_and_a_slow_body_is_not_the_backends_time(rig: Rig, unhurried):
     client, backend = await rig.asked()
     await backend.answer(client)

@@ -49,6 +49,9 @@ class Rig:
     def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
         pass
 
+    def count_use(self, backend: Backend, figure: str, count: int) -> None:
+        pass
+
     def tunnel_ended(self) -> None:
         pass
 
