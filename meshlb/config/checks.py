@@ -154,8 +154,8 @@ def _fault_of_sharing(pool: Document, owner: Document) -> str:
         )
     if differing := [source for source in common if forms[source] != other_forms[source]]:
         return (
-            f"expected the same `shared` and `ignore_case` for {min(differing)} in both pools, but"
-            f" this one has {own} and that one has {other}"
+            f"expected the same `shared` and `ignore_case`, or prefixes, for {min(differing)} in"
+            f" both pools, but this one has {own} and that one has {other}"
         )
     if ("discover" in pool) != ("discover" in owner):
         return "expected `discover` in both pools or in neither, so that backends get equal names"
@@ -198,7 +198,10 @@ def _key_source(rule: Document) -> str:
 
 
 def _key_form(rule: Document) -> str:
-    return "".join(f" ({option})" for option in ("shared", "ignore_case") if rule.get(option))
+    options = [option for option in ("shared", "ignore_case") if rule.get(option)]
+    for option, whole in (("ipv4_prefix", 32), ("ipv6_prefix", 128)):
+        options += [f"{option} {rule[option]}"] if rule.get(option, whole) != whole else []
+    return "".join(f" ({option})" for option in options)
 
 
 def _key_forms(pool: Document) -> dict[str, str]:
@@ -441,7 +444,12 @@ def _old_proxies(document: Document) -> Iterator[str]:
             if "key_length" in old:
                 continue
             yield f"{shown}: expected `cookie` or `hash`, or `key_length`"
-        if "hash" in old and "source-ip" not in rules:
+        if old.get("hash_of", "address") != "address" and old.get("hash") != "nginx-consistent":
+            yield f'{shown}.hash_of: only for `hash = "nginx-consistent"`; remove it'
+        if old.get("hash_of") == "key":
+            if all(rule.startswith(("none", "cookie ")) for rule in rules):
+                yield f"{shown}.hash_of: requires a rule in `sticky` that finds this key"
+        elif "hash" in old and not any(rule.startswith("source-ip") for rule in rules):
             yield f'{shown}.hash: requires `{{ by = "source-ip" }}` in `sticky`'
         if name is not None and old.get("part") in ("prefix", "suffix"):
             if f"app-cookie {name}" not in rules:
@@ -471,6 +479,9 @@ def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> I
     by, shown = rule.get("by"), paths.show(place)
     if "regex" in rule and by not in ("url-path", "header", "query"):
         yield f'{shown}.regex: only for `by = "url-path"`, "header" or "query"; remove it'
+    for option in ("ipv4_prefix", "ipv6_prefix"):
+        if option in rule and by != "source-ip":
+            yield f'{shown}.{option}: only for `by = "source-ip"`; remove it'
     if rule.get("ignore_case") and by in ("cookie", "source-ip", "certificate"):
         yield f'{shown}.ignore_case: has no effect with `by = "{by}"`; remove it'
     if any(

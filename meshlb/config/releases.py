@@ -15,13 +15,18 @@ from meshlb.config.loader import read_token
 
 _SINCE_0_5_1: Final = (
     "pool.*.health.drain_status",
+    "pool.*.old_proxy.hash_of",
+    "pool.*.old_proxy.server.*.address",
     "pool.*.sticky.*.ignore_case",
+    "pool.*.sticky.*.ipv4_prefix",
+    "pool.*.sticky.*.ipv6_prefix",
     "pool.*.sticky.*.regex",
     "pool.*.sticky.*.shared",
 )
 
 _VALUES_SINCE_0_5_1: Final = (
     ("pool.*.balance", "least-sessions"),
+    ("pool.*.old_proxy.hash", "nginx-consistent"),
     ("pool.*.sticky.*.by", "url-path"),
 )
 

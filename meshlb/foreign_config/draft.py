@@ -328,7 +328,7 @@ class Draft:
 
     def _finish_old_hash(self, pool: PoolDraft) -> None:
         """Let `old_proxy` hash IPv4 addresses in the form that the pool's listeners gave them."""
-        if "hash" not in (old := pool.options.get("old_proxy", {})):
+        if "hash" not in (old := pool.options.get("old_proxy", {})) or old.get("hash_of") == "key":
             return
         forms = {
             each.bind in self.mapped
@@ -339,6 +339,9 @@ class Draft:
             in (each.options.get("pool"), *(r.options.get("pool") for r in each.routes))
         }
         old["mapped_ipv4"] = forms == {True}
+        if old["mapped_ipv4"] and old["hash"] == "nginx":
+            for rule in pool.options.get("sticky", ()):
+                rule.pop("ipv4_prefix", None)  # `ip_hash` takes all bytes of a mapped address.
         if len(forms) > 1:
             instead = (
                 "IPv4 clients of IPv6 sockets get another backend; see `old_proxy.mapped_ipv4`"

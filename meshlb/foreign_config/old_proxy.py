@@ -45,6 +45,8 @@ def list_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
     for row, server in zip(listed, servers, strict=True):
         if "cookie" in old and server.get("cookie") not in (None, "", row["name"]):
             row["cookie"] = server["cookie"]
+        if old.get("hash") == "nginx-consistent" and server.get("spelled") != server.get("address"):
+            row["address"] = server["spelled"]
     if old and listed != [{"name": row.options["name"]} for row in pool.backends]:
         for row, server in zip(listed, servers, strict=True):
             if "hash" in old:

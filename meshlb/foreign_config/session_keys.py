@@ -51,6 +51,7 @@ class ForeignKey:
         is_decoded: percent-encoding makes no difference.
         is_altered: the text differs from that in the request, so its parts cannot be found there.
         note: the advice on what a rule does differently.
+        prefixes: the bits that are kept of an IPv4 address, and perhaps of an IPv6 address.
     """
 
     by: str
@@ -60,6 +61,7 @@ class ForeignKey:
     is_decoded: bool = False
     is_altered: bool = False
     note: str = ""
+    prefixes: tuple[int, ...] = ()
 
     @property
     def is_host(self) -> bool:
@@ -121,6 +123,7 @@ class ForeignKey:
     def rule(self, ttl: float | str) -> Options:
         """Return the sticky rule, without `shared`."""
         given = {"name": self.name, "regex": self.regex, "ignore_case": self.ignore_case}
+        given |= zip(("ipv4_prefix", "ipv6_prefix"), self.prefixes, strict=False)
         return {"by": self.by, **{key: value for key, value in given.items() if value}, "ttl": ttl}
 
 

@@ -62,7 +62,8 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
     own, theirs = _machines(pool), _machines(owner)
     others = {row.options["name"] for row in pool.backends} - {each["name"] for each in own}
     keys = {*_keys(pool)} & {*_keys(owner)}
-    is_only_hashed = keys == {("source-ip", "")} and not pool.tables & owner.tables
+    hashes_key = pool.options.get("old_proxy", {}).get("hash_of") == "key"
+    is_only_hashed = (hashes_key or keys == {("source-ip", "")}) and not pool.tables & owner.tables
     if (
         not keys
         or _compare_keys_differently(pool, owner)
@@ -85,7 +86,10 @@ def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
 
 def _compare_keys_differently(pool: PoolDraft, other: PoolDraft) -> bool:
     return any(
-        source_of(one) == source_of(two) and one.keys() & KEY_FORM != two.keys() & KEY_FORM
+        source_of(one) == source_of(two)
+        and any(
+            one.get(each) != two.get(each) for each in (*KEY_FORM, "ipv4_prefix", "ipv6_prefix")
+        )
         for one in pool.options["sticky"]
         for two in other.options["sticky"]
     )
@@ -121,6 +125,10 @@ def _old_hash(pool: PoolDraft) -> list[object]:
     backups = {each["name"] for each in backends if each.get("backup")}
     servers = [each for each in old.get("server", backends) if each["name"] not in backups]
     weights = [each.get("weight", 1) for each in servers]
+    if old["hash"] == "nginx-consistent":
+        addresses = {each["name"]: _address(each) for each in backends}
+        spelled = [each.get("address", addresses.get(each["name"])) for each in servers]
+        return [old.get("mapped_ipv4"), old.get("hash_of"), {*zip(spelled, weights, strict=True)}]
     unit = math.gcd(*weights) if old["hash"] == "haproxy" and any(weights) else 1
     places = [hosts.get(each["name"]) for each in servers]
     return [old["mapped_ipv4"], places, [weight // unit for weight in weights]]

@@ -453,6 +453,7 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             shared_before=sum(each.shared for each in settings.sticky[:number]),
             regex=s.regex,
             ignores_case=s.ignore_case,
+            prefixes=s.prefixes,
             persistent=s.persistent,
             same_site=s.same_site,
             partitioned=s.partitioned,
@@ -473,10 +474,17 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
 def _old_servers(settings: PoolSettings) -> list[OldServer]:
     assert settings.old_proxy is not None
     backups = {each.name for each in settings.backends if each.backup}
-    listed = [(each.name, each.cookie, each.weight) for each in settings.old_proxy.servers]
+    addresses = {each.name: str(each.address) for each in settings.backends}
+    listed = [(s.name, s.cookie, s.weight, s.address) for s in settings.old_proxy.servers]
+    listed = listed or [(b.name, None, b.weight, None) for b in settings.backends]
     return [
-        OldServer(name, (cookie or name).encode(), 0 if name in backups else weight)
-        for name, cookie, weight in listed or [(b.name, None, b.weight) for b in settings.backends]
+        OldServer(
+            name,
+            (cookie or name).encode(),
+            0 if name in backups else weight,
+            address or addresses.get(name, ""),
+        )
+        for name, cookie, weight, address in listed
     ]
 
 
@@ -492,7 +500,7 @@ def _old_cookie(settings: PoolSettings) -> OldCookie | None:
 def _old_hash(settings: PoolSettings) -> OldHash | None:
     if (old := settings.old_proxy) is None or old.hash is None:
         return None
-    return OldHash(old.hash, _old_servers(settings), maps_ipv4=old.mapped_ipv4)
+    return OldHash(old.hash, _old_servers(settings), maps_ipv4=old.mapped_ipv4, hash_of=old.hash_of)
 
 
 def _sealer(pool: PoolName, cookie: KeyRule | None, context: PoolContext) -> CookieSealer | None:

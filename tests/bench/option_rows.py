@@ -362,6 +362,7 @@ POOL_ROWS = {
         )
         for part in ("prefix", "suffix")
     },
+    "sticky-network": Row(sticky='{ by = "source-ip", ipv4_prefix = 24, ipv6_prefix = 64 }'),
     "sticky-source-ip": Row(sticky='{ by = "source-ip" }'),
     "sticky-header": Row(sticky='{ by = "header", name = "X-Session" }', load=MANY),
     "sticky-query": Row(
@@ -474,6 +475,7 @@ NOT_MEASURED = {
     "These affect only the text of a new cookie": ("pool.sticky.same_site",),
     "These affect only a session's first request": (
         *("pool.old_proxy.hash", "pool.old_proxy.mapped_ipv4", "pool.old_proxy.server"),
+        "pool.old_proxy.hash_of",
         *("pool.old_proxy.set_cookie", "pool.old_proxy.attributes", "pool.old_proxy.key_length"),
     ),
     "These only change the name under which keys are hashed": ("pool.sessions_of",),

@@ -33,7 +33,7 @@ class Shop(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         name, logins = self.server.name, self.server.logins
         self.send_response(200)
-        if self.path == "/login":
+        if self.path.startswith("/login"):
             logins.add(login := f"ID={secrets.token_hex(8)}.{name}")
             self.send_header("Set-Cookie", f"{login}; Path=/")
             self.send_header("Set-Cookie", "NODE=any; Path=/")
@@ -183,6 +183,57 @@ def test_addresses_get_the_servers_of_ip_hash(
                 location / {{ proxy_pass http://u{port}; }} }}\n"""
     start([nginx_with(text, "old", tmp_path, port)])
     compare_hashes(start_imported(tmp_path / "old" / "nginx.conf", start_mesh)[1])
+
+
+def test_users_stay_logged_in_from_nginxs_consistent_hash_and_back(
+    shops: dict[str, str], start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    gone, text = f"127.0.0.1:{free_port()}", ""
+    keys = ("$remote_addr", "$binary_remote_addr", "$arg_room")
+    for key, weights, other in zip(keys, WEIGHTS, ("backup", "down", "weight=30"), strict=True):
+        servers = [
+            f"server {at} weight={n};" for at, n in zip(shops.values(), weights, strict=True)
+        ]
+        servers[0] = servers[0].replace(":", ":0")  # The ring depends on the spelling.
+        port = free_port()
+        text += f"""upstream u{port} {{
+                {" ".join(servers)} server {gone} {other}; hash {key} consistent; }}
+            server {{ listen 127.0.0.1:{port} proxy_protocol;
+                set_real_ip_from 127.0.0.1; real_ip_header proxy_protocol;
+                location / {{ proxy_pass http://u{port}; }} }}\n"""
+    start([nginx_with(text, "old", tmp_path, port)])
+    chance = random.Random(1)
+    for old, new in start_imported(tmp_path / "old" / "nginx.conf", start_mesh)[1].items():
+        users: dict[str, dict[str, str]] = {}
+        for here, there, newcomers in ((old, new, 90), (new, old, 30)):
+            for size in (4, 16) * (newcomers // 2):
+                at = str(ip_address(chance.randbytes(size)))
+                click(here, users.setdefault(at, {}), f"/login?room=%41{at}", client=at)
+            pages = {click(there, jar, f"/?room=%41{at}", client=at) for at, jar in users.items()}
+            assert len(pages) > 1
+            assert pages <= {"s1 in", "s2 in", "s3 in"}
+
+
+def test_a_cluster_follows_a_replaced_cookie_and_warns_of_unknown_names(
+    shops: dict[str, str], start_mesh: StartMesh
+) -> None:
+    backends = ", ".join(f'{{ name = "{name}", address = "{at}" }}' for name, at in shops.items())
+    tables = Tables(
+        '[[listener]]\nname = "web"\nbind = "0.0.0.0:80"\npool = "app"\n[pool.app]\n'
+        'sticky = [{ by = "cookie" }]\nhealth.timeout = "1m"\n'
+        f'old_proxy = {{ cookie = "SRV" }}\nbackend = [{backends}]\n'
+    )
+    mesh, jar = start_mesh(tables=tables.tables, size=2, workers=1), {}
+    port = tables.ports(mesh, 80)[0]
+    for name in shops:  # The other node reaches the former backend, which must not prevent this.
+        jar["SRV"] = name
+        assert click(port, jar) == click(port, jar) == f"{name} out"
+
+    def is_warned() -> bool:
+        click(port, {"SRV": "web1", "ID": secrets.token_hex(8)})
+        return "SRV names no backend" in str(mesh.nodes[0].ask("/v1/findings")[1])
+
+    wait_until(is_warned, "a finding names the cookie")
 
 
 def start_node(shops: dict[str, str], start_mesh: StartMesh, ttl: str) -> tuple[Node, int]:

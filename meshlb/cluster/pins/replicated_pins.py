@@ -190,7 +190,7 @@ class ReplicatedPins(Machine[Effect]):
             proposal = self._use_pins_in_memory(proposal)
         if proposal.is_unproven and room.is_crowded and self._store.get(proposal.key) is None:
             proposal = replace(proposal, ttl_s=min(proposal.ttl_s, TRIAL_S))
-        if proposal.moved_from and proposal.key not in self._moving:
+        if proposal.is_failover and proposal.key not in self._moving:
             pin = self.claims.replica.look_up(proposal.key, now)
             if pin is not None and pin.backend == proposal.moved_from:
                 self._moving.add(proposal.key)

@@ -73,7 +73,7 @@ class MemberTable:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
         if proposal.is_shared:
             self.claim_shared(proposal, on_done)
-        elif proposal.moved_from and self.look_up(proposal.key, self._now()) is not None:
+        elif proposal.is_failover and self.look_up(proposal.key, self._now()) is not None:
             then = partial(self._move, proposal, on_done)
             self.check_move(proposal.pool, proposal.moved_from, then)
         else:
@@ -92,6 +92,7 @@ class MemberTable:
         """Put a claim to the cluster, unless the strict mode refuses it."""
         if proposal.moved_from:
             why = self.why_unusable(proposal.pool, proposal.moved_from)
+            why = why if proposal.is_failover else "the old proxy has moved the session"
             self._pins.history.moving(proposal.key, proposal.moved_from_epoch, why)
         if not self.is_strict:
             self._pins.claim_soon(proposal, on_done)

@@ -118,6 +118,14 @@ class StickySettings(Table):
     """Treat keys that differ only in letter case as one key; `regex` then ignores case too. Not for
     `cookie`, `source-ip` and `certificate`."""
 
+    ipv4_prefix: Annotated[int, whole(1, 32)] = 32
+    """How many leading bits of an IPv4 address are the key. With 24, all clients of a /24 network
+    have one backend, as with nginx's `ip_hash`, so a user may change addresses within it. A change
+    begins new sessions. Only for `by = "source-ip"`."""
+
+    ipv6_prefix: Annotated[int, whole(1, 128)] = 128
+    """The same for IPv6. With 64, a device keeps its backend when its temporary address changes."""
+
     ttl_s: Annotated[float, duration("1s", "7d")] = Field(default=1_200.0, alias="ttl")
     """How long a pin is kept after its last use. Choose at least the application's own timeout for
     idle sessions."""
@@ -175,6 +183,12 @@ class StickySettings(Table):
         return RECORDED_AS[self.source][0] if self.source in RECORDED_AS else KeySource(self.source)
 
     @property
+    def prefixes(self) -> tuple[int, int] | None:
+        """The prefix lengths for IPv4 and IPv6; None if whole addresses are the keys."""
+        lengths = self.ipv4_prefix, self.ipv6_prefix
+        return None if lengths == (32, 128) else lengths
+
+    @property
     def key_name(self) -> str:
         """The name to look for; empty for a source that has none."""
         if self.source in RECORDED_AS:
@@ -196,6 +210,7 @@ _SERVER_IN_COOKIE = public_text(
     r"[!-:<-{}]{1,128}",
     "1 to 128 printable ASCII characters without spaces, semicolons, bars and `~`",
 )
+_OLD_ADDRESS = public_text(r"[ -~]{1,300}", "an address as in nginx's file, such as app1:3000")
 _ATTRIBUTES = public_text(r"[!-~]([ -~]{0,510}[!-~])?", "attributes such as `Path=/; HttpOnly`")
 
 
@@ -215,6 +230,9 @@ class OldServerSettings(Table):
     weight: Annotated[int, whole(1, WEIGHT_MAX)] = 1
     """The server's weight in the `hash`."""
 
+    address: Annotated[str, _OLD_ADDRESS] | None = unset("the backend's `address`")
+    """The address exactly as in nginx's `server` line, for `hash = "nginx-consistent"`."""
+
 
 class OldProxySettings(Table):
     """How the proxy that meshlb replaces finds a client's backend.
@@ -224,8 +242,8 @@ class OldProxySettings(Table):
 
     Drain a backend at both proxies: here the old cookie reaches it for one more `ttl`. A hash
     agrees only while both have the same servers, order, weights and health. In a split, the weights
-    choose the pool first. Pools with `sessions_of` each need this table. Consistent hashes, hashes
-    of other keys, and dynamic cookies of servers with host names are not followed.
+    choose the pool first. Pools with `sessions_of` each need this table. Hashes that `hash` does
+    not list, and dynamic cookies of servers with host names are not followed.
     """
 
     cookie: Annotated[str, _COOKIE_NAME] | None = None
@@ -249,10 +267,14 @@ class OldProxySettings(Table):
     attributes: Annotated[str, _ATTRIBUTES] = "Path=/"
     """The attributes with which the old proxy sets a whole cookie."""
 
-    hash: Literal["nginx", "haproxy"] | None = None
-    """The hash of the client's address that chooses in place of `balance`, zones and `slow_start`:
-    nginx's `ip_hash`, or HAProxy's `balance source` with its default `hash-type`. It needs a
-    `source-ip` rule."""
+    hash: Literal["nginx", "nginx-consistent", "haproxy"] | None = None
+    """The hash that chooses in place of `balance`, zones and `slow_start`: nginx's `ip_hash`, its
+    `hash … consistent`, or HAProxy's `balance source` with its default `hash-type`. A hash of the
+    address needs a `source-ip` rule; for `ip_hash`, give that `ipv4_prefix = 24`."""
+
+    hash_of: Literal["address", "binary-address", "key"] = "address"
+    """What `"nginx-consistent"` hashes: `$remote_addr`, `$binary_remote_addr`, or the key that a
+    sticky rule finds, as for `$arg_room`, `$http_x_user` or `$cookie_id`."""
 
     mapped_ipv4: Annotated[bool, FLAG] = False
     """Hash IPv4 addresses as `::ffff:192.0.2.1`. The old proxy does so if it accepts them on an

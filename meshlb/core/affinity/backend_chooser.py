@@ -712,7 +712,7 @@ class BackendChooser(Generic[B]):
             old = self._named(rule, request, now, session.value)
             old = old or self._by_cut_key(session, request, now)
             if old is None and self._old_hash is not None:
-                old = self._old_hash.find(client, self._backends)
+                old = self._old_hash.find(client, _as_sent(session, request), self._backends)
             if old is not None and old.is_sticky:
                 return self._adopt(rule, session.key, old, request)
             preferred = None
@@ -779,6 +779,16 @@ class BackendChooser(Generic[B]):
                 if is_over(rule, cookie, now) and (named := self._named(rule, request, now)):
                     return self._adopt(rule, cookie.key, named, request)
                 return self._begin_again(rule, cookie, now)
+        old = self.old_cookie
+        if old is not None and request is not None and old.was_replaced(request, cookie.backend):
+            # Both cookies are set together, so the old proxy has moved the client since.
+            named = self._named(rule, request, now)
+            if named is not None and named.name != pin.backend and not named.drained_at:
+                move = self._propose(
+                    rule, cookie.key, named.name, moved_from=pin.backend, epoch=pin.epoch
+                )
+                move = replace(move, by_hash=ANY_IF_UNPINNED)
+                return Decision(None, rule, cookie.key, None, move, client_cookie=cookie)
         decision = self._follow(rule, cookie.key, pin, now, cookie, moves=moves)
         decision.client_cookie = cookie
         if (
@@ -786,7 +796,7 @@ class BackendChooser(Generic[B]):
             or pin.backend != cookie.backend
             or now > cookie.refreshed_at + rule.reseal_s
             or cookie.sealed_by_older_key
-            or (self.old_cookie and request and self.old_cookie.is_stale(request, pin.backend))
+            or (old and request and old.is_stale(request, pin.backend))
         ) and decision.backend is not None:
             self._set_cookie(decision, now)
         return decision
@@ -1006,6 +1016,12 @@ class BackendChooser(Generic[B]):
     def first(self) -> tuple[int, bool]:
         """The precedence of the backends where new sessions start unless they are full."""
         return _first_of(b for b in self._backends.values() if b.takes_new)
+
+
+def _as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
+    """Return the key of `session` as the client has spelled it, unless it is a part of a text."""
+    rule = session.rule
+    return (request and not rule.regex and rule.source.find(rule, request)) or session.value
 
 
 def _is_name_taken(

@@ -1,7 +1,7 @@
 """Finds the backend at which another proxy has a client, by that proxy's cookie or address hash.
 
 Owns the forms of the cookie, the hashes of nginx and HAProxy, and which backends a client may reach
-through them. Must not know pins: `backend_chooser` asks only for sessions that have none.
+through them. Must not know pins: `backend_chooser` decides when a pin outranks them.
 
 A node that cannot reach the named backend pins the session to another one. Only a whole cookie
 tells the old proxy that a session has moved. It also reaches backends, and outlasts `ttl` and
@@ -13,27 +13,33 @@ docs/stickiness.md describes it for users.
 import math
 import re
 import struct
-from bisect import bisect
-from collections.abc import Mapping, Sequence
+from array import array
+from bisect import bisect, bisect_left
+from collections.abc import Container, Mapping, Sequence
 from functools import lru_cache, reduce
 from itertools import accumulate
 from operator import xor
 from typing import Final, NamedTuple, TypeVar
+from zlib import crc32
 
 from meshlb.core.balancing import Routable
 from meshlb.core.protocols.http.forwarded import parse_address
-from meshlb.core.protocols.http.request import RequestHead, find_cookie
+from meshlb.core.protocols.http.request import RequestHead, find_cookie, find_further_cookies
 from meshlb.model import BackendName
 
 B = TypeVar("B", bound=Routable)
 
 NGINX_TRIES: Final = 21
-"""How often `ip_hash` hashes again to find a server that is up, before it takes turns instead."""
+"""How often nginx tries to find a server that is up, before it takes turns instead."""
+
+POINTS_PER_WEIGHT: Final = 160
+"""The points that a server of weight 1 has on the ring of nginx's consistent hash."""
 
 SERVER_MAPS_MAX: Final = 64
-"""The most maps of HAProxy that are remembered; a pool needs one at a time."""
+"""The most maps of HAProxy, and rings of nginx, that are remembered; a pool needs one at a time."""
 
 _MAPPED_IPV4: Final = bytes(10) + b"\xff\xff"
+_SEPARATORS: Final = {"prefix": b"~", "suffix": b"."}
 _cookie_values = re.compile(rb"(?im)(?<=^cookie:)[^\r\n]*+")
 
 
@@ -44,6 +50,8 @@ class OldServer(NamedTuple):
     cookie: bytes
     weight: int
     """The weight in the hash; 0 for a backup."""
+    address: str = ""
+    """The address as nginx's file spells it."""
 
 
 class OldCookie:
@@ -98,6 +106,19 @@ class OldCookie:
             return False
         return backend not in self._names_in(self.value_in(request))
 
+    def was_replaced(self, request: RequestHead, backend: BackendName) -> bool:
+        """Return whether the client no longer has the cookie that it got for `backend`."""
+        return self.is_stale(request, backend) and not any(
+            backend in self._names_in(value)
+            for value in find_further_cookies(request.cookies, self.name)
+        )
+
+    def names_none_of(self, backends: Container[BackendName], request: RequestHead) -> bool:
+        """Return whether the request's cookie names a server, but none of `backends`."""
+        value, separator = self.value_in(request), _SEPARATORS.get(self.part, b"")
+        is_known = any(name in backends for name in self._names_in(value))
+        return bool(value) and separator in value and not is_known
+
     def line_for(self, backend: BackendName) -> bytes:
         """Return the line that inserts the cookie; empty if it is not inserted."""
         if not self.is_inserted or backend not in self._values:
@@ -127,24 +148,68 @@ def without_prefix(lines: bytes, name: bytes) -> bytes:
 
 
 class OldHash:
-    """The hash by which nginx or HAProxy distributes addresses; see `OldProxySettings`."""
+    """The hash by which nginx or HAProxy distributes clients; see `OldProxySettings`."""
 
-    def __init__(self, proxy: str, servers: Sequence[OldServer], *, maps_ipv4: bool) -> None:
+    def __init__(
+        self, proxy: str, servers: Sequence[OldServer], *, maps_ipv4: bool, hash_of: str
+    ) -> None:
         self._choose = _as_nginx if proxy == "nginx" else _as_haproxy
         self._servers = [server for server in servers if server.weight]
         self._before_ipv4 = _MAPPED_IPV4 if maps_ipv4 else b""
+        self._ring = _ring_of(tuple(self._servers)) if proxy == "nginx-consistent" else None
+        self._hash_of = hash_of
 
-    def find(self, client: bytes, backends: Mapping[BackendName, B]) -> B | None:
-        """Return the old proxy's choice for the address `client`, if that takes new sessions.
+    def find(self, client: bytes, key: bytes, backends: Mapping[BackendName, B]) -> B | None:
+        """Return the old proxy's choice for an address or session key, if that takes new sessions.
 
         The old proxy sees which servers are down, but knows nothing of drains and maintenance here.
         """
         up = {s.name for s in self._servers if s.name in backends and backends[s.name].healthy}
-        if not up or (address := parse_address(client)) is None:
+        if not up or not (hashed := key if self._hash_of == "key" else self._address_of(client)):
             return None
-        packed = self._before_ipv4 + address.packed if address.version == 4 else address.packed
-        name = self._choose(packed, self._servers, up)
+        name = (
+            self._ring.find(hashed, up) if self._ring else self._choose(hashed, self._servers, up)
+        )
         return backends[name] if name is not None and backends[name].takes_new else None
+
+    def _address_of(self, client: bytes) -> bytes:
+        """Return the address in the form that the old proxy hashes; empty if it is not one."""
+        if (address := parse_address(client)) is None:
+            return b""
+        before = self._before_ipv4 if address.version == 4 else b""
+        if self._ring and self._hash_of == "address":
+            return (b"::ffff:" if before else b"") + str(address).encode()
+        return before + address.packed
+
+
+class _NginxRing:
+    """The ring of `hash … consistent`: a key belongs to the next point whose server is up.
+
+    Each point of a server is the CRC-32 of its host, its port and its previous point.
+    """
+
+    def __init__(self, servers: tuple[OldServer, ...]) -> None:
+        owners: dict[int, BackendName] = {}
+        for server in filter(lambda server: server.address, servers):
+            host, colon, port = server.address.rpartition(":")
+            if server.address.lower().startswith("unix:"):
+                host, port = server.address[len("unix:") :], ""
+            elif not (colon and port.isdigit()):
+                host, port = server.address, ""
+            seed, point = crc32(f"{host}\0{port}".encode()), 0
+            for _ in range(server.weight * POINTS_PER_WEIGHT):
+                point = crc32(point.to_bytes(4, "little"), seed)
+                owners.setdefault(point, server.name)
+        self._points = array("I", sorted(owners))
+        self._names = tuple(owners[point] for point in self._points)
+
+    def find(self, key: bytes, up: set[BackendName]) -> BackendName | None:
+        first = bisect_left(self._points, crc32(key))
+        tried = (self._names[first : first + NGINX_TRIES] + self._names[:NGINX_TRIES])[:NGINX_TRIES]
+        return next((name for name in tried if name in up), None)
+
+
+_ring_of = lru_cache(SERVER_MAPS_MAX)(_NginxRing)
 
 
 def _as_nginx(

@@ -5,6 +5,7 @@ A low share of known sessions proves nothing, because crawlers have none. Eviden
 - a cookie that one backend has set reaches another one, because no rule has recognised it;
 - browsers repeatedly get a rule's cookie in a form that they do not send back;
 - clients at several addresses keep coming, and no session is ever recognised;
+- clients bring a cookie of the old proxy that names no backend;
 - a proxy that is not trusted brings many clients under its one address.
 
 Each session or address is one witness, however many requests it sends. Must not know the words of
@@ -109,6 +110,10 @@ class RuleCheck:
         self.sampled_at = now = sample.at
         if sample.relayed_for:
             self._testify(sample, sample.relayed_for, RuleFault(RuleFlaw.SHARED_ADDRESS))
+        elif sample.stray_cookie:
+            # The client's next request has a known session, which must not replace this witness.
+            witness = hash((sample.address, sample.sent))
+            self._testify(sample, witness, RuleFault(RuleFlaw.UNKNOWN_SERVER, sample.stray_cookie))
         elif sample.by in self._of_rooms:
             self._known_since += sample.is_known
             return

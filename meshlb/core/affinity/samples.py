@@ -53,6 +53,7 @@ class RuleFlaw(enum.StrEnum):
     NEEDS_SECURE = "needs_secure"
     WRONG_DOMAIN = "wrong_domain"
     WRONG_PATH = "wrong_path"
+    UNKNOWN_SERVER = "unknown_server"
 
 
 class SessionCookie(NamedTuple):
@@ -101,6 +102,8 @@ class SessionSample(NamedTuple):
     sent: tuple[int, ...]
     given: tuple[SessionCookie, ...]
     key_cookie: KeyCookie | None
+    stray_cookie: str = ""
+    """The name of the old proxy's cookie, if its value stands for no backend."""
 
 
 class SampledExchange(NamedTuple):

@@ -19,6 +19,7 @@ from urllib.parse import unquote_to_bytes
 
 from meshlb.core.affinity.key_form import KeyForm, decode_parameter, decode_path
 from meshlb.core.pins.pin import touch_interval_s
+from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
 from meshlb.core.protocols.http.set_cookie import SetCookie, kept_cookies, parse_cookie_date
 from meshlb.core.protocols.tls.client_identity import identity_of
@@ -132,6 +133,8 @@ class KeyRule:
     """The expression that finds the key within the text that the rule reads."""
     ignores_case: bool = False
     """Whether keys that differ only in letter case are the same."""
+    prefixes: tuple[int, int] | None = None
+    """The leading bits of an IPv4 and of an IPv6 address that are the key; None for all."""
     form: KeyForm = field(init=False, repr=False, compare=False)
     shared_before: int = 0
     """How many rules with shared keys come before this one, and so may take its clients."""
@@ -168,6 +171,7 @@ class KeyRule:
         object.__setattr__(self, "token", token)
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
         label = f"{self.by} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
+        label += "" if self.prefixes is None else f"{self.prefixes}"
         object.__setattr__(self, "label", f"{label}{self.shared_before} {self.regex or ''}")
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)
         object.__setattr__(self, "source", source)
@@ -189,12 +193,22 @@ def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes 
         The value; None if it is missing or empty.
     """
     if rule.by is KeySource.SOURCE_IP:
-        return client or None
+        return (client if rule.prefixes is None else _network_of(client, rule.prefixes)) or None
     if rule.is_by_certificate:
         return identity_of(client).fingerprint or None
     if request is None or not (text := rule.source.find(rule, request)):
         return None
     return text if rule.form.is_verbatim else rule.form.key_in(text) or None
+
+
+def _network_of(client: bytes, prefixes: tuple[int, int]) -> bytes:
+    """Return the network of an address, as in `192.0.2.0/24`; a whole address keeps its form."""
+    if (address := parse_address(client)) is None:
+        return client
+    length = prefixes[address.version == 6]
+    if not (host_bits := address.max_prefixlen - length):
+        return client
+    return f"{type(address)(int(address) >> host_bits << host_bits)}/{length}".encode()
 
 
 def cookies_given(lines: bytes, now: float) -> list[SetCookie]:

@@ -158,7 +158,8 @@ class SessionFinder:
             elif rule.by is _APP_COOKIE:
                 sessions.append(self._among_cookies(session, [], now))
             elif rule.by is KeySource.SOURCE_IP and (address := parse_address(text)) is not None:
-                sessions.append(self._of_value(rule, str(address).encode(), now))
+                value = extract(rule, None, str(address).encode()) or text
+                sessions.append(self._of_value(rule, value, now))
             elif rule.is_by_url_path and may_be_target and text[:1] == b"/" and session.pin is None:
                 value = rule.form.key_in(text.partition(b"?")[0])
                 sessions.append(self._of_value(rule, value, now) if value else session)

@@ -122,6 +122,11 @@ class Proposal:
     is_shared: bool = False
     """Whether many clients have the key, and must stay at one backend. Peers are not told."""
 
+    @property
+    def is_failover(self) -> bool:
+        """Whether the key leaves an unusable backend, and does not just follow an old proxy."""
+        return bool(self.moved_from) and self.by_hash != ANY_IF_UNPINNED
+
     def rejects(self, pin: Pin) -> bool:
         """Return whether `pin` is the one that the claimer wants to leave, or an older one."""
         return rejects(self.moved_from, self.moved_from_epoch, pin)

@@ -7,6 +7,7 @@ variables. Must not know what a key is used for.
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from ipaddress import ip_network
 from typing import Final
 
 from meshlb.foreign_config.haproxy.conditions import acls_of
@@ -169,10 +170,22 @@ def _fetched(call: Sequence[str], stored: Stored) -> Keys:
     return [UNKNOWN]
 
 
+def _prefixes(masks: Sequence[str]) -> tuple[int, ...]:
+    """Return the lengths of the masks for IPv4 and IPv6; nothing if a rule cannot have them."""
+    try:
+        pairs = zip(("0.0.0.0", "::"), masks, strict=False)
+        lengths = tuple(ip_network(f"{base}/{mask}").prefixlen for base, mask in pairs)
+    except ValueError:
+        return ()
+    return lengths if all(lengths) else ()
+
+
 def _converted(key: ForeignKey, call: Sequence[str]) -> Keys:
     match call:
         case (name, *_) if _KEEPS_KEYS_APART.match(name):
             return [replace(key, is_altered=True)]
+        case ("ipmask", *masks) if key == _ADDRESS and (prefixes := _prefixes(masks)):
+            return [replace(key, prefixes=prefixes)]
         case _ if key.by == "source-ip":
             return [key.noting(f"{NOT_STICKY}meshlb treats each address as one client")]
         case ("lower" | "upper",):

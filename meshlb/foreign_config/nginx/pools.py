@@ -52,6 +52,7 @@ _SECONDS: Final = {
     "M": 2_592_000.0,
     "y": 31_536_000.0,
 }
+_is_sent_key = re.compile(r"\$(arg|cookie|http)_\w+").fullmatch
 _is_literal = re.compile(r"[\d.]+:\d+|\[.*|unix:.*").fullmatch
 
 
@@ -95,8 +96,8 @@ def _follow_nginx(
 ) -> None:
     """Write the pool's `old_proxy`, or a note that clients change their backends."""
     for method in upstream.block or () if rules else ():
-        if method.name == "ip_hash":
-            pool.options.setdefault("old_proxy", {})["hash"] = "nginx"
+        if old_hash := _old_hash(method, rules):
+            pool.options.setdefault("old_proxy", {}).update(old_hash)
             for row in pool.backends:
                 if not _is_literal(row.options["address"]):
                     notes.add(row.place, f"server {row.options['address']}", SEVERAL_ADDRESSES)
@@ -111,6 +112,21 @@ def _follow_nginx(
         elif method.name in ("hash", "sticky") and servers[1:]:
             notes.about(method, NOT_KEPT)
     list_servers(pool, servers)
+
+
+def _old_hash(method: Directive, rules: list[Options]) -> Options:
+    """Return the options of `old_proxy` that follow a hash; nothing if none can."""
+    match (method.name, *method.words):
+        case ("ip_hash",):
+            return {"hash": "nginx"}
+        case ("hash", "$remote_addr", "consistent"):
+            return {"hash": "nginx-consistent"}
+        case ("hash", "$binary_remote_addr", "consistent"):
+            return {"hash": "nginx-consistent", "hash_of": "binary-address"}
+        case ("hash", key, "consistent") if _is_sent_key(key) and len(rules) == 1:
+            if fits("pool.*.sticky.*.name", rules[0].get("name", "")):
+                return {"hash": "nginx-consistent", "hash_of": "key"}
+    return {}
 
 
 def add_address(draft: Draft, place: SourceLine, text: str, port: int) -> PoolDraft | None:
@@ -158,7 +174,7 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
         pool.options.setdefault("queue_timeout", 0.0)
     digest = hashlib.md5(str(address).encode(), usedforsecurity=False).hexdigest()
     cookie = given.get("route", digest if _is_literal(str(address)) else "")
-    return {**pool.backends[-1].options, "cookie": cookie}
+    return {**pool.backends[-1].options, "cookie": cookie, "spelled": text}
 
 
 def _read_method(
@@ -175,7 +191,7 @@ def _read_method(
             pool.options["balance"] = "least-connections"
             return
         case ("ip_hash",):
-            found = [{"by": "source-ip"}]
+            found = [{"by": "source-ip", "ipv4_prefix": 24}]
         case ("hash", key, *_):
             if hash_url(pool, keys := keys_of(key), directive, draft.notes, rules):
                 return

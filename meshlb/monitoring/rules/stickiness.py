@@ -24,6 +24,8 @@ _DETAILS: Final = {
     RuleFlaw.NEEDS_SECURE: "browsers refuse the cookie {cookie}, as SameSite=None needs Secure",
     RuleFlaw.WRONG_DOMAIN: "the Domain of the cookie {cookie} does not cover the requested host",
     RuleFlaw.WRONG_PATH: "the Path of the cookie {cookie} does not cover the requested pages",
+    RuleFlaw.UNKNOWN_SERVER: "the old proxy's cookie {cookie} names no backend, so users who change"
+    " proxies are logged out; list each backend with its cookie in old_proxy.server",
 }
 
 NOT_STICKY: Final = {

@@ -357,6 +357,14 @@ class RequestState:
             by=by,
             key=key,
         )
+        old = pool.chooser.old_cookie
+        # A cookie that this node does not correct stays wrong after its session has begun here.
+        if (
+            old
+            and (old.is_inserted or not self.pinned_to)
+            and old.names_none_of(pool.backends, request)
+        ):
+            sample = sample._replace(stray_cookie=old.name.decode())
         self.connector.samples.append(sample)
 
     def note_issued(self, ids: Mapping[str, bytes]) -> None:

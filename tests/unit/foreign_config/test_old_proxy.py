@@ -24,6 +24,13 @@ def nginx(lines: str, listen: str = "80") -> str:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
+        (
+            nginx("hash $remote_addr consistent;"),
+            {
+                "hash": "nginx-consistent",
+                "server": [{"name": it, "address": it} for it in ("10.0.0.1", "10.0.0.2")],
+            },
+        ),
         (haproxy("balance source"), {"hash": "haproxy"}),
         (haproxy("balance source", ":::80 v4v6"), {"hash": "haproxy", "mapped_ipv4": True}),
         (haproxy("balance source", ":::80 accept-proxy"), {"hash": "haproxy"}),
@@ -67,7 +74,8 @@ def test_cookies_and_hashes_are_followed(text, expected):
         (haproxy("cookie S insert\nserver c 10.0.0.3:80 cookie 'a b'"), NOT_KEPT),
         (haproxy("use-server a if { req.cook(J) -m reg a$ }"), "`sticky` rule"),
         (haproxy("balance source", ":::80,:81"), "mapped_ipv4"),
-        (nginx("hash $remote_addr consistent;"), NOT_KEPT),
+        (nginx("hash $remote_addr;"), NOT_KEPT),
+        (nginx("hash a$remote_addr consistent;"), NOT_KEPT),
         (nginx("sticky;"), NOT_KEPT),
         (nginx("ip_hash; server a.test;"), SEVERAL_ADDRESSES),
     ],
@@ -80,6 +88,8 @@ def test_a_note_says_which_sessions_are_not_kept(text, advice):
     ("options", "fault"),
     [
         ("", "expected `cookie` or `hash`"),
+        ('hash = "nginx", hash_of = "key"', "only for"),
+        ('hash = "nginx-consistent", hash_of = "key"', "finds this key"),
         ('hash = "nginx"', "source-ip"),
         ('cookie = "MESHLB"', "would replace it"),
         ('cookie = "ID", part = "prefix"', "`app-cookie` rule"),
@@ -92,3 +102,15 @@ def test_a_table_that_cannot_work_is_refused(options, fault):
     )
     with pytest.raises(ConfigError, match=fault):
         parse(text, directory=Path())
+
+
+@pytest.mark.parametrize(
+    ("text", "prefixes"),
+    [
+        (nginx("ip_hash;"), (24, 128)),
+        (nginx("ip_hash;", "[::]:80 ipv6only=off"), None),
+        (haproxy("stick on src,ipmask(255.255.0.0,64)"), (16, 64)),
+    ],
+)
+def test_a_network_that_the_old_proxy_kept_together_is_one_key(text, prefixes):
+    assert parse(imported(text).text, directory=Path()).pools["app"].sticky[0].prefixes == prefixes

@@ -73,7 +73,7 @@ LOST = [
     haproxy("cookie a,b insert"),
     haproxy("stick on payload_lv(43,1)"),
     haproxy("stick on dst"),
-    haproxy("stick on src,ipmask(24)"),
+    haproxy("stick on src,ipmask(255.0.255.0)"),
     haproxy("stick on req.cook(S),field(1,:)"),
     haproxy("stick match req.hdr(X-Id) | stick store-response res.cook(S)"),
     haproxy("balance rdp-cookie"),

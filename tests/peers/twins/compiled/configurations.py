@@ -85,6 +85,7 @@ VALUES: Mapping[str, tuple[Any, ...]] = {
     r"pool\.old_proxy\.attributes": ("Path=/api; HttpOnly",),
     r"pool\.old_proxy\.server\.name": ("b1", "b2"),
     r"pool\.old_proxy\.server\.cookie": ("yes", "a"),
+    r"pool\.old_proxy\.server\.address": ("app1", "app2:3000"),
     r".*\.max_head": ("1KiB", "64KiB"),
     r".*\.max_body": ("10B", "2KiB", "1MiB"),
     r".*\.limit\.(requests|connections|burst)": (3, 12, 100),

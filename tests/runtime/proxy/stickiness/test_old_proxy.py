@@ -65,12 +65,27 @@ async def test_a_name_reaches_no_backend_of_another_pool(tmp_path):
         assert not rig.table.claims
 
 
-async def test_a_pin_outranks_the_name_and_corrects_it(tmp_path):
+async def test_a_pin_outranks_a_useless_name_and_corrects_it(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=WHOLE) as rig:
         own = with_cookie(sealed(backend="s1"))
-        for old, is_set in ((b"; SRV=s1", False), (b"; SRV=s2", True), (b"", True)) * 2:
+        for old, is_set in (
+            (b"; SRV=s1", False),
+            (b"; SRV=s9", True),
+            (b"; SRV=s2; SRV=s1", True),
+            (b"", True),
+        ) * 2:
             _, response = await served(rig, "s1", own + old)
             assert (b"Set-Cookie: SRV=s1;" in response.raw) == is_set
+
+
+async def test_a_session_follows_the_old_proxys_new_cookie_but_not_into_a_drain(tmp_path):
+    async with scripted(tmp_path, "s1", "s2", sticky=WHOLE) as rig:
+        own = with_cookie(sealed(backend="s1"))
+        rig.backend("s2").set_admin_state(BackendState.DRAINING, time.time())
+        await served(rig, "s1", own + b"; SRV=s2")
+        rig.backend("s2").set_admin_state(BackendState.UP)
+        await served(rig, "s2", own + b"; SRV=s2")
+        await served(rig, "s2", own + b"; SRV=s1")  # This request was already on its way.
 
 
 async def test_a_name_outranks_an_expired_session(tmp_path):

@@ -7,6 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.affinity.old_proxy import OldCookie, OldServer, without_prefix
+from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.model import KeySource
 
 SERVERS = [OldServer("spare", b"a.1", 0), OldServer("s1", b"a.1", 1)]
 
@@ -40,3 +42,16 @@ def test_a_backend_gets_back_any_value_that_it_has_set(value):
     edited = cookie("prefix").edit_lines(b"set-cookie: ID=%b\r\n" % value, "s1")
     assert edited == b"set-cookie: ID=a.1~%b\r\n" % value
     assert without_prefix(edited.removeprefix(b"set-"), b"ID") == b"cookie: ID=%b\r\n" % value
+
+
+@pytest.mark.parametrize(
+    ("prefixes", "client", "key"),
+    [
+        ((24, 128), b"192.0.2.77", b"192.0.2.0/24"),
+        ((24, 128), b"2001:db8::1", b"2001:db8::1"),
+        ((32, 64), b"2001:db8::1", b"2001:db8::/64"),
+        ((24, 64), b"unix", b"unix"),
+    ],
+)
+def test_the_key_of_an_address_can_be_its_network(prefixes, client, key):
+    assert extract(KeyRule(KeySource.SOURCE_IP, "", 60, prefixes=prefixes), None, client) == key

@@ -139,12 +139,15 @@ _POOL: Final[Mapping[str, Entry]] = {
     "sticky": {
         **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path", "secure"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),
-        **dict.fromkeys(("shared", "regex", "ignore_case"), (Do.SEND,)),
+        **dict.fromkeys(
+            ("shared", "regex", "ignore_case", "ipv4_prefix", "ipv6_prefix"), (Do.SEND,)
+        ),
     },
     "old_proxy": {
         **dict.fromkeys(("cookie", "attributes", "hash", "mapped_ipv4", "key_length"), (Do.SEND,)),
         **dict.fromkeys(("part", "set_cookie"), (Do.CUT_COOKIE_PREFIX, Do.ASK_IF_COOKIE_SET)),
-        "servers": dict.fromkeys(("name", "cookie", "weight"), (Do.SEND,)),
+        "hash_of": (Do.SEND,),
+        "servers": dict.fromkeys(("name", "cookie", "weight", "address"), (Do.SEND,)),
     },
     "backends": {
         **dict.fromkeys(("name", "address", "weight", "zone", "backup", "sticky"), (Do.SEND,)),
