@@ -43,7 +43,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
         "webhook.format",
         "webhook.heartbeat",
         "webhook.heartbeat_url",
-        *_SINCE_0_5_1,
+        *(option for option in _SINCE_0_5_1 if ".old_proxy." not in option),
     ),
     "0.5.0": ("cluster.on_sickness", *_SINCE_0_5_1),
     "0.5.1": _SINCE_0_5_1,

@@ -356,7 +356,8 @@ def test_a_copy_over_tls_names_what_does_not_fit(start_values: StartMesh, tmp_pa
     client(port).xgroup_create("jobs", "workers", mkstream=True)
     client(port, 3).set("third", 1)
     client(port, 17).set("far", 1)
-    (node,) = start_values(size=1, redis='max_total = "1MiB"').nodes
+    mesh = start_values(size=1, redis='max_total = "1MiB"')
+    (node,) = mesh.nodes
     url, password = f"rediss://reader@localhost:{secure}", tmp_path / "password"
     words = ["--state", str(tmp_path / "state"), "--password-file", str(password)]
     words += ["--redis-cert", str(files.cert), "--redis-key", str(files.key)]
@@ -372,12 +373,12 @@ def test_a_copy_over_tls_names_what_does_not_fit(start_values: StartMesh, tmp_pa
     assert "'jobs' in database 0: meshlb has no consumer groups" in str(said["faults"])
     client(port, 3).mset({f"more{n}": bytes(10_000) for n in range(400)})
     assert "raise redis.max_total" in run(node, "restore", url, *words, status=1)
-    assert client(node.redis_port, 3).keys() == [b"third"]
+    assert client(mesh.plan.redis_port, 3).keys() == [b"third"]
     client(port, 3).delete("third")
     words = ["restore", f"{url}/3", *words, "--match", "typo*"]
     assert "check --match" in run(node, *words, status=1)
     assert run(node, *words, "--match", "more?")["values"] == {"copied": 10}
-    assert client(node.redis_port, 3).exists("third")
+    assert client(mesh.plan.redis_port, 3).exists("third")
 
 
 def test_a_new_cluster_opens_the_cookies_from_before_and_after_a_rotation(
