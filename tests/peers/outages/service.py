@@ -49,6 +49,13 @@ def web(service: "Service", host: str, path: str = "/", body: bytes | None = Non
     return _ask(http.client.HTTPConnection(host, service.port, GIVES_UP_S), path, body)
 
 
+def mover(service: "Service", host: str) -> bool:
+    """Come from an old proxy, with a login that only the first backend knows."""
+    with closing(http.client.HTTPConnection(host, service.port, GIVES_UP_S)) as connection:
+        connection.request("GET", "/", headers={"Cookie": f"SRV=web1; ID={uuid.uuid4().hex}"})
+        return connection.getresponse().status == 200
+
+
 def patient(service: "Service", host: str) -> bool:
     return _ask(http.client.HTTPConnection(host, service.port, 40), "/")
 

@@ -73,6 +73,10 @@ def fails_every_second(service: Service) -> None:
     service.origin.behaviour = lambda *given: next(turns)(*given)
 
 
+def old_names_lost(service: Service) -> None:
+    service.listener, service.second.behaviour = MOVING, status(302)
+
+
 def order(verb: str, *more: str) -> Fault:
     return lambda service: meshlb(
         service.mesh.nodes[0], verb, "s1", *more, "--pool", service.outage.name
@@ -149,6 +153,12 @@ def disks_fill_up(service: Service) -> None:
 POOL = 'pool = "$name"\n'
 TCP = POOL + 'protocol = "tcp"\n'
 FORWARD = 'protocol = "forward"\nallow = ["$origin"]\n'
+MOVING = """pool = '$name'
+[pool.$name]
+backend = [{ name = "s1", address = "$origin" }, { name = "s2", address = "$second" }]
+sticky = [{ by = "cookie" }]
+old_proxy.cookie = "SRV"
+"""
 REFUSED = "refus"
 SILENT = "time|no (answer|response|reply)|not (answer|respon)|unanswered|gave up|give up|wait"
 CLOSED = "clos|reset|cut|broke|incomplete"
@@ -234,6 +244,14 @@ OUTAGES = (
         origin=origins.RpcOrigin,
     ),
     # A wrong configuration (Google's load balancers answered 404; NPM).
+    Outage(
+        "move-logs-out",
+        old_names_lost,
+        "names no backend",
+        clients.mover,
+        listener=MOVING + 'old_proxy.server = [{ name = "s1", cookie = "web1" }]',
+        severity="warning",
+    ),
     Web("route-lost", listener(route('host = "other.example"')), "no route"),
     Web("network-denied", listener(route('from = ["10.0.0.0/8"]')), "`from`|address"),
     Web("header-expected", listener(POOL + "proxy_protocol = true"), "proxy.(header|protocol)"),
