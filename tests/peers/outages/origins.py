@@ -5,9 +5,9 @@ import ssl
 import struct
 import time
 from collections.abc import Callable
-from concurrent.futures import Event, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from threading import Thread
+from threading import Event, Thread
 
 import grpc
 from websockets.server import ServerProtocol
