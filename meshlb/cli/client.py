@@ -29,6 +29,9 @@ from meshlb.cli.exit_codes import (
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible, legible_answer
 
+PREVIEW: Final = "/v1/configuration/preview"
+"""Not a parameter of the push: releases up to 0.4.1 would ignore that, and apply the file."""
+
 TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
 """A change also waits for slow disks, and for the other members to confirm it."""
@@ -143,6 +146,8 @@ class AdminClient:
         self.address, self._token, self._for_programs = address, token, for_programs
         self._socket_path = ""
         self.is_change_incomplete = False
+        self.may_have_changed = False
+        """Whether a change was requested, and not certainly refused."""
         self._warned: set[str] = set()
         self.tls = tls or ClientTls()
         self._context: ssl.SSLContext | None = None
@@ -215,7 +220,16 @@ class AdminClient:
         """
         if params:  # An argument of the command line may hold any bytes, as a client's key may.
             path += "?" + urlencode(params, errors="surrogateescape")
-        return self._answer(method, *self._exchange(method, path, body, timeout_s))
+        may_change = method != "GET" and not path.startswith(PREVIEW)
+        try:
+            return self._answer(method, *self._exchange(method, path, body, timeout_s))
+        except NodeRefusedError as error:
+            if error.code not in ("", "undecided") or isinstance(error, NodeUnreachableError):
+                may_change = False
+            raise
+        finally:
+            if may_change:
+                self.may_have_changed = True
 
     def fetch(
         self, method: str, path: str, *, body: bytes, timeout_s: float, **params: str

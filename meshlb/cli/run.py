@@ -100,19 +100,43 @@ def run_node(
 
 @click.command()
 @click.argument("config", type=CONFIG)
-def check(config: Path) -> None:
+@click.option(
+    "--folder",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Check CONFIG as if it were in this folder, such as /etc/meshlb.",
+)
+@click.option(
+    "--checkout",
+    "is_checkout",
+    is_flag=True,
+    help="Check away from a node, as in CI: skip credentials, certificates and an `own_file` that"
+    " are absent, and the checks of this machine.",
+)
+def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     """Check the configuration file CONFIG and list all its errors.
 
     The exit code is 2 if there are any. Opens no ports, so it is safe while a node runs.
     """
     from meshlb.config import advice, load
     from meshlb.config.certificates.dates import utc_now
+    from meshlb.config.checkout import Checkout
+    from meshlb.config.loader import read_content
     from meshlb.proxy.traces.variables import ignored_variables
 
     try:
-        settings = load(config, also=_obstacles_to_start)
+        content = read_content(config.absolute())
+    except ValueError as error:
+        report(config, ConfigError([str(error)]))
+    path, checkout = folder / config.name if folder else config, Checkout() if is_checkout else None
+    try:
+        also = None if checkout else _obstacles_to_start
+        settings = load(path, content, also=also, checkout=checkout)
     except ConfigError as error:
         report(config, error)
+    if checkout is not None:
+        absent = ", ".join(sorted(map(str, checkout.absent)))
+        echo(f"{config}: good" + f"; absent, and not checked: {absent}" * bool(absent))
+        return
     for warning in (
         *advice.warnings(settings),
         *advice.exposed_secrets(settings, config),

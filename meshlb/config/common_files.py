@@ -21,16 +21,15 @@ from meshlb.config.values.kinds import ValueKind
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 
-OWN_KEYS: Final = tuple(
-    f"{table}.tls.{file}"
-    for table in ("cluster", "admin", "redis", "pubsub")
-    for file in ("cert", "key")
-)
+OWN_KEYS: Final = ("cluster.tls.cert", "cluster.tls.key", "admin.tls.cert", "admin.tls.key")
 """The options that name a machine's own certificates and keys, wherever they are set."""
+
+REDIS_KEYS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
+"""All machines share these, unless they are set in the `own_file`."""
 
 NOT_PUSHED: Final = (
     *("node.own_file", "admin.token_file", "cluster.secrets_file"),
-    *("kubernetes.token_file", "kubernetes.ca_file", *OWN_KEYS),
+    *("kubernetes.token_file", "kubernetes.ca_file", *OWN_KEYS, *REDIS_KEYS),
 )
 """The options that name files which a node reads, but which no push carries."""
 
@@ -121,7 +120,18 @@ def own_keys(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) ->
     tables = "listener.*.tls", "listener.*.tls.*.*", "pool.*.tls"
     served = (f"{table}.{file}" for table in tables for file in ("cert", "key"))
     names = [*_values(common, OWN_KEYS), *_values(own, (*OWN_KEYS, *served))]
+    names += _values(own, REDIS_KEYS) if own != common else []  # A node may have only one file.
     return {*_inside(names, folder)} - {*_inside(named_in(common), folder)}
+
+
+def redis_keys(common: Mapping[str, Any], folder: Path) -> set[str]:
+    """Return the Redis port's certificate and key in `folder`, unless pushes carry them."""
+    return {*_inside(_values(common, REDIS_KEYS), folder)} - {*_inside(named_in(common), folder)}
+
+
+def all_named(document: Mapping[str, Any]) -> list[str]:
+    """Return the files and folders that a node needs in order to load a document."""
+    return [*_values(document, (*NOT_PUSHED, "listener.*.routes.*.files")), *named_in(document)]
 
 
 def _values(document: Mapping[str, Any], patterns: tuple[str, ...]) -> list[str]:

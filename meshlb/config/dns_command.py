@@ -5,7 +5,6 @@ know how it is run: see `meshlb.node.acme.dns_records`.
 """
 
 import os
-import re
 import sys
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
@@ -24,8 +23,6 @@ CODE_ENDINGS: Final = (".py", ".pyc", ".pth", ".so", "pyvenv.cfg")
 """Files that Python loads; meshlb may be installed, or started, in the configuration's folder."""
 
 LOG_ENDINGS: Final = (".log", "_log", "-log", ".jsonl", ".ndjson")
-
-_line = re.compile(r"(?m)^[ \t]*(?:node\.)?dns_command[ \t]*=.*\n?")
 
 
 def refuse_in_common(document: Mapping[str, Any]) -> None:
@@ -111,27 +108,6 @@ def _is_harmless(own_file: Path) -> bool:
     except (OSError, ValueError):
         return False
     return not (path.name.endswith(LEFT_OVER) or _names_command(text))
-
-
-def without_command(name: str, content: bytes) -> bytes:
-    """Return a file of an invitation without the line that names the program.
-
-    Raises:
-        ValueError: the option is not on a line of its own.
-    """
-    try:
-        text = text_of(Path(name), content)
-    except ValueError:
-        return content
-    if not _names_command(text):
-        return content
-    text = _line.sub("", text)
-    if _names_command(text):
-        raise ValueError(
-            f"{name}: `{OPTION}` is never copied from a member; put it on a line of its own there,"
-            " so that it can be left out"
-        )
-    return text.encode()
 
 
 def _names_command(text: str) -> bool:

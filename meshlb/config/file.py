@@ -30,6 +30,7 @@ class ConfigFile:
         path: the path of the file, which may be a symbolic link.
         digest: the digest of the content in force, with the included files that a push carries;
             the files may have changed since.
+        own: the content of the `own_file` in force; None if there is none.
         tables: the digests of the tables in that content; empty if the node compares none.
     """
 
@@ -38,6 +39,8 @@ class ConfigFile:
         self.path = path
         self.digest = self._read = b""
         self.tables = self._tables_read = dict[str, bytes]()
+        self.own: bytes | None = None
+        self._own_read: bytes | None = None
         self._pending = path.absolute().parent / f".{path.name}.next{JOURNAL}"
 
     def recover(self) -> None:
@@ -76,12 +79,17 @@ class ConfigFile:
         digest, included = _digest(content, path)  # First, so an edit meanwhile is a change.
         settings = load(path, content)
         tables = table_digests(content, included) if _is_compared(settings) else {}
-        self._read, self._tables_read = digest, tables
+        own = None
+        with suppress(ValueError):
+            own = read_content(settings.node.own_file) if settings.node.own_file else None
+        if self.digest and os.path.exists(self._pending) and self.has(content):
+            self._drop_spare()  # The file was repaired, and the next start must not undo that.
+        self._read, self._tables_read, self._own_read = digest, tables, own
         return settings
 
     def came_into_force(self) -> None:
         """Record that the node now uses the settings that were loaded last."""
-        self.digest, self.tables = self._read, self._tables_read
+        self.digest, self.tables, self.own = self._read, self._tables_read, self._own_read
 
     def has(self, content: bytes) -> bool:
         """Return whether the file has this content now."""
@@ -118,19 +126,28 @@ class ConfigFile:
             with drafts(target, {target: NewFile.in_place_of(target, content)}) as made:
                 made.commit()
         except OSError:  # The folder is read-only, the owner would change, or it is a mount.
-            spare = {self._pending: NewFile(content, 0o600)}
-            with suppress(OSError), drafts(self._pending, spare) as made:
-                made.commit()  # If a power cut tears the file, `recover` writes it again.
-            try:
-                _overwrite(target, content)
-            except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._pending.exists():
-                    raise
-                self._pending.unlink()  # It may have taken the last blocks.
-                _overwrite(target, content)
-        finally:
-            with suppress(OSError):
-                self._pending.unlink()
+            self._replace_in_place(target, content)
+        self._drop_spare()
+
+    def _replace_in_place(self, target: Path, content: bytes) -> None:
+        """Overwrite the file; a spare copy stays for `recover` unless the file is whole."""
+        was_whole, before = not self._pending.exists(), target.read_bytes()
+        spare = {self._pending: NewFile(content, 0o600)}
+        with suppress(OSError), drafts(self._pending, spare) as made:
+            made.commit()
+        try:
+            _overwrite(target, content, or_else=before)
+        except OSError as error:
+            if not (was_whole and self.has(before)):
+                raise
+            self._drop_spare()
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            _overwrite(target, content, or_else=before)  # The spare may have had the last blocks.
+
+    def _drop_spare(self) -> None:
+        with suppress(OSError):
+            self._pending.unlink()
 
     def back_up(self, number: int, other_folder: Path) -> Path:
         """Copy the file, which push `number` replaces, to a name next to it or in `other_folder`.
@@ -148,12 +165,18 @@ class ConfigFile:
         return beside
 
 
-def _overwrite(path: Path, content: bytes) -> None:
-    with os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
-        file.write(content)
-        file.truncate()
-        file.flush()
-        os.fsync(file.fileno())
+def _overwrite(path: Path, content: bytes, *, or_else: bytes | None = None) -> None:
+    """Write `content` in place; if that fails, write `or_else` before the error is raised."""
+    try:
+        with os.fdopen(os.open(path, os.O_WRONLY), "wb") as file:
+            file.write(content)
+            file.truncate()
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError:
+        if or_else is not None:
+            _overwrite(path, or_else)
+        raise
 
 
 def _digest(content: bytes, path: Path) -> tuple[bytes, dict[str, bytes]]:

@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, Final
 from pydantic import ValidationError
 
 from meshlb.config import checks, dns_command, includes, paths
+from meshlb.config.checkout import Checkout
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile, keep_common_seeds, lay_over
@@ -57,6 +58,7 @@ def load(
     *,
     guarded: bool = False,
     also: FurtherCheck | None = None,
+    checkout: Checkout | None = None,
 ) -> Settings:
     """Return the settings in the file at `path`; relative paths in it start at its directory.
 
@@ -65,6 +67,7 @@ def load(
         content: the content to use instead of that of the file.
         guarded: whether other users must not choose which files are parsed; see `foreign_paths`.
         also: finds further faults, which are reported together with the others.
+        checkout: notes absent files, which are then no faults.
 
     Raises:
         ConfigError: the file has faults; the error has all of them, with their lines.
@@ -79,9 +82,9 @@ def load(
     included = _include(document, path.parent, open_own, main=path.name)
     files = list(included.values())
     try:
-        own = _lay_own_file(document, path.parent, open_own)
+        own = _lay_own_file(document, path.parent, open_own, checkout)
         _refuse_to_drop_routes(own, files)
-        settings = _settings(document, path.parent, also)
+        settings = _settings(document, path.parent, also, checkout)
     except ConfigError as error:
         raise ConfigError(origins.with_files_and_lines(error.faults, text, own, files)) from None
     if not settings.include:
@@ -176,7 +179,9 @@ def _refuse_to_drop_routes(own: OwnFile | None, files: list[IncludedFile]) -> No
             raise ConfigError([f"{routes}: would replace the routes of {path}; {remedy}"])
 
 
-def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile) -> OwnFile | None:
+def _lay_own_file(
+    document: dict[str, Any], directory: Path, open_file: OpenFile, checkout: Checkout | None = None
+) -> OwnFile | None:
     """Merge the file that `document` names for the node's own settings into it, if there is one."""
     dns_command.refuse_in_common(document)
     node = document.get("node")
@@ -184,6 +189,9 @@ def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile
     if not isinstance(named, str):
         return None  # The schema refuses anything else.
     path = directory / named
+    if checkout is not None and not os.path.exists(path):
+        checkout.stand_in_for_own_file(document, path)
+        return None
     try:
         text = _read(path, open_file)
     except ValueError as error:
@@ -202,7 +210,10 @@ def _lay_own_file(document: dict[str, Any], directory: Path, open_file: OpenFile
 
 
 def _settings(
-    document: dict[str, Any], directory: Path, also: FurtherCheck | None = None
+    document: dict[str, Any],
+    directory: Path,
+    also: FurtherCheck | None = None,
+    checkout: Checkout | None = None,
 ) -> Settings:
     for name in ("node", "admin"):
         document.setdefault(name, {})
@@ -219,6 +230,8 @@ def _settings(
         )
 
         found += tls_faults.faults(document, directory, node_name=node_name)
+    if checkout is not None:
+        found = checkout.other_faults(found, document, directory)
     try:
         settings = Settings.model_validate(document, context={"directory": directory})
     except ValidationError as error:
@@ -354,8 +367,8 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
             except ValueError as error:
                 yield f"{paths.show(place)}: {error}"
     for place, raw in paths.find(document, "node.data_dir"):
-        if isinstance(raw, str) and (directory / raw).exists() and not (directory / raw).is_dir():
-            yield f"{paths.show(place)}: {directory / raw} is not a directory"
+        if isinstance(raw, str) and os.path.exists(path := directory / raw) and not path.is_dir():
+            yield f"{paths.show(place)}: {path} is not a directory"
 
 
 def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]:

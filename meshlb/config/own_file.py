@@ -21,7 +21,7 @@ ADDED_SEEDS: Final = "# some of the members at the time of joining"
 """The comment after a `join` list that a command has written, and not an operator."""
 
 _added_seeds = re.compile(
-    rf"(?m)^[^#\n]*\][ \t]*(?:{ADDED_SEEDS}|# some members of when it joined)"
+    rf"(?m)^[^#\n]*[\]}}][ \t]*(?:{ADDED_SEEDS}|# some members of when it joined)"
 )
 """Also finds the comment of builds before 0.2.0."""
 

@@ -391,6 +391,8 @@ class Node:
         self._update_environment(settings)
         if self.pushing is not None:
             self.pushing.common.file_changed()
+        else:
+            self.parts.config.came_into_force()
 
     def _update_environment(self, settings: Settings) -> None:
         self.mesh.disk.submit("environment", lambda: follow_admin(self.parts.config.path, settings))
@@ -398,6 +400,7 @@ class Node:
     def _follow_credentials(self, settings: Settings) -> None:
         self.redis.use(settings.redis_clients, self.reloader.credentials)
         if self.pushing is not None:
+            self.pushing.common.compare_tables()
             self.pushing.common.wake()  # A rotation or `ca.pem` may be due for the new files.
 
     def _new_redis_service(self) -> RedisService:

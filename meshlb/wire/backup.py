@@ -123,6 +123,7 @@ class SavedCluster(NamedTuple):
 CLUSTER: Final = PayloadCodec(SavedCluster)
 PINS: Final = PayloadCodec(tuple[SavedPin, ...])
 FOREIGN_PINS: Final = PayloadCodec(ForeignPins)
+FILE_DIGESTS: Final = PayloadCodec(tuple[tuple[str, bytes], ...])
 KEYS: Final = PayloadCodec(tuple[bytes, ...])
 VALUES: Final = PayloadCodec(ValuePage)
 WRITES: Final = PayloadCodec(tuple[ValueWrite, ...])

@@ -101,7 +101,9 @@ def test_a_machine_with_a_node_or_with_the_name_of_a_member_cannot_join(machines
     token = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
     wait_until(lambda: first.members() == 1, "the first node runs")
     own = first.folder / "own.toml"
-    own.write_text(own.read_text().replace("name =", '"name" ='))  # `join` then keeps that name.
+    own.write_text(own.read_text().replace('name = "lb-1"', ""))
+    config = first.folder / "node.toml"  # `join` leaves the common file as it is.
+    config.write_text(config.read_text().replace("[node]", '[node]\nname = "lb-1"'))
     twin = second.says("join", token, "--folder", str(second.folder))
     assert "is already called lb-1" in twin.stderr
     again = first.says("join", token, "--folder", str(first.folder))

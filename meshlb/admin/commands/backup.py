@@ -1,11 +1,13 @@
 """Lists pins for a backup, and makes them again. Must not know HTTP or files."""
 
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+import os
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from meshlb.config.credential_files import digest_of
+from meshlb.config.kept_files import OF_NODE, contents_of
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, NoQuorumError, StoreError
@@ -34,6 +36,16 @@ def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:
         )
         for key, pin in node.store.scan(after, PAGE_KEYS)
     )
+
+
+def files_not_in_force(node: "Node", digests: Mapping[str, bytes]) -> list[str]:
+    """Return the files that the node uses with another content. May read the disk."""
+    config, settings = node.parts.config, node.reloader.settings
+    contents, folder = contents_of(settings, OF_NODE), config.path.absolute().parent
+    if settings.node.own_file is not None and config.own is not None:
+        contents[settings.node.own_file] = config.own
+    used = {os.path.relpath(str(path), folder): digest_of(it) for path, it in contents.items()}
+    return [name for name, digest in digests.items() if used.get(name, digest) != digest]
 
 
 def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
@@ -141,12 +153,23 @@ async def claim_pins(node: "Node", proposals: Sequence[Proposal]) -> int:
 
 
 async def _flush_pins(node: "Node") -> None:
-    """Wait for this node's disk, because nobody repeats a restore that has succeeded."""
+    """Wait for this node's disk, because nobody repeats a restore that has succeeded.
+
+    On a full disk the pins stay in memory, and the command learns that from the status.
+    """
+    fault = "it does not respond"
 
     def flush() -> None:
-        with suppress(StoreError):  # The periodic flush retries, and reports it.
+        nonlocal fault
+        try:
             node.store.sync()
+            fault = ""
+        except StoreError as error:
+            fault = str(error)
 
     node.store.commit()
     node.mesh.disk.submit("restored pins", flush)
-    await node.mesh.disk.wait()
+    node.mesh.disk.after((ended := trio.Event()).set)
+    await ended.wait()
+    if fault and node.store.degraded is None:
+        raise AdminError(503, "not_ready", f"the pins are not on this node's disk: {fault}")

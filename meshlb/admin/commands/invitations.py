@@ -13,7 +13,7 @@ import base64
 import hmac
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -22,7 +22,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import Settings, includes, paths
-from meshlb.config.common_files import needed_by, own_keys, place_of
+from meshlb.config.common_files import needed_by, own_keys, place_of, redis_keys
 from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
@@ -39,6 +39,8 @@ FOR_COMMANDS: Final = ("environment", "ca.pem")
 
 _PURPOSE: Final = b"meshlb invitation"
 _NONCE_BYTES: Final = 12
+
+_private_keys = re.compile(rb"PRIVATE KEY-----[^-]+-----END").findall
 
 
 class InvitationError(Exception):
@@ -171,9 +173,22 @@ def files_beside(config: Path, own: str) -> InvitationFiles:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
                     content[str(path.relative_to(config.parent))] = mode, file.read()
     files = InvitationFiles(own, config.name, content)
-    for name in files.own_keys(config.parent):
+    for name in (*files.own_keys(config.parent), *_copies_of_own_keys(files, config.parent)):
         content.pop(name, None)
     return files
+
+
+def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
+    """Yield the Redis port's files if they have the cluster or admin key under another name."""
+    common, own = files.document(files.config), files.document(files.own_file(folder))
+    names = redis_keys(common, folder) & files.content.keys()
+    shared = b"".join(files.content[name][1] for name in names)
+    for table in ("cluster", "admin") if names else ():
+        for _, name in paths.find([common, own], f"*.{table}.tls.key"):
+            with suppress(ValueError):
+                key = read_content(folder / str(name), open_to_read)
+                if any(each in shared for each in _private_keys(key) or [key]):
+                    yield from names
 
 
 def _ca_of_commands(folder: Path) -> list[str]:

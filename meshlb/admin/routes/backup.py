@@ -19,12 +19,19 @@ from typing import (
 from starlette.responses import Response
 
 from meshlb.admin.call import BODY_BYTES_MAX, Call
-from meshlb.admin.commands.backup import adopt_hash_key, load_pins, restore_pins, saved_pins
+from meshlb.admin.commands.backup import (
+    adopt_hash_key,
+    files_not_in_force,
+    load_pins,
+    restore_pins,
+    saved_pins,
+)
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.cluster.backends.overrides import OverrideLimitError, is_reset
 from meshlb.errors import AdminError, StoreFullError, ValuesError, WireError, too_old
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.wire import backup
 from meshlb.wire.codec import decode, encode
@@ -83,6 +90,14 @@ async def _begin_backup(call: Call) -> Records:
     orders = encode(node.mesh.overrides.all())
     cookie_keys = () if node.mesh.keys is None else node.mesh.keys.cookie_keys()
     return _binary(backup.CLUSTER.pack(backup.SavedCluster(node.hash_key, orders, cookie_keys)))
+
+
+@_route("/v1/backup/files", confirm=READS, is_step=True)
+async def _compare_files(call: Call) -> dict[Literal["not_in_force"], Sequence[str]]:
+    """Name the files whose digests in the body are not those of the content in force."""
+    digests = await _body(call, backup.FILE_DIGESTS)
+    _check_node(call)
+    return {"not_in_force": await in_own_thread(files_not_in_force, call.node, dict(digests))}
 
 
 @_route("/v1/backup/pins", confirm=READS, is_step=True, body="application/octet-stream")

@@ -10,7 +10,9 @@ so a cut is noticed too. Numbers are big-endian.
 """
 
 import enum
+import glob
 import os
+import re
 import struct
 import tempfile
 from collections import Counter
@@ -39,6 +41,8 @@ VERSION: Final = 1
 _HEADER: Final = struct.Struct(f">{len(MAGIC)}sH32s8s")
 _LENGTH_BYTES: Final = 4
 _NONCE_BYTES: Final = 12
+
+_date = re.compile(r"20\d\d[-_/]?[01]\d[-_/:T\d]*")
 
 
 class Section(bytes, enum.Enum):
@@ -134,6 +138,17 @@ def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
     from meshlb.admin.commands.invitations import unpack_files  # It is slow to import.
 
     return unpack_files(b"".join(parts))
+
+
+def earlier_backup(path: Path) -> str | None:
+    """Return a backup in the folder of `path`, or in one whose path has another date."""
+    folders = glob.escape(str(path.absolute().parent))
+    folders = _date.sub(lambda date: re.sub(r"\d", "[0-9]", date[0]), folders)
+    for other in filter(os.path.isfile, glob.iglob(f"{folders}/*")):
+        with suppress(OSError), open(other, "rb") as file:
+            if file.read(len(MAGIC)) == MAGIC:
+                return other
+    return None
 
 
 def check_is_empty(path: Path, key: bytes) -> None:

@@ -1,7 +1,7 @@
 """A cluster as the source or the target of a copy, through the admin API of one node."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -49,6 +49,16 @@ class ClusterStore:
     def begin_backup(self) -> SavedCluster:
         """Return the hash key and the orders; all nodes log the request."""
         return self._fetch("/v1/backup", b"", backup.CLUSTER)
+
+    def files_not_in_force(self, digests: Mapping[str, bytes]) -> list[str]:
+        """Return the names of the files that the node uses with another content."""
+        body = backup.FILE_DIGESTS.pack(tuple(digests.items()))
+        try:
+            return list(self._post(self._client.send, "/v1/backup/files", body)["not_in_force"])
+        except NodeRefusedError as error:
+            if error.code != "not_found":  # Releases up to 0.5.1 cannot tell.
+                raise
+            return []
 
     def begin_restore(self, saved: SavedCluster) -> Any:
         """Send the hash key and the orders, and return the response; all nodes log the request."""

@@ -8,7 +8,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -55,9 +54,18 @@ class CopyOptions(NamedTuple):
     redis_key: Path | None
 
 
+class _FirstNode(NamedTuple):
+    """The options of `restore --init`."""
+
+    is_wanted: bool
+    folder: Path
+    address: str | None
+    pairs: tuple[str, ...]
+
+
 def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
     files = {
-        "--key-file": "For a FILE: the key that encrypts it. `backup` makes it for a new FILE.",
+        "--key-file": "For a FILE: the key that encrypts it. `backup` makes it the first time.",
         "--state": "For Redis: the file that remembers what was copied. Use the same one for all"
         " passes, in both directions.",
         "--password-file": "The file with the password of Redis.",
@@ -97,37 +105,28 @@ def backup(
     FILE gets the values, the pins and the orders of operators, encrypted; - is stdout. A URL,
     redis://[USER@]HOST[:PORT][/DATABASE] or rediss://, gets the values. No node has to stop.
 
-    On the node's own machine, FILE also gets its configuration and shared credentials. FILE
-    replaces an earlier backup once it is complete, unless the cluster has no sessions left. The
-    command encrypts it, so use TLS to ask another machine. It needs the role `everything`.
+    On the node's own machine, FILE also gets its configuration and shared credentials. If these
+    were edited and are not in force, no backup is made. The summary names what FILE lacks.
+
+    FILE replaces an earlier backup once it is complete, unless the cluster has no sessions left.
+    The command encrypts it, so use TLS to ask another machine. It needs the role `everything`.
     """
     options, tally = CopyOptions(**given), Tally()
     if "://" in place:
         _copy_redis(client, place, options, tally, is_backup=True)
     else:
-        key = _key(options, is_backup=True, may_be_new=place != "-" and not os.path.lexists(place))
-        if place == "-" and sys.stdout.isatty():
-            raise CommandUsageError("a backup is not text; name a file, or redirect the output")
-        cluster = ClusterStore(client, force=options.force)
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # It removes the partial file.
-        output = nullcontext(sys.stdout.buffer) if place == "-" else archive.replacing(Path(place))
-        files: Iterable[tuple[Section, bytes]] = ()
-        complain = partial(tally.fail, "files", 1) if folder else client.warn
-        if folder := folder or local_folder():
-            from meshlb.cli.backup.configuration import file_frames  # It is slow to import.
-
-            files = file_frames(folder, tally, complain)
-        total = cluster.count() + cluster.status["pins"]
-        with _file_errors(place), output as file, tally.progress(total):
-            archive.write_frames(file, key, _frames(cluster, files, tally))
-            if place != "-" and not tally.total("pins") + tally.total("values"):
-                archive.check_is_empty(Path(place), key)
+        _save_file(client, place, folder or local_folder(), options, tally)
     tally.report(as_json=as_json, err=place == "-")
 
 
 @click.command()
 @_copy_options
-@click.option("--check", is_flag=True, help="Only read the whole FILE; this needs no node.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Only read the whole FILE, and say whether --init would work; this needs no node. With"
+    " --init, exit with 1 if this machine lacks something for that.",
+)
 @click.option("--haproxy-table", is_flag=True, help="FILE is the output of HAProxy's `show table`.")
 @click.option("--pool", help="The pool for that table; by default the one with its name.")
 @click.option(
@@ -137,6 +136,7 @@ def backup(
 )
 @_folder_option
 @click.option("--address", help="For --init: this machine's IP address. Default: detected.")
+@click.argument("pairs", metavar="[OLD=NEW]...", nargs=-1)
 def restore(
     client: AdminClient,
     as_json: bool,
@@ -148,6 +148,7 @@ def restore(
     init: bool,
     folder: Path | None,
     address: str | None,
+    pairs: tuple[str, ...],
     **given: Any,
 ) -> None:
     """Load sessions into the cluster, from a backup, Redis or HAProxy.
@@ -157,11 +158,16 @@ def restore(
 
     The whole FILE is checked first. Pins go into their own cluster, or into one without pins; a
     node without [cluster] needs the `cookie.secret` of its old `data_dir`. If something is left
-    out, the command copies the rest, says why, and exits with 4.
+    out, the command copies the rest, says why, and exits with 4. So it does if the node cannot
+    save the pins.
+
+    If the lost machine had further addresses, such as a public one, give --init OLD=NEW for each.
     """
     options, tally = CopyOptions(**given), Tally()
-    if (check or haproxy_table or "://" in place) if init else (folder or address):
-        raise CommandUsageError("--folder and --address need --init, which restores a backup FILE")
+    if (haproxy_table or "://" in place) if init else (folder or address or pairs):
+        raise CommandUsageError(
+            "--folder, --address and OLD=NEW need --init, which restores a backup FILE"
+        )
     if haproxy_table:
         from meshlb.cli.backup.haproxy_table import load_table, read_table  # It is slow to import.
 
@@ -170,33 +176,96 @@ def restore(
         with _file_errors(place), click.open_file(place, "rb") as file:
             table = read_table(file, place)
         load_table(client, table, pool, tally, force=options.force)
+        _check_pins_are_saved(client, tally)
     elif pool is not None:
         raise CommandUsageError("--pool needs --haproxy-table")
     elif "://" not in place:
-        key, folder = _key(options), (folder or HOME).absolute()
-        with _file_errors(place), _opened(place) as file:
-            try:
-                counts = archive.verify(file, key)
-            except ArchiveError as error:
-                raise ArchiveError(f"{place}: {error.message}; nothing was changed") from None
-            if check:
-                for subject, count in counts.items():
-                    tally.add(subject, {"checked": count})
-            else:
-                is_new = init and not os.path.exists(folder / CONFIG)
-                if init:
-                    from meshlb.cli.backup.configuration import first_node  # It is slow to import.
-
-                    client = first_node(archive.saved_files(file, key), folder, address, client)
-                del counts["files"]
-                cluster = ClusterStore(client, force=options.force, is_new=is_new)
-                with tally.progress(counts.total()):
-                    _restore_frames(cluster, archive.read_frames(file, key), counts, tally)
+        first = _FirstNode(init, (folder or HOME).absolute(), address, pairs)
+        _restore_file(client, place, first, options, tally, check=check)
     elif check:
         raise CommandUsageError("--check is for a file, not for Redis")
     else:
         _copy_redis(client, place, options, tally, is_backup=False)
     tally.report(as_json=as_json)
+
+
+def _save_file(
+    client: AdminClient, place: str, folder: Path | None, options: CopyOptions, tally: Tally
+) -> None:
+    new_key = options.key_file if not os.path.lexists(options.key_file or "") else None
+    if new_key and place != "-" and (earlier := archive.earlier_backup(Path(place))):
+        raise CommandUsageError(
+            f"{new_key.absolute()}: there is no such file, but there is {earlier}; name the key of"
+            f" that backup, or for a new one run `meshlb keygen --output {new_key}`"
+        )
+    key = _key(options, is_backup=True, may_be_new=place != "-" and not os.path.lexists(place))
+    if new_key and os.path.realpath(new_key) == os.path.realpath(place):
+        raise CommandUsageError("expected different files for the backup and its key")
+    if place == "-" and sys.stdout.isatty():
+        raise CommandUsageError("a backup is not text; name a file, or redirect the output")
+    cluster = ClusterStore(client, force=options.force)
+    frames: Iterable[tuple[Section, bytes]] = ()
+    lacks = ["the configuration", "the credentials"]
+    if folder and cluster.status["cluster"]:
+        from meshlb.cli.backup import configuration  # It is slow to import.
+
+        files = configuration.files_in_force(folder, cluster)
+        frames = configuration.file_frames(files, tally)
+        lacks = configuration.lacking_files(files, folder.absolute())
+    if lacks:
+        tally.remark(f"the backup lacks {', '.join(lacks)}; save these yourself", lacks=lacks)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # It removes the partial file.
+    output = nullcontext(sys.stdout.buffer) if place == "-" else archive.replacing(Path(place))
+    with _file_errors(place), output as file:
+        with tally.progress(cluster.count() + cluster.status["pins"]):
+            archive.write_frames(file, key, _frames(cluster, frames, tally))
+        if place != "-" and not tally.total("pins") + tally.total("values"):
+            archive.check_is_empty(Path(place), key)
+        if new_key:  # Only now, or the repetition of a failed job would take it for the right one.
+            if os.path.lexists(new_key):
+                raise ArchiveError(f"another command has just made {new_key}; repeat this one")
+            write_files(new_key.parent, {new_key.name: (PRIVATE, base64.b64encode(key) + b"\n")})
+            echo(f"{new_key}: made a new key; keep a copy apart from the backups", err=True)
+
+
+def _restore_file(
+    client: AdminClient,
+    place: str,
+    first: _FirstNode,
+    options: CopyOptions,
+    tally: Tally,
+    *,
+    check: bool,
+) -> None:
+    from meshlb.cli.backup.configuration import check_init, first_node  # These are slow to import.
+    from meshlb.cli.setup.renumbering import parse_pairs
+
+    key, changes = _key(options), parse_pairs(first.pairs)
+    with _file_errors(place), _opened(place) as file:
+        try:
+            counts = archive.verify(file, key)
+        except ArchiveError as error:
+            raise ArchiveError(f"{place}: {error.message}; nothing was changed") from None
+        files = archive.saved_files(file, key)
+        if check:
+            for subject, count in counts.items():
+                tally.add(subject, {"checked": count})
+            check_init(files, first.folder, changes if first.is_wanted else None, tally)
+            return
+        is_new = first.is_wanted and not os.path.exists(first.folder / CONFIG)
+        if first.is_wanted:
+            client = first_node(files, first.folder, first.address, changes, client)
+        del counts["files"]
+        cluster = ClusterStore(client, force=options.force, is_new=is_new)
+        with tally.progress(counts.total()):
+            _restore_frames(cluster, archive.read_frames(file, key), counts, tally)
+    _check_pins_are_saved(client, tally)
+
+
+def _check_pins_are_saved(client: AdminClient, tally: Tally) -> None:
+    if tally.total("pins") and not (store := client.ask("/v1/status")["store"])["written"]:
+        remedy = "repair that, and repeat this command"
+        tally.fail("pins", 0, f"the node has the pins only in memory: {store['reason']}; {remedy}")
 
 
 def _frames(
@@ -313,8 +382,7 @@ def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = Fa
             )
         if home := node_folder_of(path.parent):
             raise CommandUsageError(f"{path}: the node could get this key; keep it outside {home}")
-        write_files(path.parent, {path.name: (PRIVATE, f"{new_secret()}\n".encode())})
-        echo(f"{path}: made a new key; keep a copy apart from the backups", err=True)
+        return base64.b64decode(new_secret())
     if options.key_file is not None:
         with suppress(ValueError):
             key = base64.b64decode(_secret_in(options.key_file), validate=True)

@@ -1,8 +1,13 @@
 """The node's files in a backup: the same ones as in an invitation, read from this machine."""
 
 import os
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from glob import glob
+from ipaddress import ip_address
 from pathlib import Path
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -10,6 +15,7 @@ from click.core import ParameterSource
 from meshlb.admin.commands.invitations import InvitationFiles, files_beside, pack_files
 from meshlb.cli import own_node
 from meshlb.cli.backup.archive import ArchiveError, Section
+from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import IncompleteChangeError
@@ -17,31 +23,108 @@ from meshlb.cli.options import token_in, with_own_certificate
 from meshlb.cli.setup.joining import init_from
 from meshlb.cli.setup.new_node import has_node, is_service
 from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
-from meshlb.config import load
+from meshlb.cli.setup.own_lines import Renumbering
+from meshlb.config import includes, load, paths
+from meshlb.config.common_files import all_named, place_of
+from meshlb.config.credential_files import digest_of
+from meshlb.config.file import ConfigFile
+from meshlb.config.own_file import lay_over
+from meshlb.config.values.include_patterns import patterns_in
 from meshlb.errors import ConfigError
+from meshlb.model import Address
+from meshlb.net.sockets.tcp import can_bind
 from meshlb.wire.backup import PAGE_BYTES, CopyOutcome
 
 
-def file_frames(
-    folder: Path, tally: Tally, complain: Callable[[str], None]
-) -> Iterator[tuple[Section, bytes]]:
-    """Yield the frames with the files of the member in `folder`, unless they are unusable."""
+def files_in_force(folder: Path, store: ClusterStore) -> InvitationFiles:
+    """Return the files in `folder`, or fail if the node does not run with exactly these."""
+    config = ConfigFile(folder / CONFIG)
     try:
-        cluster = load(folder / CONFIG, guarded=True).cluster
+        cluster = load(config.path, guarded=True).cluster
         if cluster is None:
-            return
-        files = files_beside(folder / CONFIG, (cluster.advertise or cluster.bind).host)
+            raise ValueError(f"{config.path} has no [cluster]")
+        files = files_beside(config.path, (cluster.advertise or cluster.bind).host)
+        edited = store.files_not_in_force({n: digest_of(f[1]) for n, f in files.content.items()})
+        if config.digest_now().hex() != store.status["config"]["digest"]:
+            edited.append(f"{CONFIG} or a file that it includes")
+        if edited:
+            raise ValueError(f"the node uses another content of {', '.join(edited)}")
     except (ConfigError, OSError, ValueError) as error:
-        complain(f"the backup lacks the configuration: {error}")
-        return
+        raise ArchiveError(
+            f"no backup was made, as it would lack the configuration in force: {error}. Undo or"
+            f" apply the change in {folder}; for only the sessions, use --admin without --folder"
+        ) from None
+    return files
+
+
+def file_frames(files: InvitationFiles, tally: Tally) -> Iterator[tuple[Section, bytes]]:
+    """Yield the frames with these files."""
     packed = pack_files(files)
     for start in range(0, len(packed), PAGE_BYTES):
         yield Section.FILES, packed[start : start + PAGE_BYTES]
     tally.add("files", {CopyOutcome.COPIED: len(files.content)})
 
 
+def lacking_files(files: InvitationFiles, folder: Path) -> list[str]:
+    """Return the paths and patterns that a node in `folder` needs in addition to `files`."""
+    stated = _stated(files, folder)
+    patterns = [os.path.relpath(folder / each, folder) for each in patterns_in(stated)]
+    included = map(files.document, includes.among(files.content, patterns))
+    named = [name for document in (stated, *included) for name in all_named(document)]
+    named += [each for each in patterns if place_of(each, folder) is None]
+    needed = {os.path.normpath(folder / name) for name in named}
+    return sorted(each for each in needed if os.path.relpath(each, folder) not in files.content)
+
+
+def check_init(
+    files: InvitationFiles | None, folder: Path, changes: Renumbering | None, tally: Tally
+) -> None:
+    """Say what `--init` needs on an empty machine; with `changes`, fail if this one lacks that."""
+    needs = ["a backup that has the configuration"]
+    if files is not None:
+        lacking, hosts = lacking_files(files, folder), _further_addresses(files, folder)
+        if changes is not None:
+            lacking = [each for each in lacking if not (os.path.exists(each) or glob(each))]
+            hosts = [
+                host
+                for host in hosts
+                if not can_bind(Address(str(changes.get(ip_address(host), host)), 0))
+            ]
+        needs = [*lacking, *(f"{host}=NEW" for host in hosts)]
+    line = f"--init would not work without {', '.join(needs)}" if needs else "--init would work"
+    if needs and changes is not None:
+        raise ArchiveError(line)
+    tally.remark(line, init_needs=needs)
+
+
+def _stated(files: InvitationFiles, folder: Path) -> dict[str, Any]:
+    stated = files.document(files.config)
+    lay_over(stated, files.document(files.own_file(folder)))
+    return stated
+
+
+def _further_addresses(files: InvitationFiles, folder: Path) -> list[str]:
+    """Return the lost machine's addresses that are bound, and that `--init` does not replace."""
+    stated, own = _stated(files, folder), {*paths.texts(files.document(files.own_file(folder)))}
+    floating = "\n".join(str(each) for _, each in paths.find(stated, "cluster.addresses.*"))
+    binds = [each for key in ("*.bind", "listener.*.bind") for _, each in paths.find(stated, key)]
+    hosts = set()
+    for bind in paths.texts(binds):
+        with suppress(ValueError):  # It is a Unix socket.
+            host = ip_address(Address.parse(bind).host)
+            is_replaced = bind in own and str(host) == files.own
+            floats = str(host) in re.findall(r"[\w.:]+", floating)
+            if not (host.is_unspecified or host.is_loopback or floats or is_replaced):
+                hosts.add(str(host))
+    return sorted(hosts)
+
+
 def first_node(
-    files: InvitationFiles | None, folder: Path, address: str | None, client: AdminClient
+    files: InvitationFiles | None,
+    folder: Path,
+    address: str | None,
+    changes: Renumbering,
+    client: AdminClient,
 ) -> AdminClient:
     """Start a node with these files, unless `folder` has one; return a client for that node."""
     sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
@@ -54,7 +137,7 @@ def first_node(
         raise ArchiveError(
             "this backup has no configuration; start a node with its old files, and restore there"
         )
-    init_from(files, folder, address)
+    init_from(files, folder, address, changes)
     if not is_service(folder / CONFIG):
         raise IncompleteChangeError("once the node runs, repeat this command to load the sessions")
     return _client_of(folder) or client

@@ -27,6 +27,8 @@ class Tally:
     def __init__(self) -> None:
         self._counts = defaultdict[str, Counter[str]](Counter)
         self._faults: list[str] = []
+        self._remarks: list[str] = []
+        self._fields: dict[str, object] = {}
         console = Console(stderr=True)
         self._bar = Progress(
             *Progress.get_default_columns(),
@@ -62,6 +64,11 @@ class Tally:
         if len(self._faults) < FAULTS_MAX:
             self._faults.append(fault)
 
+    def remark(self, line: str, **fields: object) -> None:
+        """Add a line to the summary, or `fields` to its JSON."""
+        self._remarks.append(line)
+        self._fields |= fields
+
     def add_value(self, key: bytes, outcome: str) -> bool:
         """Count a `CopyOutcome`; or else a fault, and return False."""
         if outcome in _OUTCOMES:
@@ -79,8 +86,9 @@ class Tally:
             f"{subject}: " + ", ".join(f"{n:,} {outcome}" for outcome, n in sorted(each.items()))
             for subject, each in counts.items()
         ]
+        lines = [*(lines or ["there was nothing to copy"]), *self._remarks]
         if as_json:
-            lines = [json.dumps({**counts, "faults": self._faults}, indent=2)]
-        echo("\n".join(lines) or "there was nothing to copy", err=err)
+            lines = [json.dumps({**counts, **self._fields, "faults": self._faults}, indent=2)]
+        echo("\n".join(lines), err=err)
         if self._faults:
             raise IncompleteChangeError("\n  ".join(["not everything was copied:", *self._faults]))

@@ -110,6 +110,11 @@ def _write(output: Path, text: str, others: Mapping[str, str]) -> None:
 
     try:
         if os.path.exists(output) and not output.is_file():  # Such as a pipe.
+            if others:
+                raise CommandUsageError(
+                    f"{output}: expected a regular file, as {', '.join(others)} must be written"
+                    " next to it; nothing was written"
+                )
             target_to_write(output)
             output.write_text(text, encoding="utf-8")
             return

@@ -97,7 +97,7 @@ watch_certificates = true
 
 [cluster]
 witness = true
-bind = {bind}    # where members reach it
+bind = "{bind}"    # where members reach it
 """
 
 SEEDS_MAX: Final = 7
@@ -317,12 +317,14 @@ def join(
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
 
 
-def init_from(files: "InvitationFiles", folder: Path, address: str | None) -> None:
+def init_from(
+    files: "InvitationFiles", folder: Path, address: str | None, changes: "Renumbering"
+) -> None:
     """Set up the first node of a cluster with the files of a member that no longer exists."""
     from meshlb.cli.setup.own_facts import warn_of_copied_options
 
     own = _own(address, to=files.own)
-    with new_node(folder, _member_files(files, own, folder, is_first=True)):
+    with new_node(folder, _member_files(files, own, folder, is_first=True, changes=changes)):
         warn_of_copied_options(files, folder, "dns.addresses")
 
 
@@ -335,33 +337,36 @@ def _member_files(
     changes: "Renumbering" = MappingProxyType({}),
 ) -> Files:
     """Return a member's files, adapted to this machine with the address `own`."""
+    from meshlb.cli.setup import own_lines
     from meshlb.cli.setup.own_facts import warn_of_copied_addresses, without_local_backends
-    from meshlb.cli.setup.own_lines import (
-        adapt_own_file,
-        as_first_node,
-        with_own_addresses,
-        with_seeds,
-        without_size,
-    )
     from meshlb.config import json_schema, paths
+    from meshlb.config.common_files import redis_keys
     from meshlb.text.saved_files import text_of
 
     own_file, own_keys = files.own_file(folder), files.own_keys(folder)
     _require(folder, own_keys)
+    shared = redis_keys(files.document(files.config), folder)
+    own_keys |= {name for name in shared if os.path.exists(folder / name)}
+    before = in_brackets(files.own)
     binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
     port = next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
 
+    def own_admin(line: re.Match[str]) -> str:
+        return own_lines.moved(own_lines.renumbered(line[0], changes), before, own)
+
     def adapted(name: str, text: str) -> str:
-        if name in (own_file, ENVIRONMENT):
-            text = with_own_addresses(text, changes)
-            text = adapt_own_file(text, in_brackets(files.own), own, socket.gethostname())
         if name == ENVIRONMENT:
+            text = re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", own_admin, text)
             return _with_paths_in(folder, _leading_to(own, text), files)
+        text = own_lines.with_own_addresses(text, changes)
+        if name == own_file:
+            text = own_lines.adapt_own_file(text, before, own, socket.gethostname())
+        text = own_lines.with_option(text, "cluster.size", None)  # It was about the first nodes.
         if is_first:
-            return as_first_node(text, f"{own}:{port}")
+            return own_lines.with_option(text, "cluster.join", [f"{own}:{port}"])
         warn_of_copied_addresses(name, text, own, changes)
         text = without_local_backends(files, name, text)
-        return with_seeds(without_size(text), _seeds(files, port), are_all=True)
+        return own_lines.with_seeds(text, _seeds(files, port), are_all=True)
 
     made = {}
     for name, (mode, content) in files.content.items():
@@ -432,6 +437,7 @@ def _witness_files(
     Raises:
         NodeRefusedError: the member's files have become invalid since its node read them.
     """
+    from meshlb.cli.setup.own_lines import option_line
     from meshlb.config.changes import WITNESS_KEEPS
     from meshlb.config.json_schema import LINK
     from meshlb.config.own_file import lay_over
@@ -450,11 +456,11 @@ def _witness_files(
         raise NodeRefusedError(f"{told}. Nothing was written") from None
     seeds = [*cluster.get("join", ()), *_seeds(files, port)]
     text = LINK + WITNESS.format(
-        data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=_toml(f"{own}:{port}")
+        data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=f"{own}:{port}"
     )
     kept = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}
     for key, value in {**kept, "join": list(dict.fromkeys(seeds))}.items():
-        text += f"{key} = {_toml(value)}\n"
+        text += option_line(key, value)
     yield CONFIG, (SECRET, text.encode())
     named = (cluster.get("secrets_file"), *dict(cluster.get("tls", {})).values())
     wanted = {os.path.normpath(folder / each) for each in named if isinstance(each, str)}
@@ -465,23 +471,17 @@ def _witness_files(
             yield name, (SECRET, content)
 
 
-def _toml(value: object) -> str:
-    if isinstance(value, dict):
-        return f"{{ {', '.join(f'{key} = {_toml(each)}' for key, each in value.items())} }}"
-    return json.dumps(value, ensure_ascii=False)
-
-
 def _without_command(name: str, content: bytes) -> bytes:
     """Return a member's file without `node.dns_command`, which only this machine may set."""
-    from meshlb.config.dns_command import OPTION, without_command
+    from meshlb.cli.setup.own_lines import with_option
+    from meshlb.config import includes, paths
+    from meshlb.config.dns_command import OPTION
+    from meshlb.text.saved_files import text_of
 
-    try:
-        kept = without_command(name, content)
-    except ValueError as error:
-        raise NodeRefusedError(str(error)) from None
-    if kept != content:
-        echo(f"`{OPTION}` was not copied; set it in {name} if this node should order certificates")
-    return kept
+    if not any(paths.find(includes.document_of(content), OPTION)):
+        return content
+    echo(f"`{OPTION}` was not copied; set it in {name} if this node should order certificates")
+    return with_option(text_of(Path(name), content), OPTION, None).encode()
 
 
 def _own(address: str | None, to: str | None = None) -> str:

@@ -21,6 +21,7 @@ from meshlb.cli.setup.node_files import (
     HOME,
     PUBLIC,
     Files,
+    report_shared,
     share_named_files,
     writing_files,
 )
@@ -51,7 +52,8 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
     from meshlb.config.drafts import DraftPath
     from meshlb.errors import ConfigError
 
-    config, there = folder / CONFIG, os.path.exists(folder)
+    config = folder / CONFIG
+    new_folders = [each for each in (folder, *folder.parents) if not os.path.exists(each)]
     is_linked = files[CONFIG][1].startswith(json_schema.LINK.encode())
     if is_linked and not os.path.lexists(folder / json_schema.FILE_NAME):
         files = {**files, json_schema.FILE_NAME: (PUBLIC, json_schema.render().encode())}
@@ -68,9 +70,9 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
                 _check_ports(settings)
             yield settings
     except BaseException as error:
-        if not there:
+        for each in new_folders:
             with suppress(OSError):
-                folder.rmdir()
+                each.rmdir()
         if isinstance(error, ConfigError):
             raise CommandUsageError(
                 "\nmeshlb: ".join([*error.faults, "nothing was written"])
@@ -79,7 +81,7 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
             reason = f"{error.filename or folder}: {error.strerror or error}"
             raise NodeRefusedError(f"{reason}; nothing was written") from None
         raise
-    share_named_files(folder, config)
+    report_shared(share_named_files(folder, config))
     _start(config)
 
 
@@ -151,9 +153,10 @@ def _check_ports(settings: "Settings") -> None:
         try_out(settings)
     except ListenError as error:
         who = "; `ss -ltnup` shows which process has it" if "in use" in str(error) else ""
-        is_join = click.get_current_context().command.name == "join"
-        if is_join and (missing := missing_addresses(settings)):
-            who += f"; if it is a member's address, use `meshlb join TOKEN {missing[0]}=NEW`"
+        if click.get_current_context().command.name != "init" and (
+            missing := missing_addresses(settings)
+        ):
+            who += f"; if it is a member's address, add {missing[0]}=NEW to this command"
         raise NodeRefusedError(f"{error}{who}. Nothing was written") from None
 
 

@@ -10,13 +10,16 @@ import stat
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 from click.core import ParameterSource
 
 from meshlb.cli.exit_codes import NodeRefusedError, echo
 from meshlb.cli.own_node import NAMED_IN
+
+if TYPE_CHECKING:
+    from meshlb.cli.client import AdminClient
 
 HOME: Final = Path("/etc/meshlb")
 CONFIG: Final = "node.toml"
@@ -33,6 +36,9 @@ PUSHED: Final = 0o660
 
 Files = Mapping[str, tuple[int, bytes]]
 """The mode and the content of each file, by its path from a folder."""
+
+SharedFiles = dict[Path, os.stat_result]
+"""The files that were opened to the node, each with its former owner and mode."""
 
 
 def write_files(folder: Path, files: Files, *, is_for_node: bool = False) -> None:
@@ -96,19 +102,38 @@ def local_folder() -> Path | None:
     context = click.get_current_context()
     is_typed = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
     is_local = context.meta.get(NAMED_IN) and not is_typed
-    return HOME if is_local and os.path.exists(HOME / CONFIG) else None
+    has_files = any(os.path.exists(HOME / name) for name in (CONFIG, "own.toml"))
+    return HOME if is_local and has_files else None
 
 
-def let_node_read(config: Path | None = None) -> None:
+@contextmanager
+def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iterator[None]:
     """Give this machine's node the files in its folder that its configuration, or `config`, names.
 
     Editors and `openssl` often make files that only root can read. Links are left alone, because
     the node's user may have made them. If something stays closed, the node reports that. Only
     the push of a `config` opens folders that are merely read-only.
+
+    The node needs this even for a check. So it is undone if `client` changes nothing in the block.
     """
     folder = (config and node_folder_of(config.parent)) or local_folder()
-    if folder is not None:
-        share_named_files(folder, config or folder / CONFIG, is_for_push=config is not None)
+    if folder is None:
+        yield
+        return
+    shared = share_named_files(folder, config or folder / CONFIG, is_for_push=config is not None)
+    try:
+        yield
+    finally:
+        if client.may_have_changed:
+            report_shared(shared)
+        else:
+            _unshare(folder, shared)
+
+
+def report_shared(shared: SharedFiles) -> None:
+    """Name the files that stay open to the node."""
+    for path in shared:
+        echo(f"{path}: gave the node access to it", err=True)
 
 
 def refresh_schema() -> None:
@@ -122,19 +147,21 @@ def refresh_schema() -> None:
                 write_files(folder, {json_schema.FILE_NAME: (PUBLIC, content)})
 
 
-def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -> None:
-    """Do the work of `let_node_read` in a node's `folder`."""
+def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -> SharedFiles:
+    """Open the files in a node's `folder`, as `letting_node_read` describes."""
+    shared: SharedFiles = {}
     with suppress(OSError):
         about = folder.stat()
         if (about.st_uid, about.st_gid) == (os.geteuid(), os.getegid()):
-            return  # The node runs as the caller.
+            return shared  # The node runs as the caller.
         wanted = 0o070 if is_for_push else 0o050
-        _share(folder, folder / CONFIG, wanted)
+        shared |= _share(folder, folder / CONFIG, wanted)
         if any(_lacking(each.lstat(), about, wanted) for each in folder.rglob("*")):
             from meshlb.config.common_files import needed_by  # Slow.
 
             for name in dict.fromkeys([*needed_by(folder / CONFIG), *needed_by(config)]):
-                _share(folder, folder / name, wanted)
+                shared = _share(folder, folder / name, wanted) | shared
+    return shared
 
 
 def _lacking(
@@ -155,16 +182,36 @@ def _lacking(
     return needed if needed & wanted & ~present else 0
 
 
-def _share(folder: Path, path: Path, wanted: int) -> None:
-    """Open `path`, and the folders on the way to it, to the node; follow no link."""
-    with suppress(OSError), ExitStack() as stack:
-        stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
-        top, reached = os.fstat(descriptor), folder
-        for part in path.relative_to(folder).parts:
-            flags, reached = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, reached / part
-            stack.callback(os.close, descriptor := os.open(part, flags, dir_fd=descriptor))
+def _share(folder: Path, path: Path, wanted: int) -> SharedFiles:
+    """Open `path`, and the folders on the way to it, to the node."""
+    shared, top = {}, folder.stat()
+    with suppress(OSError):
+        for reached, descriptor in _way_to(path, folder):
             about = os.fstat(descriptor)
             if needed := _lacking(about, top, wanted, is_config=reached == folder / CONFIG):
                 os.fchown(descriptor, *_owner_in(top))
+                shared[reached] = about
                 os.fchmod(descriptor, about.st_mode & ~stat.S_ISUID | needed)
-                echo(f"{reached}: gave the node access to it", err=True)
+    return shared
+
+
+def _unshare(folder: Path, shared: SharedFiles) -> None:
+    for path, before in shared.items():
+        with suppress(OSError):
+            for _, descriptor in _way_to(path, folder):
+                if os.path.samestat(os.fstat(descriptor), before):
+                    os.fchown(descriptor, before.st_uid, before.st_gid)
+                    # The node may have written to a file, so it gets no setuid or setgid bit.
+                    bits = 0o7777 if stat.S_ISDIR(before.st_mode) else 0o777
+                    os.fchmod(descriptor, before.st_mode & bits)
+
+
+def _way_to(path: Path, folder: Path) -> Iterator[tuple[Path, int]]:
+    """Yield each step from `folder` to `path`, with an open descriptor; follow no link."""
+    with ExitStack() as stack:
+        stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+        reached = folder
+        for part in path.relative_to(folder).parts:
+            flags, reached = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, reached / part
+            stack.callback(os.close, descriptor := os.open(part, flags, dir_fd=descriptor))
+            yield reached, descriptor

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from meshlb.admin.commands.invitations import InvitationFiles
 from meshlb.cli.exit_codes import echo
-from meshlb.cli.setup.own_lines import Renumbering, without_address
+from meshlb.cli.setup.own_lines import Renumbering, edited
 from meshlb.config import includes, paths
 
 MAY_BE_SHARED: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubsub.tls.names")
@@ -48,7 +48,8 @@ def without_local_backends(files: InvitationFiles, name: str, text: str) -> str:
     for key, address in own:
         if address not in needed and address.startswith(LOCAL):
             echo(f"the address {address} of backend {key} was not copied to {name}", err=True)
-            text = without_address(text, address)
+            found = paths.find(includes.document_of(text.encode()), "pool.*.backend.*.address")
+            text = edited(text, {place: None for place, each in found if each == address})
     return text
 
 

@@ -1,78 +1,102 @@
 """Edits the lines of a configuration that are about one machine: its name, addresses and seeds.
 
-Works on text, so that comments and the layout stay. Must not read or write a file.
+Comments and the layout stay. Invalid TOML raises `ValueError`. Must not read or write a file.
 """
 
-import json
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import reduce
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Final
+from operator import getitem
+from typing import Any, Final
+
+import tomlkit
+from tomlkit.items import InlineTable
 
 from meshlb.config.own_file import ADDED_SEEDS
+from meshlb.config.paths import OptionPath, find
 
 Renumbering = Mapping[IPv4Address | IPv6Address, IPv4Address | IPv6Address]
 
-_LIST: Final = r"""\[(?:"[^"]*"|'[^']*'|#.*\n|[\s,])*\]"""
-_OWN_KEY: Final = r"(?:\w+\.)*(?:bind|advertise|addresses|names|MESHLB_ADMIN)\b"
-_IN_CLUSTER: Final = r"(?m)^([ \t]*\[cluster\].*\n(?:(?![ \t]*\[).*\n)*?)[ \t]*"
+OWN_ADDRESSES: Final = frozenset(("bind", "advertise", "addresses", "names"))
+"""The keys, in any table, that say where this machine is reached."""
 
-_own_lines = re.compile(
-    rf"(?m)^\s*{_OWN_KEY}(?:\s*=\s*{_LIST})?.*$"
-    rf"""|[{{,]\s*{_OWN_KEY}\s*=\s*(?:{_LIST}|["'].*?["'])"""  # This matches in inline tables.
-)
-_name_line = re.compile(r"""(?m)^((?:\[node\][^\[]*?^[ \t]*|node\.)name\s*=\s*)["'].*?["']""")
-_join_line = re.compile(rf"(?m)^([ \t]*(?:cluster\.)?join\s*=\s*)({_LIST})(.*)")
-_size_line = re.compile(_IN_CLUSTER + r"size\s*=.*\n?")
-_bind_line = re.compile(_IN_CLUSTER + r"(?:bind|advertise)\b.*")
-_dotted_bind_line = re.compile(r"(?m)^[ \t]*cluster\.(?:bind|advertise)\b.*")
 _address = re.compile(r"(?i)(?<![\w.])(?:\d+(?:\.\d+){3}|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*)(?![\w.])")
+
+
+def edited(text: str, values: Mapping[OptionPath, object]) -> str:
+    """Set the options at these places; None removes one."""
+    for (*tables, key), value in values.items():
+        document: Any = tomlkit.parse(text)
+        table = reduce(getitem, tables, document)
+        if value is None:
+            del table[key]
+        else:
+            table[key] = value
+        text = tomlkit.dumps(document)
+    return text
+
+
+def with_option(text: str, option: str, value: object) -> str:
+    """Replace an option such as `node.name`, if `text` has it; None removes it."""
+    return edited(text, {place: value for place, _ in find(tomllib.loads(text), option)})
 
 
 def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
     """Adapt the file of the member at `before` for the machine `name` with the address `own`."""
-    is_before = re.compile(rf"(?<![\w.]){re.escape(before)}(?![\w.])")
-    text = _own_lines.sub(lambda line: is_before.sub(own, line[0]), text)
-    bare = {ip_address(before.strip("[]")): ip_address(own.strip("[]"))}  # IPv6 without a port.
-    text = with_own_addresses(text, bare)
-    return _name_line.sub(rf'\g<1>"{name}"', text)
+    values = {place: moved(old, before, own) for place, old in _own_values(tomllib.loads(text))}
+    return with_option(edited(text, values), "node.name", name)
+
+
+def moved(value: str, before: str, own: str) -> str:
+    """Replace one address, perhaps by one of the other IP version; IPv6 is given in brackets."""
+    value = re.sub(rf"(?<![\w.]){re.escape(before)}(?=:)", own, value)
+    return renumbered(value, {ip_address(before.strip("[]")): ip_address(own.strip("[]"))})
 
 
 def with_own_addresses(text: str, changes: Renumbering) -> str:
-    """Replace addresses in the lines that say where this machine is reached."""
-    return _own_lines.sub(lambda line: renumbered(line[0], changes), text)
+    """Replace addresses in the options that say where this machine is reached."""
+    found = _own_values(tomllib.loads(text))
+    return edited(text, {at: new for at, old in found if (new := renumbered(old, changes)) != old})
 
 
-def without_address(text: str, address: str) -> str:
-    """Remove the option `address` with this value, from a line or an inline table."""
-    option = rf"""\baddress\s*=\s*["']{re.escape(address)}["']"""
-    return re.sub(rf",[ \t]*{option}|{option}[ \t]*,?", "", text)
+def _own_values(value: object, place: OptionPath = ()) -> Iterator[tuple[OptionPath, str]]:
+    if isinstance(value, dict | list):
+        for key, each in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _own_values(each, (*place, key))
+    elif isinstance(value, str):
+        option = place[-2 if isinstance(place[-1], int) else -1]
+        if option in OWN_ADDRESSES and _address.search(value):
+            yield place, value
 
 
 def with_seeds(text: str, seeds: Iterable[str], *, are_all: bool = False) -> str:
     """Add `seeds` to `join`; if they `are_all` members, drop those that commands added before."""
-    if _join_line.search(text) is None:
-        line = f"join = []    {ADDED_SEEDS}"
-        text = _bind_line.sub(rf"\g<0>\n{line}", text, count=1)
-        text = _dotted_bind_line.sub(rf"\g<0>\ncluster.{line}", text, count=1)
+    document = tomlkit.parse(text)
+    cluster = document.get("cluster")
+    if not isinstance(cluster, dict) or not cluster.keys() & {"join", "bind", "advertise"}:
+        return text
+    if is_new := "join" not in cluster:
+        cluster["join"] = tomlkit.array()
+    if not isinstance(join := cluster["join"], list):
+        raise ValueError("expected a list in `join`")
+    line = (cluster if isinstance(cluster, InlineTable) else cluster["join"]).trivia
+    if is_new:
+        line.comment_ws, line.comment = "    ", f"{ADDED_SEEDS} {line.comment}".strip()
+    if are_all and ADDED_SEEDS in line.comment:
+        join.clear()
+    join.extend([seed for seed in dict.fromkeys(seeds) if seed not in join])
+    return tomlkit.dumps(document)
 
-    def extended(line: re.Match[str]) -> str:
-        is_replaced = are_all and ADDED_SEEDS in line[3]
-        kept = () if is_replaced else tomllib.loads(f"join = {line[2]}")["join"]
-        return f"{line[1]}{json.dumps([*dict.fromkeys([*kept, *seeds])])}{line[3]}"
 
-    return _join_line.sub(extended, text, count=1)
-
-
-def without_size(text: str) -> str:
-    """Remove `cluster.size`, which was about the nodes that began the cluster."""
-    return _size_line.sub(r"\1", text, count=1)
-
-
-def as_first_node(text: str, own: str) -> str:
-    """Make the node at the address and port `own` begin a cluster, and wait for no other."""
-    return _join_line.sub(rf'\1["{own}"]\3', without_size(text), count=1)
+def option_line(key: str, value: Any) -> str:
+    """Return the line that sets an option; a table is written inline."""
+    if isinstance(value, dict):
+        table = tomlkit.inline_table()
+        table.update(value)
+        value = table
+    return tomlkit.dumps({key: value})
 
 
 def renumbered(text: str, changes: Renumbering) -> str:
@@ -89,5 +113,5 @@ def renumbered(text: str, changes: Renumbering) -> str:
 
 def mentioned(text: str, changes: Renumbering) -> list[str]:
     """Return the old addresses that `text` has outside of `join`, where they do no harm."""
-    rest = _join_line.sub("", text)
+    rest = with_option(text, "cluster.join", None)
     return [str(old) for old, new in changes.items() if renumbered(rest, {old: new}) != rest]

@@ -10,11 +10,18 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, in_path, show_json
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error, repeatable
+from meshlb.cli.exit_codes import (
+    CommandUsageError,
+    IncompleteChangeError,
+    NodeRefusedError,
+    echo,
+    print_error,
+    repeatable,
+)
 from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.setup.new_node import disable_service, is_service
-from meshlb.cli.setup.node_files import CONFIG, let_node_read, local_folder, refresh_schema
+from meshlb.cli.setup.node_files import CONFIG, letting_node_read, local_folder, refresh_schema
 from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_earlier
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 
@@ -106,8 +113,8 @@ def reload(client: AdminClient, as_json: bool) -> None:
 
     All connections stay open. If the file has errors, all of them are listed and nothing changes.
     """
-    let_node_read()
-    answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_S_MAX)
+    with letting_node_read(client):
+        answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_S_MAX)
     if as_json:
         show_json(answer)
         return
@@ -161,16 +168,17 @@ def upgrade(
         for warning in result["warnings"]:
             print_error(f"warning: {warning}")
         return
-    let_node_read()
-    refresh_schema()
     if is_for_all:
-        with repeatable():
+        with repeatable(), letting_node_read(client):
             rolling.run()
+        refresh_schema()
         if as_json:
             show_json(rolling.result)
         rolling.finish()
     else:
-        answer, client, process = upgrade_node(client)
+        with letting_node_read(client):
+            answer, client, process = upgrade_node(client)
+        refresh_schema()
         show_json(answer) if as_json else plain_text.line(f"upgraded: {process}")
         if wait:
             wait_for_earlier(client)
@@ -213,12 +221,15 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
 def _leave_for_good(client: AdminClient, as_json: bool) -> None:
     answer = client.send("POST", "/v1/retire")
     folder = local_folder()
-    if not (folder and is_service(folder / CONFIG) and disable_service()):
+    has_unit = folder is not None and is_service(folder / CONFIG)
+    if not (is_disabled := has_unit and disable_service()):
         echo(REJOIN_HINT, err=True)
     elif not as_json:
         plain_text.line("the node has left, and its systemd unit is disabled")
     told = f"{', '.join(answer['forgotten_by'])} will forget it"
     show_json(answer) if as_json else plain_text.line(told)
+    if has_unit and not is_disabled:
+        raise IncompleteChangeError("the node is leaving, but its systemd unit is still enabled")
 
 
 REJOIN_HINT: Final = (

@@ -15,7 +15,7 @@ from typing import Any, Final
 import click
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli.client import PREVIEW, AdminClient, show_json
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     IncompleteChangeError,
@@ -24,7 +24,7 @@ from meshlb.cli.exit_codes import (
     repeatable,
 )
 from meshlb.cli.options import admin_options
-from meshlb.cli.setup.node_files import let_node_read
+from meshlb.cli.setup.node_files import letting_node_read
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
 from meshlb.core.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
@@ -34,9 +34,6 @@ PUSH_S_MAX: Final = 130.0
 
 POLL_S: Final = 2.0
 """How often to check which nodes a push waits for; most pushes finish sooner."""
-
-PREVIEW: Final = "/v1/configuration/preview"
-"""Not a parameter of the push: releases up to 0.4.1 would ignore that, and apply the file."""
 
 NEEDS: Final = {
     "nothing": "no change",
@@ -57,8 +54,7 @@ NEEDS: Final = {
 @click.option(
     "--dry-run",
     is_flag=True,
-    help="Only have every node check FILE, and show what would change. The check creates new access"
-    " logs, but leaves them empty.",
+    help="Only have every node check FILE, and show what would change.",
 )
 @click.option(
     "--upgrade",
@@ -118,10 +114,11 @@ def push(
 
     if dry_run or upgrade:
         _require_preview(client)
-    if dry_run:
-        _show_preview(send("POST", PREVIEW), as_json=as_json)
-    else:
-        _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
+    with letting_node_read(client, Path(file) if file != "-" and Path(file).is_file() else None):
+        if dry_run:
+            _show_preview(send("POST", PREVIEW), as_json=as_json)
+        else:
+            _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
 
 
 @repeatable()
@@ -145,6 +142,11 @@ def _apply(
     _report(answer, as_json=as_json, upgrades=upgrade)
     if due & {*answer["waiting_for"]}:
         raise IncompleteChangeError("no node was upgraded yet; run this command again in a moment")
+    if late := answer["waiting_for"]:  # A member that answers has failed to save or apply it.
+        client.is_change_incomplete |= any(
+            each["name"] in late and each["state"] == "alive"
+            for each in client.ask("/v1/members")["members"]
+        )
     if due:
         rolling.run(due)
     if as_json:
@@ -157,7 +159,6 @@ def _body_of(client: AdminClient, file: str, *, is_alone: bool) -> object:
     """Return the body of the request: the configuration, and the files that go with it."""
     content = _content_of(file)
     has_folder = file != "-" and Path(file).is_file()
-    let_node_read(Path(file) if has_folder else None)
     beside = _included_by(content, Path(file) if has_folder else None)
     if has_folder and not is_alone:
         beside |= _files_of([content, *beside.values()], Path(file))
@@ -297,7 +298,7 @@ def _summary(answer: Mapping[str, Any], *, upgrades: bool) -> str:
         told += f"; {', '.join(answer['to_upgrade'])} will apply it after `meshlb upgrade` there"
     if answer["waiting_for"]:
         told += (
-            f"; {', '.join(answer['waiting_for'])} will apply it in a moment, see `meshlb status`"
+            f"; {', '.join(answer['waiting_for'])} did not save and apply it yet, see the log there"
         )
     if answer["away"]:
         told += f"; {', '.join(answer['away'])} will apply it on returning"

@@ -42,7 +42,7 @@ counter meshlb_reloads{outcome}: Configuration reloads, by outcome: `done` or `f
 gauge meshlb_config_reload_successful: 0 if the last reload failed, so that the previous
   configuration is still in force; otherwise 1.
 gauge meshlb_config_pushed_in_force: 0 if the node's configuration differs from the one that was
-  pushed last; otherwise 1.
+  pushed last, unless all nodes have since reloaded the same file; otherwise 1.
 gauge meshlb_kubernetes_current: 0 while pods or routes from Kubernetes may be outdated, for
   instance because the API server is away; otherwise 1.
 gauge meshlb_gateway_objects_rejected: Gateways, their routes and policies that are not served.

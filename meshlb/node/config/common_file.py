@@ -38,7 +38,7 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
-from meshlb.node.config.comparison import TableComparison
+from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import brought, missed
 from meshlb.node.config.pushed_includes import changes_for, edited_since, is_edited_after
@@ -225,7 +225,7 @@ class CommonFile:
         self.agreed = AgreedFile()
         self.others: dict[NodeName, RunningConfig] = {}
         self.tokens: dict[NodeName, bytes] = {}
-        self.tables = TableComparison(mesh, file.tables)
+        self.tables = TableComparison(mesh, self._own_tables())
         self.heard: set[NodeName] = set()
         self.on_answer: Callable[[NodeName, ProposalReply], None] = lambda *answer: None
         self.on_effects: Callable[[NodeName, PushEffects], None] = lambda *effects: None
@@ -249,6 +249,17 @@ class CommonFile:
         """The fingerprint of this node's admin token; empty if it has none."""
         token = self._reloader.credentials.admin_token
         return hmac.digest(token.encode(), b"meshlb admin token", "sha256")[:4] if token else b""
+
+    def compare_tables(self) -> None:
+        """Compare the tables and the Redis password that are now in force."""
+        self.tables.use(self._own_tables())
+
+    def _own_tables(self) -> Digests:
+        if not self.file.tables.keys() & {"redis", "pubsub"}:
+            return self.file.tables
+        password = (self._reloader.credentials.redis_password or "").encode()
+        fingerprint = hmac.digest(password, b"meshlb redis password", "sha256")[:4]
+        return {**self.file.tables, REDIS_PASSWORD: fingerprint}
 
     async def run(self) -> None:
         """Follow the agreed file until cancelled."""
@@ -363,7 +374,7 @@ class CommonFile:
         """Report that the node has switched to another file, or has reloaded the same one."""
         self._update_doubt()
         self.file.came_into_force()
-        self.tables.use(self.file.tables)
+        self.compare_tables()
         self._faults = ()
         self._broadcast_running()
         self.wake()  # The obstacle to the common file may be gone.

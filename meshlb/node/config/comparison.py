@@ -27,6 +27,9 @@ TABLES_MAX: Final = 10_000
 ROW_LENGTH_MAX: Final = 128
 """The length of a table's name and its digest together."""
 
+REDIS_PASSWORD: Final = "the Redis password"
+"""The name under which a fingerprint of that password is compared like a table."""
+
 Digests = Mapping[str, bytes]
 
 

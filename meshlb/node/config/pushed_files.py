@@ -142,6 +142,8 @@ def _differing(config: Path, file: PushedFile) -> Iterator[_DifferingFile]:
             here = read_content(path) if path.exists() else None
         except ValueError as error:
             raise ConfigError([str(error)]) from None
+        except OSError as error:  # The node may not enter a folder on the way.
+            raise ConfigError([f"{path}: {error.strerror}"]) from None
         if here is not None and was_replaced(path, content):
             continue
         if here != content and name not in included:  # See `pushed_includes` for these.

@@ -36,7 +36,8 @@ from meshlb.model import BootId, MemberState, NodeName, StickyBy
 from meshlb.monitoring.findings.earlier_releases import lacks_include
 from meshlb.monitoring.findings.finding import some
 from meshlb.monitoring.views import NodeChangesView, PushPreviewView, PushView
-from meshlb.node.config.common_file import TO_UPGRADE, CommonFile, FileVote, ProposalReply
+from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
+from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.push_effects import PushEffects
 from meshlb.node.config.pushed_files import with_present_credentials
 from meshlb.node.config.pushed_includes import included_in
@@ -507,19 +508,32 @@ class ConfigPusher:
 
     @property
     def is_in_force(self) -> bool:
-        """Whether this node uses the file that was pushed last, if there was a push."""
-        file = self.common.agreed.file
-        return file is None or file.digest == self.common.file.digest
+        """Whether this node uses the last push, if any, or a file that all have reloaded since."""
+        file, own = self.common.agreed.file, self.common.file.digest
+        if file is None or file.digest == own:
+            return True
+        return self._is_replaced(file) and all(
+            it.digest == own for it in self.common.others.values()
+        )
+
+    def _is_replaced(self, pushed: PushedFile) -> bool:
+        """Return whether all members have left the last push behind, as a tool owns their files."""
+        number = self.common.agreed.number
+        return all(
+            each.faults == (NOT_RUN,)
+            or (each.number >= number and each.digest != pushed.digest and not each.faults)
+            for each in (self.common.running, *self.common.others.values())
+        )
 
     def differing(self) -> dict[NodeName, str]:
         """Return the live members that do not use the file pushed last, and why.
 
-        If there was no push, return those whose tables differ from those of most members.
+        If no push is in force, return those whose tables differ from those of most members.
         """
         agreed, tables, release_of = self.common.agreed, self.common.tables, self._programs.of
         comparable = {n for n in self._live() if release_of(n) == release_of(self.common.name)}
         lasting = tables.lasting(comparable)
-        if agreed.file is None:
+        if agreed.file is None or self._is_replaced(agreed.file):
             return {
                 name: f"it differs from {usual} in {some(unequal)}"
                 for name, (usual, unequal) in lasting.items()
@@ -539,6 +553,9 @@ class ConfigPusher:
                 told[name] = f"its file was edited after push {agreed.number}"
                 if unedited and name in comparable and (unequal := tables.between(name, unedited)):
                     told[name] += f", in {some(unequal)}"
+        for name, (usual, unequal) in lasting.items():
+            if REDIS_PASSWORD in unequal:
+                told.setdefault(name, f"it differs from {usual} in {REDIS_PASSWORD}")
         return told
 
     def _with_other_token(self) -> tuple[NodeName, ...]:

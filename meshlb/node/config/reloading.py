@@ -8,6 +8,7 @@ whole, so that a node never applies half of a file.
 
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import structlog
@@ -28,6 +29,7 @@ from meshlb.node.credentials import NodeSecrets
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
+from meshlb.proxy.logs import access_log
 from meshlb.records import dataclass
 from meshlb.store.files import write_private
 
@@ -298,6 +300,8 @@ class Reloader:
         await self._mesh.disk.wait()  # The next start may have only the new secrets.
         changes = [*map(str, found), *self.overrides_met]
         log.info("configuration reloaded", changes=changes)
+        with suppress(ConfigError):  # Readers of a new log expect the file before its first line.
+            await in_own_thread(access_log.try_out, settings.listeners, settings.redis_clients)
         await in_own_thread(advise, settings)
         await self._read_dates()
         return found

@@ -180,10 +180,10 @@ class DataPlane:
         """The access logs of this process."""
         return self._access_logs
 
-    def _try_files(self, settings: Settings) -> None:
+    def _try_files(self, settings: Settings, *, creates: bool = True) -> None:
         """Raise `ConfigError` if access logs or buffers cannot be written; one process tries."""
         if self._role.is_first:
-            try_out(settings.listeners, settings.redis_clients)
+            try_out(settings.listeners, settings.redis_clients, creates=creates)
             try_directory(settings.node.buffers)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
@@ -310,7 +310,7 @@ class DataPlane:
             make_forward = partial(self._factory.forward, settings, before=forward)
             forward = await trio.to_thread.run_sync(make_forward)
             if tries_writing:
-                await trio.to_thread.run_sync(self._try_files, settings)
+                await trio.to_thread.run_sync(partial(self._try_files, settings, creates=False))
         elif only.listeners:
             added = filter(None, only.listeners.values())
             tls = {name: each for name, each in tls.items() if name not in only.listeners}

@@ -11,6 +11,7 @@ import errno
 import os
 import socket
 import stat
+import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -210,10 +211,16 @@ async def _write_batch(access_log: AccessLog) -> None:
             access_log.write(lines, pause=lambda _: None)
 
 
-def try_out(listeners: Iterable[ListenerSettings], redis: PubsubSettings | None = None) -> None:
+def try_out(
+    listeners: Iterable[ListenerSettings],
+    redis: PubsubSettings | None = None,
+    *,
+    creates: bool = True,
+) -> None:
     """Open the file of each `access_log` once, to find out whether it can be written.
 
-    A syslog server is not tried, because it may start later.
+    A syslog server is not tried, because it may start later. Unless it `creates` new files, it
+    tries their folders with a file that has no name.
 
     Raises:
         ConfigError: a file cannot be written, for a reason that will not go away without a change.
@@ -225,7 +232,10 @@ def try_out(listeners: Iterable[ListenerSettings], redis: PubsubSettings | None 
         if not isinstance(path, Path):
             continue
         try:
-            os.close(_open(path))
+            if creates or path in STREAMS or path.exists():
+                os.close(_open(path))
+            else:
+                tempfile.TemporaryFile(dir=os.path.dirname(os.path.realpath(path))).close()
         except OSError as error:
             if error.errno in FULL or (error.errno == errno.ENXIO and path.is_fifo()):
                 continue  # Lines are dropped until there is room or a reader.

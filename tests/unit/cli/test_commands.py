@@ -1,11 +1,15 @@
+import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
 
 from meshlb.cli.commands import SUMMARIES, main
+from tests.peers.harness.child import REPOSITORY
+from tests.peers.test_exit_codes import EXCEPTIONS, FAILURES, READS_ONLY
 from tests.unit.cli.conftest import Invoke, one_line
 from tests.unit.node.test_start import SMALLEST
 
@@ -119,3 +123,21 @@ def test_a_mistyped_command_is_guessed(invoke: Invoke, typed: str, meant: str) -
     result = invoke(typed)
     assert result.exit_code == 2
     assert f"No such command '{typed}'. Did you mean '{meant}'?" in one_line(result)
+
+
+def test_each_command_only_reads_or_is_made_to_fail_in_test_exit_codes() -> None:
+    def names(group: click.Group, start: str = "") -> Iterator[str]:
+        for name in group.list_commands(context := click.Context(group)):
+            command = group.get_command(context, name)
+            if isinstance(command, click.Group):
+                yield from names(command, f"{start}{name} ")
+            if getattr(command, "invoke_without_command", True):
+                yield start + name
+
+    known = {*names(main)}
+    lines = [row.line for row in FAILURES if row.code]
+    tried = {max((it for it in known if line.startswith(f"{it} ")), key=len) for line in lines}
+    assert known - tried == READS_ONLY
+    page = (REPOSITORY / "docs/commands.md").read_text().partition("## When 0 leaves")[2]
+    documented = re.findall(r"(?m)^\| .*`.* \| (.*) \|$", page.partition("\n## ")[0])
+    assert all(row.startswith(start) for row, start in zip(documented, EXCEPTIONS, strict=True))

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.cli.setup.joining import _without_command as without_command
 from meshlb.config import Settings
-from meshlb.config.dns_command import check_push, without_command
+from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, NewFile, drafts
 from meshlb.config.loader import parse
 from meshlb.errors import ConfigError
@@ -89,8 +90,8 @@ def test_an_invitation_loses_the_command(encoding: str) -> None:
     text = '[node]\n  dns_command = "/hook" # ours\nzone = "a"\n'
     assert without_command("own.toml", text.encode(encoding)) == b'[node]\nzone = "a"\n'
     assert without_command("cert.der", b"\x30\x82\xff") == b"\x30\x82\xff"
-    with pytest.raises(ValueError, match="never copied"):
-        without_command("own.toml", 'node = { dns_command = "/hook" }'.encode(encoding))
+    inline = 'node = { dns_command = "/hook" }'.encode(encoding)
+    assert b"hook" not in without_command("own.toml", inline)
 
 
 @pytest.mark.parametrize(

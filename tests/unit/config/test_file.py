@@ -2,6 +2,7 @@
 
 import errno
 import os
+import resource
 import stat
 from pathlib import Path
 
@@ -116,3 +117,38 @@ def test_a_file_that_cannot_be_read_is_a_fault(tmp_path: Path) -> None:
     assert file.digest_now() == b""
     with pytest.raises(ConfigError, match="No such file"):
         file.load()
+
+
+def test_an_overwrite_that_runs_out_of_room_leaves_the_old_content(file: ConfigFile) -> None:
+    if (pid := os.fork()) == 0:
+        try:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (4_096, 4_096))
+            file.replace(b"#" * 5_000)
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
+    file.recover()
+    assert file.path.read_text() == MINIMAL
+
+
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_the_spare_copy_stays_while_the_file_is_torn(
+    file: ConfigFile, monkeypatch: pytest.MonkeyPatch, is_repaired: bool
+) -> None:
+    def fail(descriptor: int) -> None:
+        if "shop.toml" in os.readlink(f"/proc/self/fd/{descriptor}"):
+            os.ftruncate(descriptor, 1)
+            raise OSError(errno.EIO, "the disk fails")
+
+    file.load()
+    file.came_into_force()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", fail)
+        with pytest.raises(OSError, match="the disk fails"):
+            file.replace(b"new")
+        file.recover()
+    if is_repaired:
+        file.path.write_text(MINIMAL)
+        file.load()
+    file.recover()
+    assert file.path.read_text() == (MINIMAL if is_repaired else "new")

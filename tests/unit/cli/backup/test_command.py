@@ -31,4 +31,6 @@ def test_a_check_counts_what_a_file_holds(tmp_path: Path) -> None:
     (key := tmp_path / "key").write_bytes(base64.b64encode(KEY) + b"\n")
     sample = Path(__file__).with_name("format-1.backup").read_bytes()
     done = CliRunner().invoke(restore, ["-", "--check", "--key-file", str(key)], input=sample)
-    assert done.output == "orders: 1 checked\npins: 1 checked\nvalues: 6 checked\n"
+    assert done.output == "orders: 1 checked\npins: 1 checked\nvalues: 6 checked\n" + (
+        "--init would not work without a backup that has the configuration\n"
+    )

@@ -2,16 +2,14 @@
 
 import base64
 from pathlib import Path
-from unittest.mock import MagicMock
 
 import pytest
 
-from meshlb.cli.backup import command
+from meshlb.admin.commands.invitations import files_beside
 from meshlb.cli.backup.archive import write_frames
 from meshlb.cli.backup.configuration import file_frames
 from meshlb.cli.backup.tally import Tally
 from meshlb.config import load
-from meshlb.wire.backup import CLUSTER
 from tests.fuzz.backups import KEY, frames
 from tests.unit.cli.setup.test_joining import INIT
 
@@ -22,7 +20,7 @@ def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tm
     config = old / "node.toml"
     config.write_text(config.read_text().replace("[admin]", "size = 3\n[admin]"))
     with saved.open("wb") as file:
-        files = file_frames(old, Tally(), pytest.fail)
+        files = file_frames(files_beside(config, "10.0.0.1"), Tally())
         write_frames(file, KEY, [next(frames()), *files])
     assert "name the key of that backup" in invoke("backup", str(saved), f"--key-file={key}").stderr
     key.write_bytes(base64.b64encode(KEY))
@@ -44,19 +42,35 @@ def test_no_key_is_made_for_a_pipe_or_in_the_folder_of_a_node(invoke, ask, tmp_p
         assert (done.exit_code, key.exists()) == (2, False), done.stderr
 
 
-@pytest.mark.parametrize("is_named", [False, True])
-def test_a_half_edited_file_fails_only_a_backup_that_names_its_folder(
-    ask, tmp_path: Path, monkeypatch, is_named: bool
-):
-    (tmp_path / "node.toml").write_text("[cluster")
-    store = MagicMock(status={"pins": 0}, count=int)
-    store.begin_backup.return_value = CLUSTER.unpack(next(frames())[1])
-    monkeypatch.setattr(command, "ClusterStore", lambda client, force: store)
-    monkeypatch.setattr(command, "local_folder", lambda: tmp_path)
-    flags = [f"--folder={tmp_path}"] if is_named else []
-    done = ask("backup", str(tmp_path / "saved"), f"--key-file={tmp_path}/key", *flags)
-    assert "lacks the configuration" in done.stderr
-    assert done.exit_code == (4 if is_named else 0)
+@pytest.mark.parametrize("name", ["2026-01-01/shop-2", "2026-01-02/shop-1"])
+def test_no_key_is_made_next_to_earlier_backups(ask, tmp_path: Path, name: str):
+    (tmp_path / "2026-01-01").mkdir()
+    with (tmp_path / "2026-01-01/shop-1").open("wb") as file:
+        write_frames(file, KEY, frames())
+    done = ask("backup", str(tmp_path / name), f"--key-file={tmp_path}/key")
+    assert (done.exit_code, (tmp_path / "key").exists()) == (2, False)
+    assert "2026-01-01/shop-1; name the key" in done.stderr
+
+
+def test_a_check_names_the_files_and_addresses_that_init_needs(invoke, tmp_path: Path):
+    old, new, key, saved = (tmp_path / name for name in ("old", "new", "key", "saved"))
+    invoke("init", "--folder", str(old), *INIT)
+    config, token = old / "node.toml", tmp_path / "elsewhere"
+    text = config.read_text().replace("0.0.0.0", "203.0.113.1").replace('"token"', f'"{token}"')
+    config.write_text(text)
+    with saved.open("wb") as file:
+        files = file_frames(files_beside(config, "10.0.0.1"), Tally())
+        write_frames(file, KEY, [next(frames()), *files])
+    key.write_bytes(base64.b64encode(KEY))
+    restore = "restore", str(saved), f"--key-file={key}"
+    assert f"without {token}, 203.0.113.1=NEW\n" in invoke(*restore, "--check").stdout
+    init = *restore, "--init", f"--folder={new}", "--address=10.0.5.9", "203.0.113.1=127.0.0.1"
+    assert invoke(*init, "--check").exit_code == 1
+    (old / "token").rename(token)
+    assert "--init would work" in invoke(*init, "--check").stdout
+    assert not new.exists()
+    invoke(*init)
+    assert load(new / "node.toml").listeners[0].bind.host == "127.0.0.1"
 
 
 def test_only_a_backup_suggests_a_new_key(ask, tmp_path: Path):

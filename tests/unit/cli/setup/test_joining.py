@@ -1,5 +1,6 @@
 """What a first node begins with, and what the next one makes of its files."""
 
+import socket
 import tomllib
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from meshlb.cli.setup.joining import OWN, _member_files, _witness_files
 from meshlb.cli.setup.own_lines import adapt_own_file, with_seeds
 from meshlb.config import load
 from meshlb.config.environment_file import follow_admin
+from meshlb.config.own_file import keep_common_seeds
 
 INIT = ("--address", "10.0.0.1", "--backend", "10.0.1.1:9001", "--backend", "10.0.1.2:9001")
 
@@ -225,3 +227,46 @@ def test_commands_of_a_new_machine_reach_its_own_node(invoke, tmp_path: Path):
 def test_dns_answers_with_the_address_of_the_new_machine():
     text = '[dns]\nbind = [\n  "[fd00::1]:53",\n]\naddresses = ["fd00::1"]\n'
     assert adapt_own_file(text, "[fd00::1]", "[fd00::4]", "d") == text.replace("::1", "::4")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[node]\r\n# see [cluster]\r\nname = N\r\n[cluster]\r\nbind = B\r\nsize = 3\r\n",
+        "  [ node ]\n  name = N\n  [ cluster ]\n  size = 3\n  bind = B",
+        "node = { name = N }\ncluster = { bind = B, size = 3 }\n",
+        "node = { name = N }\ncluster = {size=3,bind=B} # ours\n",
+        '["node"]\n"name" = N\n["cluster"]\n"bind" = B\n',
+        "cluster.bind = B\nnode.name = N\ncluster.size = 3\n[admin]\n",
+        "cluster.name = 'a'\nnode.name = N\ncluster.bind = B",
+        "[cluster.rebalance]\nrate = 1\n[node]\nname = N\n[cluster]\nbind = B\nsize = 3\n",
+        "[cluster]\nbind = B\n[node]\nname = N\n[cluster.rebalance]\nrate = 1\n",
+    ],
+)
+def test_every_spelling_of_toml_is_adapted(tmp_path: Path, text: str):
+    text = "# kept\n" + text.replace("N", "'lb-1'").replace("B", "'10.0.0.1:7946'")
+    for old, new in (("10.0.0.1", "10.0.0.2"), ("10.0.0.2", "10.0.0.3")):
+        files = InvitationFiles(old, "node.toml", {"node.toml": (0o640, text.encode())})
+        text = _member_files(files, new, tmp_path, is_first=False)["node.toml"][1].decode()
+    made = tomllib.loads(text)
+    keep_common_seeds({"cluster": {"join": ["common"]}}, made, text)
+    found = [made["cluster"].get(key) for key in ("bind", "join", "size")]
+    assert found == ["10.0.0.3:7946", ["10.0.0.2:7946", "common"], None], text
+    assert made["node"]["name"] == socket.gethostname()
+    assert text.startswith("# kept\n")
+
+
+@pytest.mark.parametrize("table", ["cluster", "admin"])
+def test_a_shared_redis_key_travels_unless_it_is_also_the_members_own(tmp_path: Path, table: str):
+    config, new = tmp_path / "node.toml", tmp_path / "new"
+    config.write_text(f'redis.tls.key = "redis.key"\n{table}.tls.key = "own.key"')
+    new.mkdir()
+    for path in (tmp_path / "redis.key", tmp_path / "own.key", new / "own.key"):
+        path.write_text(str(path))
+    files = files_beside(config, "10.0.0.1")
+    assert {*files.content} == {"node.toml", "redis.key"}
+    assert "redis.key" in _member_files(files, "10.0.0.2", new, is_first=False)
+    (new / "redis.key").write_text("this machine has its own")
+    assert "redis.key" not in _member_files(files, "10.0.0.2", new, is_first=False)
+    (tmp_path / "redis.key").write_text((tmp_path / "own.key").read_text())
+    assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}

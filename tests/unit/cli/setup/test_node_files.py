@@ -2,11 +2,12 @@
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from meshlb.cli.setup import node_files
-from meshlb.cli.setup.node_files import let_node_read
+from meshlb.cli.setup.node_files import letting_node_read
 from tests.unit.cli.setup.test_joining import INIT
 
 NODE = 54321
@@ -23,6 +24,11 @@ def home(request, invoke, tmp_path: Path):
     invoke("init", "--folder", str(home), *INIT)
     yield home
     os.umask(before)
+
+
+def let_node_read(config: Path | None = None) -> None:
+    with letting_node_read(Mock(may_have_changed=True), config):
+        pass
 
 
 def access(path: Path) -> int:
@@ -93,3 +99,19 @@ def test_a_read_only_configuration_of_root_becomes_readable_and_no_more(home: Pa
     config.chmod(0o400)
     let_node_read(config)
     assert access(config) == os.R_OK
+
+
+@pytest.mark.parametrize("words", ["reload", "upgrade", "push FILE"])
+def test_a_refused_command_changes_no_mode(ask, node, home: Path, monkeypatch, words: str):
+    def state() -> dict[Path, tuple[int, ...]]:
+        return {each: each.stat()[:6] for each in home.iterdir()}
+
+    monkeypatch.setattr(node_files, "local_folder", lambda: home)
+    os.chown(token := home / "token", 0, 0)
+    token.chmod(0o600)
+    line = words.replace("FILE", str(home / "node.toml")).split()
+    before, node.faults = state(), ("no such pool",)
+    assert (ask(*line).exit_code, state()) == (1, before)
+    node.faults = ()
+    assert "token: gave the node access" in ask(*line).stderr
+    assert access(token) & os.R_OK

@@ -1039,3 +1039,31 @@ async def test_members_of_one_release_are_compared_without_a_push(
     clock.jump(SETTLE_S)
     expected = {"lb-2": "it differs from lb-1 in pool.app"}
     assert first.pushing.differing() == second.pushing.differing() == expected
+
+
+async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    await first.push()
+    for member, named in zip(cluster.members.values(), (NAMES[:1], NAMES[:2], []), strict=True):
+        member.file.path.write_text(MINIMAL)
+        member.file.load()
+        member.common.file_changed()
+        assert ([*first.pushing.differing()], first.pushing.is_in_force) == (named, not named)
+
+
+@pytest.mark.parametrize("is_pushed", [False, True])
+async def test_different_redis_passwords_are_a_finding(
+    clock: MockClock, cluster: Cluster, is_pushed: bool
+) -> None:
+    first, second, _ = cluster.members.values()
+    if is_pushed:
+        await first.push()
+    named = {"lb-2": "it differs from lb-1 in the Redis password"}
+    for other, expected in (("other", named), ("same", {})):
+        for member, password in ((first, "same"), (second, other)):
+            member.file.tables, member.credentials.redis_password = {"redis": b""}, password
+            member.common.compare_tables()
+        clock.jump(SETTLE_S)
+        assert first.pushing.differing() == expected

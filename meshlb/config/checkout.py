@@ -1,0 +1,45 @@
+"""Lets a configuration be checked away from its node, where some of its files are absent.
+
+A repository has no credentials, and often no `own_file`. No node may run with such settings.
+"""
+
+import os
+from pathlib import Path
+from typing import Any
+
+from meshlb.config import paths
+
+
+class Checkout:
+    """Excuses what only a node's machine has.
+
+    Attributes:
+        absent: the named files that could not be checked.
+    """
+
+    def __init__(self) -> None:
+        self.absent: set[Path] = set()
+
+    def stand_in_for_own_file(self, document: dict[str, Any], path: Path) -> None:
+        """Make up the required options that usually differ from node to node."""
+        self.absent.add(path)
+        document["node"].setdefault("data_dir", "/var/lib/meshlb")
+        is_ipv6 = any("[" in str(seed) for _, seed in paths.find(document, "cluster.join.*"))
+        host = "[2001:db8::1]" if is_ipv6 else "192.0.2.1"
+        names = "cluster", "redis", "pubsub", "dns", "listener.*"
+        tables = (found for name in names for found in paths.find(document, name))
+        for port, (place, table) in enumerate(tables, 61_000):
+            if isinstance(table, dict):
+                bind = f"{host}:{port}"
+                table.setdefault("bind", [bind] if place == ("dns",) else bind)
+
+    def other_faults(self, faults: list[str], document: object, directory: Path) -> list[str]:
+        """Return the faults that are not about an absent file."""
+        named = {directory / text for text in paths.texts(document) if "\0" not in text}
+        others = []
+        for fault in faults:
+            absent = {it for it in named if f" {it}: " in fault and not os.access(it, os.R_OK)}
+            self.absent |= absent
+            if not absent:
+                others.append(fault)
+        return others
