@@ -431,6 +431,9 @@ RECHECK_S_MAX = 30.0
 Until the next check, the timer wheel keeps a tunnel that has ended in memory.
 """
 
+SECOND_CHECK_S = 10.0
+"""How soon a new, busy tunnel is checked again, because a rollout may wait for its activity."""
+
 MESSAGE_BYTES_MIN = 4
 """The size of a tiny message, so that one heartbeat is not taken for seconds of activity."""
 
@@ -641,7 +644,8 @@ class Tunnel:
             return None
         active_s = self._estimate_active_s(now)
         self.count_bytes()
-        if not self._owner.judge(self) and active_s:
+        is_new = self._owner.judge(self)
+        if active_s and not is_new:
             self.terms.host.count_use(self.terms.backend, "active_s", active_s)
         if self._is_delivering:
             return self._deliver(now)
@@ -658,7 +662,8 @@ class Tunnel:
             self._renew_at = now + terms.renew_every_s
             self._owner.renew(self)
         self.rest()
-        return min(idle_at, self._renew_at, now + RECHECK_S_MAX)
+        is_busy = is_new and active_s and now < self._progress_at + 1
+        return min(idle_at, self._renew_at, now + (SECOND_CHECK_S if is_busy else RECHECK_S_MAX))
 
     def _estimate_active_s(self, now: float) -> int:
         """Return in about how many seconds since the last check the backend has sent bytes.
@@ -668,7 +673,7 @@ class Tunnel:
         if self._is_at_rest or not (sent_bytes := self.upstream.moved_bytes):
             return 0
         is_busy = now < self.upstream.progress_at + 1
-        most_s = min(RECHECK_S_MAX, self.terms.renew_every_s, sent_bytes / MESSAGE_BYTES_MIN)
+        most_s = min(RECHECK_S_MAX, self.age_s - SILENT_S, sent_bytes / MESSAGE_BYTES_MIN)
         return max(1, int(most_s)) if is_busy else 1
 
     def note_end(self, end: TunnelEnd, *, is_reset: bool = False) -> None:

@@ -375,9 +375,9 @@ def test_a_copy_over_tls_names_what_does_not_fit(start_values: StartMesh, tmp_pa
     assert "raise redis.max_total" in run(node, "restore", url, *words, status=1)
     assert client(mesh.plan.redis_port, 3).keys() == [b"third"]
     client(port, 3).delete("third")
-    words = ["restore", f"{url}/3", *words, "--match", "typo*"]
-    assert "check --match" in run(node, *words, status=1)
-    assert run(node, *words, "--match", "more?")["values"] == {"copied": 10}
+    words = ["restore", f"{url}/3", *words, "--match", "more?"]
+    assert run(node, *words)["values"] == {"copied": 10}
+    assert "typo" in str(run(node, *words, "--match", "typo*", status=4)["faults"])
     assert client(mesh.plan.redis_port, 3).exists("third")
 
 

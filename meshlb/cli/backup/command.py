@@ -358,8 +358,8 @@ def _copy_redis(
                         tally.fail("values", count, f"meshlb has no database {number}")
             with tally.progress(source.count()):
                 copy.run(tally)
-            if options.match and source.count() and not tally.total("values"):
-                raise click.ClickException(f"no key of {source.name} matches; check --match")
+            for pattern in sorted(state.unmatched):
+                tally.fail("values", 0, f"no key of {source.name} matches {pattern!r}")
     except RedisError as error:
         remedy = "; check --password-file" * isinstance(error, AuthenticationError)
         raise click.ClickException(f"Redis: {str(error).rstrip('.')}{remedy}") from None

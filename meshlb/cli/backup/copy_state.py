@@ -63,7 +63,9 @@ class CopyState:
 
     def __init__(self, path: Path, database: int | None, patterns: Sequence[str] = ()) -> None:
         """Open or create the file, and lock it; `database` and `patterns` choose the keys."""
-        self._patterns = tuple(compiled(os.fsencode(each)) for each in patterns or ("*",))
+        self._patterns = tuple((it, compiled(os.fsencode(it))) for it in patterns or ("*",))
+        self.unmatched = frozenset(patterns)
+        """The patterns that have chosen no key so far."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         found = os.fstat(descriptor)
         os.close(descriptor)
@@ -88,7 +90,10 @@ class CopyState:
 
     def is_chosen(self, key: bytes) -> bool:
         """Return whether this pass deals with `key`; it neither copies nor deletes other keys."""
-        return key.startswith(self.prefix) and any(it.fullmatch(key, 1) for it in self._patterns)
+        patterns = self._patterns if key.startswith(self.prefix) else ()
+        matching = {text for text, pattern in patterns if pattern.fullmatch(key, 1)}
+        self.unmatched -= matching
+        return bool(matching)
 
     def close(self) -> None:
         """Close the file; what was not committed is dropped."""

@@ -6,7 +6,7 @@ Owns the order of the backends and of these steps, and the way back after a fail
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.rollout.cluster import is_failing, order_of
@@ -139,7 +139,7 @@ class RollingDeployment:
         if any(backends[each]["pins"] or backends[each]["cluster"]["tunnels"] for each in released):
             progress.plan, progress.current, progress.is_installed = "", "", False
             left = f"the release has users, so it stays in service on {', '.join(released)}"
-            rest = f"; to go on, name only {' '.join(later)}" if later else ""
+            rest = f"; to go on unjudged, use --min-requests 0 {' '.join(later)}" if later else ""
             raise RolloutStopError(error.outcome, f"{name}: {error}; {left}{rest}")
 
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
@@ -179,12 +179,8 @@ class RollingDeployment:
                     raise BadReleaseError("failed", reason, backend=each)
             if lender not in backends or steering.is_foreign(backends[lender]):
                 return False
-            # Idle sessions bring no traffic, and may yet end before they have to move.
-            is_used = (self._pool, lender) in meter.used
-            has_users = (is_used and backends[lender]["pins"]) or backends[lender]["cluster"][
-                "tunnels"
-            ]
-            is_lending = lacks_traffic and has_users and self._lend(lender, name, warmth)
+            is_useful = self._would_help(backends[lender], (self._pool, lender) in meter.used)
+            is_lending = lacks_traffic and is_useful and self._lend(lender, name, warmth)
             return bool(is_lending or warmth < 1)
 
         def excuse(served: int, is_over: bool) -> bool:
@@ -203,6 +199,13 @@ class RollingDeployment:
             excuse=excuse,
             handicap=handicap,
         )
+
+    def _would_help(self, lender: Any, is_used: bool) -> bool:
+        """Return whether the users of `lender` would bring traffic; idle ones only reconnect."""
+        tunnels = lender["cluster"]["tunnels"]
+        if is_used or self._trial_share:
+            return bool(lender["pins"] or tunnels)
+        return bool(tunnels * TRIAL_SHARE_MAX >= self._watch.limits.requests_min)
 
     def _lend(self, lender: str, name: str, warmth: float) -> bool:
         """Give `name` some sessions of the next backend; return whether more of them may follow."""

@@ -81,6 +81,7 @@ class ReleaseWatch:
         self._cluster, self._narrator, self.limits = cluster, narrator, limits
         self.observe_s, self.timeout_s = observe_s, timeout_s
         self._baseline: list[Tally] = []
+        self._at_release: dict[BackendKey, Tally] = {}
         self._past, self._was_failing = Tally(), False
 
     def note_past(self, pools: Sequence[str]) -> None:
@@ -145,8 +146,9 @@ class ReleaseWatch:
                 clients served and whether its time is over.
         """
         began_at, ours, theirs = time.monotonic(), list[Tally](), list[Tally]()
-        since, shown_at = dict.fromkeys(passed, Tally()), math.inf
-        deadline = began_at + self.observe_s + self.timeout_s
+        self._at_release |= {place: meter.earlier[place] for place in new}
+        since = {place: self._since_release(place, meter.earlier[place]) for place in passed}
+        deadline, shown_at = began_at + self.observe_s + self.timeout_s, math.inf
         earlier = self._baseline or [summed(meter.earlier[place] for place in old)]
         while True:
             time.sleep(min(PAUSE_S_MAX, POLL_S + (time.monotonic() - began_at) / 100))
@@ -182,6 +184,12 @@ class ReleaseWatch:
                     found, meter.missing, is_scarce=is_scarce, is_blameless=is_blameless
                 )
             self._narrator.waiting(f"{step}: so far, {meter.missing or found}")
+
+    def _since_release(self, place: BackendKey, ever: Tally) -> Tally:
+        """Return a backend's WebSockets since it got the release; they may fail much later."""
+        before = self._at_release.get(place, Tally(dropped=ever.dropped))
+        grown = _websockets_of(Tally(*map(sub, ever, before)))
+        return grown if min(grown) >= 0 else Tally(websockets=ever.websockets)
 
     def _compare(self, ours: Sequence[Tally], handicap: float) -> Comparison:
         """Compare the release with the old one and, if that finds no fault, with the past."""
@@ -219,6 +227,9 @@ class ReleaseWatch:
         for place, before in since.items():
             since[place] = summed((before, grown[place]))
             if (late := compare([since[place]], [summed(old)], self.limits)).result == "broken":
+                raise BadReleaseError("failed", late.found, backend=place[1])
+            ours, theirs = _websockets_of(since[place]), _websockets_of(summed(old))
+            if (late := compare([ours], [theirs], self.limits)).is_worse:
                 raise BadReleaseError("failed", late.found, backend=place[1])
 
     def _may_hang(self, places: Collection[BackendKey]) -> bool:

@@ -270,7 +270,8 @@ class OldProxySettings(Table):
     hash: Literal["nginx", "nginx-consistent", "haproxy"] | None = None
     """The hash that chooses in place of `balance`, zones and `slow_start`: nginx's `ip_hash`, its
     `hash … consistent`, or HAProxy's `balance source` with its default `hash-type`. A hash of the
-    address needs a `source-ip` rule; for `ip_hash`, give that `ipv4_prefix = 24`."""
+    address needs a `source-ip` rule; for `ip_hash` without `mapped_ipv4`, give that
+    `ipv4_prefix = 24`."""
 
     hash_of: Literal["address", "binary-address", "key"] = "address"
     """What `"nginx-consistent"` hashes: `$remote_addr`, `$binary_remote_addr`, or the key that a

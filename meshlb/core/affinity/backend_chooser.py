@@ -780,7 +780,8 @@ class BackendChooser(Generic[B]):
                     return self._adopt(rule, cookie.key, named, request)
                 return self._begin_again(rule, cookie, now)
         old = self.old_cookie
-        if old is not None and request is not None and old.was_replaced(request, cookie.backend):
+        is_stale = old and request and old.is_stale(request, cookie.backend)
+        if is_stale and old and request and old.was_replaced(request, cookie.backend):
             # Both cookies are set together, so the old proxy has moved the client since.
             named = self._named(rule, request, now)
             if named is not None and named.name != pin.backend and not named.drained_at:
@@ -796,7 +797,7 @@ class BackendChooser(Generic[B]):
             or pin.backend != cookie.backend
             or now > cookie.refreshed_at + rule.reseal_s
             or cookie.sealed_by_older_key
-            or (old and request and old.is_stale(request, pin.backend))
+            or is_stale
         ) and decision.backend is not None:
             self._set_cookie(decision, now)
         return decision

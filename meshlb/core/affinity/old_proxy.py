@@ -60,6 +60,7 @@ class OldCookie:
     Attributes:
         is_inserted: whether this node sets it together with the load-balancer cookie.
         is_edited: whether this node writes the server's name into it when a backend sets it.
+        of_other_pools: the values that pools with other sessions insert under the same name.
     """
 
     def __init__(
@@ -69,6 +70,8 @@ class OldCookie:
         self.is_inserted = is_set and part == "whole"
         self.is_edited = is_set and part != "suffix"
         self._values = {server.name: server.cookie for server in servers}
+        self.inserted = frozenset(self._values.values() if self.is_inserted else ())
+        self.of_other_pools = frozenset[bytes]()
         self._names: dict[bytes, list[BackendName]] = {}
         for server in sorted(servers, key=lambda server: not server.weight):
             self._names.setdefault(server.cookie, []).append(server.name)
@@ -107,8 +110,8 @@ class OldCookie:
         return backend not in self._names_in(self.value_in(request))
 
     def was_replaced(self, request: RequestHead, backend: BackendName) -> bool:
-        """Return whether the client no longer has the cookie that it got for `backend`."""
-        return self.is_stale(request, backend) and not any(
+        """Return whether a cookie that `is_stale` is so because the old proxy has replaced it."""
+        return self.value_in(request) not in self.of_other_pools and not any(
             backend in self._names_in(value)
             for value in find_further_cookies(request.cookies, self.name)
         )
@@ -117,7 +120,7 @@ class OldCookie:
         """Return whether the request's cookie names a server, but none of `backends`."""
         value, separator = self.value_in(request), _SEPARATORS.get(self.part, b"")
         is_known = any(name in backends for name in self._names_in(value))
-        return bool(value) and separator in value and not is_known
+        return bool(value) and separator in value and not (is_known or value in self.of_other_pools)
 
     def line_for(self, backend: BackendName) -> bytes:
         """Return the line that inserts the cookie; empty if it is not inserted."""

@@ -209,6 +209,7 @@ class DataPlaneFactory(PoolContext):
             made[pool.name] = pool
             await trio.lowlevel.checkpoint()
         _note_splits(settings, made)
+        _note_old_cookies(made)
         return made
 
     def _each_pool(
@@ -295,6 +296,7 @@ class DataPlaneFactory(PoolContext):
         """Return all pools, already in use."""
         pools = {pool.name: pool for pool in self._each_pool(settings, {}, None, {})}
         _note_splits(settings, pools)
+        _note_old_cookies(pools)
         for pool in pools.values():
             pool.replace(None)
         return pools
@@ -381,6 +383,18 @@ def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
         pool.versions = versions.get(name, ())
         pool.chooser.splits = splits.get(name, ())
         pool.chooser.has_other_routes = name in unsplit or len(pool.chooser.splits) > 1
+
+
+def _note_old_cookies(pools: Mapping[PoolName, Pool]) -> None:
+    """Tell each pool which values of the old proxy's cookie come from pools with other sessions."""
+    cookies = {pool: old for pool in pools.values() if (old := pool.chooser.old_cookie)}
+    for pool, own in cookies.items():
+        own.of_other_pools = frozenset(
+            value
+            for other, old in cookies.items()
+            if old.name == own.name and other is not pool and other not in pool.partners
+            for value in old.inserted
+        )
 
 
 def _protocols(listener: ListenerSettings) -> tuple[str, ...]:

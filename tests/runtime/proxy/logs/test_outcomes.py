@@ -214,11 +214,11 @@ async def test_a_busy_websocket_counts_about_once_a_second(tmp_path, has_objects
         client, backend = await tunnel(rig)
         for each in rig.plane.tunnels if has_objects else ():
             each.wake()
-        for _ in range(80):
+        for _ in range(100):
             await trio.sleep(0.5)
             await backend.say(FRAMES["TEXT"])
             await client.hear(FRAMES["TEXT"])
-        assert 25 <= rig.tally.tunnel_use["active_s/app/s1"] <= 45
+        assert 35 <= rig.tally.tunnel_use["active_s/app/s1"] <= 55
 
 
 async def test_failures_are_sampled_and_a_slow_body_is_not_the_backends_time(rig: Rig, unhurried):

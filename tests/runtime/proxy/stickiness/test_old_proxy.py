@@ -88,6 +88,13 @@ async def test_a_session_follows_the_old_proxys_new_cookie_but_not_into_a_drain(
         await served(rig, "s2", own + b"; SRV=s1")  # This request was already on its way.
 
 
+async def test_a_cookie_that_another_pool_may_have_set_moves_no_session(tmp_path):
+    other = '[pool.api]\nbackend = [{ name = "s2", address = "unix:/nowhere" }]\n'
+    sticky = WHOLE + other + WHOLE.replace("pool.app", "pool.api")
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
+        await served(rig, "s1", with_cookie(sealed(backend="s1")) + b"; SRV=s2")
+
+
 async def test_a_name_outranks_an_expired_session(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=WHOLE) as rig:
         await served(rig, "s2", NAMES_S2 + b"; " + sealed(backend="s1", used_s_ago=9_000))

@@ -24,6 +24,7 @@ def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:
         (Tally(60), Tally(900), "good"),
         (Tally(60, waiting=20), Tally(900), "failed"),
         (Tally(), Tally(900), "scarce"),
+        (Tally(900, websockets=2, dropped=2), Tally(900, websockets=20), "failed"),
         (Tally(2, active_s=48), Tally(900), "good"),
         (Tally(900, websockets=20, dropped=15), Tally(900, websockets=20), "failed"),
         (Tally(900, websockets=20, dropped=15), Tally(900, websockets=20, dropped=14), "good"),
@@ -55,6 +56,18 @@ def test_neither_haste_nor_an_excuse_hides_failures(monkeypatch, new, old, expec
     except BadReleaseError as error:
         said = error.outcome
     assert expected in said
+
+
+def test_a_backend_that_has_passed_fails_if_it_drops_its_websockets_later() -> None:
+    counts = {"s1": Tally(), "s2": Tally(900, websockets=20)}
+    cluster = SimpleNamespace(results=lambda _: ({"a": dict(counts)}, ""), backends=lambda _: {})
+    watch = ReleaseWatch(cluster, None, Thresholds(50, 0.01, 2, 0.05), observe_s=0, timeout_s=0)
+    first, second, meter = [("app", "s1")], [("app", "s2")], Meter(cluster, ["app"])
+    counts["s1"] = Tally(60, websockets=2)
+    watch.judge("s1", meter, new=first, old=second, tend=lambda _: False)
+    counts["s1"] = Tally(99, websockets=40, dropped=30)
+    with pytest.raises(BadReleaseError, match="ended 30 of 40"):
+        watch.judge("s2", Meter(cluster, ["app"]), new=second, old=first, passed=first, tend=bool)
 
 
 WELL, HALF, SLOW = Tally(20, 0, 0, 20, 10**5), Tally(10, 10), Tally(20, 0, 0, 20, 10**7)
