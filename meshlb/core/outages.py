@@ -647,8 +647,10 @@ class OutageDetector:
         if reasons <= MISSING:
             return episode.steps < STEPS_MIN and episode.failed < THRONG
         habit, mix = self._habits.get(service), self._mixes.get(service)
-        if habit and not habit.steps and reasons <= MISMATCHED:
-            return not self._proven(scope, episode)  # It may be one persistent scanner.
+        if habit and reasons <= MISMATCHED:
+            is_late = episode.first - habit.served_at > max(RETURN_S, habit.overdue_s)
+            if not habit.steps or is_late:  # It may be one persistent scanner.
+                return not self._proven(scope, episode)
         if not (habit and mix) or episode.last - habit.served_at >= habit.overdue_s:
             return False
         if reasons <= IGNORED and scope != service:

@@ -240,7 +240,7 @@ class Outbox:
 
     def due(self, now: float) -> Notice | None:
         """Return the notice to post now; report the result to `note_posted` or `note_failure`."""
-        if -math.inf < self._paused_until <= now:
+        if self.is_paused and now >= self._paused_until:
             self.end_pause()
             self.pass_turn()
         self.queue.sort(key=lambda row: self._rejections.get(row[0].id, 0))
@@ -315,13 +315,22 @@ class Outbox:
         """Post nothing for so long. This node keeps the turn until then, so the others wait too."""
         self._paused_until = now + min(pause_s, PAUSE_S_MAX)
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether `due` has yet to end a pause."""
+        return self._paused_until > -math.inf
+
+    def note_delay(self) -> None:
+        """Count a long wait as a failure, so that the others keep their notices; keep the turn."""
+        self.state = SenderState(self.state.ticket, self.state.failures or 1)
+
     def end_pause(self) -> None:
         """Forget the pause that a receiver has asked for."""
         self._paused_until = -math.inf
 
     def pass_turn(self) -> None:
         """Let the next node try; during a pause, `due` does that at its end."""
-        if self.state.ticket and self._paused_until == -math.inf:
+        if self.state.ticket and not self.is_paused:
             self._go_last(self.state.failures)
 
     def is_hopeless(self, notice: Notice) -> bool:

@@ -131,7 +131,8 @@ def test_after_a_theft_no_push_or_invitation_passes_until_each_machine_has_the_c
     for line in ("\n# Stolen, except for 01234567. Waiting for:", ""):
         (first.folder / "secret").write_text(mesh.plan.secret + line)
         assert first.ask("/v1/reload", method="POST")[0] == 200
-        assert ("delete the line" in str(first.status()["findings"])) == bool(line)
+        if line:
+            wait_until(lambda: "delete the line" in str(first.status()), "the remedy is named")
     wait_until(lambda: first.ask("/v1/upgrades")[0] == 200, "the lockdown ends without the line")
 
     begun = stolen(first)

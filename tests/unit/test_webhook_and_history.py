@@ -13,6 +13,7 @@ from meshlb.config.table_digests import table_digests
 from meshlb.errors import ConfigError
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.net.webhook_client import ping, post
+from tests.fakes.certificates import Authority
 from tests.fakes.data_dir import DAMAGES
 from tests.fakes.webhook_receiver import receiving
 from tests.unit.cli.test_run import MINIMAL
@@ -85,3 +86,11 @@ def test_a_receiver_can_ask_for_a_pause(after: str, pause_s: int) -> None:
     fields = ("Retry-After", after), ("Date", "Mon, 01 Jan 2001 00:00:00 GMT")
     with receiving(429, fields=fields) as (url, _):
         assert post(WebhookSettings.model_construct(url=url), {}).pause_s == pause_s
+
+
+def test_an_https_proxy_is_verified(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    with receiving(host="localhost", tls=authority.sign("localhost")) as (url, _):
+        settings = WebhookSettings.model_construct(url=url.replace("https", "http"), proxy=url)
+        assert "certificate verify failed" in post(settings, {}).reason
+        assert post(settings.model_copy(update={"ca_file": authority.ca}), {}) is None

@@ -97,10 +97,10 @@ def replace_stolen(
     settings, cluster, file = _read(config)
     theft, is_running = Theft(key_id_of(code.secret)), _is_bound(cluster.bind)
 
-    def reload(*, force: bool = False) -> Any:
+    def reload(note: Theft = theft, *, force: bool = False) -> Any:
         if not is_running:
-            return {"id": theft.new_id.hex(), "done": False, "waiting_for": [], "push": None}
-        path = f"/v1/theft/{theft.new_id.hex()}"
+            return {"id": note.new_id.hex(), "done": False, "waiting_for": [], "push": None}
+        path = f"/v1/theft/{note.new_id.hex()}"
         return client.send("POST", path, timeout_s=RELOAD_S_MAX, force=str(force).lower())
 
     earlier = theft_in(file)
@@ -119,15 +119,15 @@ def replace_stolen(
             raise
         code = code._replace(push=before["push"]) if given is None else code
         theft = theft._replace(members=tuple(before["waiting_for"]))
-        # The secret of a code becomes the first one when all machines have it.
-        replaces_code = bool(earlier and earlier.new_id in map(key_id_of, cluster.secrets[1:]))
+        replaces_code = _has_unfinished_code(cluster, earlier)
         try:
             remains = _replace_files(
                 config, code, theft, before["push"], is_reviewed, replaces_code=replaces_code
             )
         except NodeRefusedError:
-            if replaces_code:  # The next attempt has to know that too.
+            if earlier and replaces_code:  # The next attempt has to know that too.
                 _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
+                reload(earlier)
             raise
         echo("\n".join((*remains, REMAINS)), err=True)
     if given is None and not as_json:
@@ -143,6 +143,11 @@ def replace_stolen(
         show_json({**after, "code": str(code)} if given is None else after)
     else:
         echo(_outcome(after) if is_running else "The node is stopped; start it now.", err=True)
+
+
+def _has_unfinished_code(cluster: ClusterSettings, note: Theft | None) -> bool:
+    """Return whether the secret of a code is here; it becomes the first one once all have it."""
+    return note is not None and note.new_id in map(key_id_of, cluster.secrets[1:])
 
 
 def _refuse_earlier_code(settings: Settings, cluster: ClusterSettings, secret: bytes) -> None:

@@ -48,8 +48,8 @@ MAIL_S_MAX: Final = 900.0
 TEST_MAIL_S_MAX: Final = 120.0
 """The same for a mail, which a relay may scan before it confirms it, and for an operator's test."""
 
-SLOW_S: Final = 60.0
-"""A relay that takes longer than this is a finding, although the node goes on waiting."""
+SLOW_S: Final = 45.0
+"""A mail that takes longer counts as failing, before the other nodes drop its notices."""
 
 THREADS_MAX: Final = 4
 """The most posts that may hang after they were given up."""
@@ -134,8 +134,6 @@ class Webhook:
 
     def _delivery_failure(self) -> str:
         now, is_stuck = trio.current_time(), self._outbox.state.failures and self._outbox.queue
-        if now - self._posting_since >= SLOW_S:
-            return "the relay is slow to answer"
         is_failing = is_stuck and now - self._failing_since >= FAILING_S
         return self._unusable or (self._failure if is_failing else self._renewal.failure(now))
 
@@ -294,6 +292,22 @@ class Webhook:
             trio.current_time(),
             is_cut_off=any(it.kind == "majority" and self._mesh.name in it.nodes for it in found),
         )
+        self._report_delay()
+
+    def _report_delay(self) -> None:
+        """Tell the others if notices wait behind a pause or a slow mail."""
+        is_slow = trio.current_time() - self._posting_since >= SLOW_S
+        if self._outbox.queue and (is_slow or self._outbox.is_paused):
+            if not self._outbox.state.failures:
+                self._note_reason("the relay is slow" if is_slow else "the receiver wants a pause")
+            self._outbox.note_delay()
+            self._announce()
+
+    def _note_reason(self, reason: str) -> None:
+        self._failure = reason
+        if not self._outbox.state.failures:
+            self._failing_since = trio.current_time()
+            log.warning("cannot post to the webhook; retrying", reason=reason)
 
     async def _deliver(self, settings: WebhookSettings, notice: Notice) -> None:
         is_for_people = self._is_mail or settings.format in BUNDLE_BYTES_MAX
@@ -314,10 +328,7 @@ class Webhook:
             elif failure:
                 _log_dropped(failure)
             return
-        self._failure = failure.reason
-        if not self._outbox.state.failures:
-            self._failing_since = trio.current_time()
-            log.warning("cannot post to the webhook; retrying", reason=self._failure)
+        self._note_reason(failure.reason)
         self._outbox.note_failure(
             notice, trio.current_time(), *notices[1:], is_rejected=failure.is_rejected
         )

@@ -6,6 +6,9 @@ from typing import Final
 from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 
+HALF_WAY_S: Final = 5.0
+"""How long `meshlb keys rotate --stolen` may take from its note to the new secret."""
+
 RELOAD_FAILED: Final = Trouble("reload_failed", WARNING, "The last reload failed", detail="{why}")
 UPGRADE_FAILED: Final = Trouble(
     "upgrade_failed", WARNING, "The last upgrade failed", detail="{why}"
@@ -19,7 +22,7 @@ STOLEN_SECRETS: Final = Trouble(
 LEFTOVER_NOTE: Final = Trouble(
     "stolen_secrets",
     WARNING,
-    "The `secrets_file` has a `# Stolen` line, but not the new secret that it names",
+    "Stolen secrets may still work: the `secrets_file` has a `# Stolen` line, but no new secret",
     detail="finish `meshlb keys rotate --stolen` on that machine; if the stolen secrets are gone"
     " already, delete the line, also in any tool that writes the file, and send the node a SIGHUP",
 )
@@ -53,8 +56,10 @@ def of_changes(evidence: Evidence) -> Iterator[Finding]:
         yield RELOAD_FAILED(why="; ".join(config["faults"]), since=config["failed_at"])
     for member, why in config.get("differing", {}).items():
         yield OTHER_FILE(member=member, why=why)
-    if evidence.has_stolen_secrets:
-        yield LEFTOVER_NOTE() if evidence.lacks_new_secret else STOLEN_SECRETS()
+    if evidence.lacks_new_secret:
+        yield LEFTOVER_NOTE(after_s=HALF_WAY_S)
+    elif evidence.has_stolen_secrets:
+        yield STOLEN_SECRETS()
     for file in evidence.refused_credentials:
         yield REVOKED_CREDENTIAL(credential=file.label, path=str(file.path))
     for credential in config.get("overdue_rotations", ()):

@@ -68,7 +68,9 @@ class ExpectedChallenge(NamedTuple):
     """The digest of the expected response, by name."""
 
 
-CERTIFICATES: Final = Topic("certificates", ExpectedChallenge, in_lockdown=True)
+CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
+# A running release up to 0.3.1 may load this module, and its `Topic` lacks the argument.
+vars(CERTIFICATES).update(in_lockdown=True)
 
 CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
 """The prefix of the keys under which the values are stored."""

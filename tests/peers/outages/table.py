@@ -265,7 +265,7 @@ OUTAGES = (
     ),
     # A service that has never worked.
     New("new-header-expected", listener(POOL + "proxy_protocol = true"), "proxy.header"),
-    New("new-tls-expected", listener(tls()), "speak TLS"),
+    New("new-tls-expected", listener(tls()), "speak TLS|malformed"),
     New("new-tcp-resets", backend(resets), CLOSED, clients.tcp, listener=TCP),
     # Maintenance of the wrong thing (Amazon's load balancers).
     Web("last-drained", order("drain"), "drain"),

@@ -235,3 +235,8 @@ def test_steady_clients_of_which_none_was_ever_served_are_a_warning(place, reaso
     scene.run(20, every(1, refused(1, place, reason)))
     assert [each.is_minor for each in scene.detector.outages()] == [True]
     assert scene.run(2, USERS) == [0]
+    restarted = Scene()
+    restarted.detector.resume(scene.detector.habits(), 0)
+    restarted.run(1_200)
+    restarted.run(20, every(1, refused(1, place, reason)))
+    assert [each.is_minor for each in restarted.detector.outages()] == [True]

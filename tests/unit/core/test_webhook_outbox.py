@@ -198,3 +198,13 @@ def test_starts_are_bundled_without_their_ends_and_go_singly_once_rejected() -> 
         (notice,) = box.bundle(box.due(90))
         assert notice.id == name
         box.note_posted(notice)
+
+
+def test_a_standby_keeps_what_began_and_ended_while_the_sender_was_delayed() -> None:
+    sender, standby = Outbox("a", 0), Outbox("b", 0)
+    see(sender, 50, START)
+    sender.note_delay()
+    standby.peers["a"] = sender.state
+    assert (see(standby, 50, START), see(standby, 70), see(standby, 600)) == (None, None, None)
+    standby.peers.clear()
+    assert standby.due(610) == START._replace(serial=1)

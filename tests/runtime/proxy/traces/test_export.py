@@ -1,8 +1,11 @@
 """A collector that is slow, or refuses spans, delays no request."""
 
+import pytest
 from structlog.testing import capture_logs
 
 from meshlb.proxy.traces.attributes import TEXT_BYTES_MAX
+from tests.fakes.certificates import Authority
+from tests.fakes.webhook_receiver import receiving
 from tests.runtime.proxy.fast_path.test_plans import exchange, warmed_up
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
@@ -36,3 +39,15 @@ async def test_a_long_trace_state_is_not_exported(tmp_path, collector) -> None:
         client, backend = await warmed_up(rig, get(b"/", parent, b"tracestate: v=a"), ok())
         await exchange(client, backend, get(b"/", parent, b"tracestate: " + long))
     assert [each.span.trace_state for each in collector.spans] == ["v=a", ""]
+
+
+def test_an_https_collector_is_verified_by_the_cas_of_the_session(tmp_path) -> None:
+    from meshlb.proxy.traces.export import _session
+
+    authority = Authority(tmp_path)
+    server = receiving(host="localhost", tls=authority.sign("localhost"))
+    with server as (url, _), _session() as session:
+        session.trust_env = False
+        with pytest.raises(OSError, match="certificate verify failed"):
+            session.post(url, json={})
+        assert session.post(url, json={}, verify=str(authority.ca)).ok

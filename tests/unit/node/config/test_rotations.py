@@ -306,7 +306,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     node.clock_ms = lambda: OVERDUE_MS + 2
     shown = {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
     node.status, node.has_stolen_secrets = {"config": shown, "upgrade": {"failed_at": None}}, False
-    node.refused_credentials = ()
+    node.refused_credentials, node.lacks_new_secret = (), False
     *_, forgotten, failed = of_changes(node)
     assert forgotten.text == "`meshlb keys rotate ca` is not finished"
     assert "token is read-only" in failed.detail
