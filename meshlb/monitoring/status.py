@@ -6,6 +6,7 @@ Changes nothing, and asks no other node. Must not know the rules that judge a st
 import os
 import time
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -45,7 +46,7 @@ from meshlb.native import is_compiled
 from meshlb.net.descriptors import allowed
 from meshlb.net.tls.openssl import why_unavailable
 from meshlb.upstream.backend import is_endpoint
-from meshlb.wire.versions import ALL_FEATURES, common_of
+from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
 
 if TYPE_CHECKING:
     from meshlb.node.addresses.address_watch import AddressWatch
@@ -225,7 +226,7 @@ def member_views(node: "Node") -> tuple[MemberView, ...]:
             is_self=member.name == node.mesh.name,
             for_s=max(0.0, trio.current_time() - member.since),
             protocol=(member.versions.lowest, member.versions.highest),
-            features=_features_of(member),
+            features=_feature_names(ALL_FEATURES & member.versions.features),
             sync=sync.get(member.name),
             version=node.programs.of(member.name),
             zone=node.zones.of(member.name) or None,
@@ -292,6 +293,6 @@ def _certificate(entry: tuple[tuple[str, ...], Issuance]) -> CertificateView:
     )
 
 
-def _features_of(member: Member) -> tuple[str, ...]:
-    """Return the names of the member's features that this node knows too."""
-    return tuple(str(each.name).lower() for each in ALL_FEATURES & member.versions.features)
+@lru_cache(maxsize=8)  # Members of one release have the same features.
+def _feature_names(features: Feature) -> tuple[str, ...]:
+    return tuple(str(each.name).lower() for each in features)

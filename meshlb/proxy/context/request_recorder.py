@@ -190,6 +190,8 @@ class RequestRecorder:
 
     def _count_carried(self, decisions: Decisions) -> None:
         """Count the pins that the C code has used, and why Python has carried requests."""
+        if not (self.served or self.resumed or self.switched or any(decisions.counts)):
+            return
         counts = decisions.take_counts()
         self._counters.pins_hit += counts[Count.PINS_HIT]
         self._counters.pins_new += counts[Count.PINS_NEW]
