@@ -32,6 +32,7 @@ from meshlb.cli import client
 from meshlb.config import load
 from meshlb.config.certificates.loading import trusting
 from meshlb.net.requests_trust import PolicyAdapter, TrustingAdapter
+from meshlb.net.tls.between_nodes import MutualTls
 from meshlb.net.tls.to_backends import ClientTls
 from meshlb.net.tls.to_clients import ServerTls
 
@@ -45,6 +46,8 @@ contexts = [
     TrustingAdapter(None).proxy_manager_for("https://localhost").proxy_config.ssl_context,
     client.ClientTls().context(),
 ]
+nodes = MutualTls.load(cert=tls.cert, key=tls.key, ca=tls.cert, verify_names=False)
+assert nodes.client.security_level >= 2
 older = lambda it: [each["name"] for each in it.get_ciphers() if each["protocol"] != "TLSv1.3"]
 print(json.dumps([(it.minimum_version, it.security_level, older(it)) for it in contexts]))
 """

@@ -45,9 +45,13 @@ class TlsTerms(NamedTuple):
     versions: tuple[ssl.TLSVersion, ...]
 
 
-def restricted(context: Context, min_version: str = "1.2") -> Context:
-    """Apply `allowed_terms` to a new context, and return it; raises `ValueError` like that."""
-    terms = allowed_terms(min_version, is_server=context.protocol == ssl.PROTOCOL_TLS_SERVER)
+def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = False) -> Context:
+    """Apply `allowed_terms` to a new context, and return it; raises `ValueError` like that.
+
+    A client that connects `to_node` gets the stricter terms of a server, which every node meets.
+    """
+    is_server = to_node or context.protocol == ssl.PROTOCOL_TLS_SERVER
+    terms = allowed_terms(min_version, is_server=is_server)
     context.set_ciphers(terms.ciphers)
     context.minimum_version, context.maximum_version = terms.versions[0], terms.versions[-1]
     return context

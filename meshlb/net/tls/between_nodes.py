@@ -48,7 +48,7 @@ class MutualTls:
             context.check_hostname = False  # a peer is known by its node's name, not its address
             context.verify_mode = ssl.CERT_REQUIRED
             try:
-                restricted(context, "1.3")
+                restricted(context, "1.3", to_node=True)
                 authorities = Authorities(ca)
                 authorities.load(context)
                 load_certificate(context, cert, key)
