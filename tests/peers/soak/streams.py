@@ -28,8 +28,8 @@ CONNECT_S = 5.0
 """How long a forward proxy tries to reach a destination, which an outage may exceed."""
 UNDER_WAY_S = 30.0
 """An event explains no cut if the stream still delivered bytes this long after it."""
-RESETS_MIN = 4
-"""Of this many planned resets of one kind, at least one must arrive; links lose some."""
+RESETS_MIN = 5
+"""Of this many planned resets of one kind and side, at least one must arrive; links lose some."""
 COLUMNS = ("streams", "kB", "complete", "after idling", "resets sent", "resets seen")
 COLUMNS += ("cut", "false end", "wrong bytes")
 
@@ -61,6 +61,7 @@ class StreamUsers:
         self._site, self._judge, self._seed = site, judge, seed
         self._crowd, self._is_over = site.service.crowd, False
         self._counts: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+        self._resets: dict[str, list[bool]] = defaultdict(list)
 
     def _seats(self) -> Iterator[tuple[str, bool, Sequence[Child]]]:
         """Yield the proxies of each user. The steady node has its own, so its load is level."""
@@ -84,11 +85,11 @@ class StreamUsers:
         for user in users:
             user.result()
         for kind in KINDS:
-            counts = self._counts["meshlb", kind]
-            if not counts["complete"]:
+            if not self._counts["meshlb", kind]["complete"]:
                 self._judge.defect("all nodes", f"no stream of {kind} was complete")
-            if counts["resets sent"] >= RESETS_MIN and not counts["resets seen"]:
-                self._judge.defect("all nodes", f"no reset of {kind} reached the other side")
+        for sender, arrivals in self._resets.items():
+            if len(arrivals) >= RESETS_MIN and not any(arrivals):
+                self._judge.defect("all nodes", f"no reset by {sender} reached the other side")
 
     async def _fill(
         self, kind: str, has_tls: bool, proxies: Sequence[Child], *, is_brisk: bool = False
@@ -117,6 +118,9 @@ class StreamUsers:
             counts.update({"complete": 1, "after idling": has_idled})
         if _was_reset(stream):
             counts.update({"resets sent": 1, "resets seen": len(stream.errors) > 1})
+            side, tls = next(iter(stream.errors)), " with TLS" * stream.has_tls
+            if stream.proxy != CONTROL:
+                self._resets[f"a {side} of {stream.kind}{tls}"].append(len(stream.errors) > 1)
         at = since + stream.failed_at - stream.began_at
         since += max(0, stream.progress_at - stream.began_at - UNDER_WAY_S)
         for harm, text in harms_of(stream).items():

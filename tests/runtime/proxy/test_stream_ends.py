@@ -42,6 +42,8 @@ async def test_a_drain_waits_a_while_for_a_reply_that_is_on_its_way(tmp_path, un
         rig.plane.backend_closing.close(rig.backend(), POSITIONS)
         await trio.sleep(ORDER_S / 2)
         assert not tunnel.closed
+        rig.plane.backend_closing.close(rig.backend(), POSITIONS)
+        assert await client.broken() == bytes(12_000)
         await eventually(lambda: tunnel.closed)
 
 
