@@ -109,8 +109,8 @@ def run_node(
     "--checkout",
     "is_checkout",
     is_flag=True,
-    help="Check away from a node, as in CI: skip credentials, certificates and an `own_file` that"
-    " are absent, and the checks of this machine.",
+    help="Check away from a node, as in CI: only name the files that are absent, such as"
+    " credentials and the `own_file`, and skip the checks of this machine.",
 )
 def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     """Check the configuration file CONFIG and list all its errors.

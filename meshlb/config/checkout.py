@@ -26,12 +26,13 @@ class Checkout:
         document["node"].setdefault("data_dir", "/var/lib/meshlb")
         is_ipv6 = any("[" in str(seed) for _, seed in paths.find(document, "cluster.join.*"))
         host = "[2001:db8::1]" if is_ipv6 else "192.0.2.1"
-        names = "cluster", "redis", "pubsub", "dns", "listener.*"
+        names = "cluster", "redis", "pubsub", "dns", "listener.*", "pool.*.backend.*"
         tables = (found for name in names for found in paths.find(document, name))
-        for port, (place, table) in enumerate(tables, 61_000):
+        for port, (place, table) in enumerate(tables, 30_000):
             if isinstance(table, dict):
                 bind = f"{host}:{port}"
-                table.setdefault("bind", [bind] if place == ("dns",) else bind)
+                key = "address" if place[0] == "pool" else "bind"
+                table.setdefault(key, [bind] if place == ("dns",) else bind)
 
     def other_faults(self, faults: list[str], document: object, directory: Path) -> list[str]:
         """Return the faults that are not about an absent file."""

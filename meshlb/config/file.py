@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.drafts import JOURNAL, DraftPath, NewFile, drafts, recover, write_new
-from meshlb.config.includes import read_shared, shared_patterns
+from meshlb.config.includes import document_of, read_shared, shared_patterns
 from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.config.table_digests import table_digests
@@ -50,7 +50,15 @@ class ConfigFile:
             with open_to_read(self._pending) as file:
                 # Another user could have made the configuration a link to one of root's files.
                 if os.geteuid() != 0 or is_trusted(self._pending.lstat().st_uid):
-                    self.replace(file.read())
+                    self._keep_repair(content := file.read())
+                    self.replace(content)
+
+    def _keep_repair(self, spare: bytes) -> None:
+        """Copy a file that somebody may have repaired since the `spare` copy was written."""
+        with suppress(OSError, ValueError):
+            is_newer = self.path.stat().st_mtime > self._pending.stat().st_mtime
+            if is_newer and not self.has(spare) and document_of(read_content(self.path)):
+                self.back_up(0, self._pending.parent)
 
     def pending(self, content: bytes) -> dict[Path, NewFile]:
         """Return a file to commit together with included files, before `replace(content)`.

@@ -173,7 +173,7 @@ FAILURES = [
     ),
     Row("join --renumber --folder {etc} 127.0.0.1=192.0.2.1", 1, "Nothing was", keeps_files=True),
     Row("keygen --output {top}/absent/key", 1, "nothing was written", keeps_files=True),
-    Row("make-ca --folder {etc}", 1, "another CA", partial(edited, "ca.pem", "\nM", "\nN"), True),
+    Row("make-ca --folder {top}", 1, "another CA", keeps_files=True),
     Row("import {top}/haproxy.cfg --force --output /dev/null", 2, "next to it", keeps_files=True),
     Row("report {etc}/node.toml --output {top}/absent/report @", 2, "No such file"),
     Row("webhook test @", 1, "refused"),
@@ -189,6 +189,7 @@ FAILURES = [
         WHOLE, 1, "content of own.toml", partial(edited, "own.toml", "", 'node.zone = "a"\n'), True
     ),
     Row(WHOLE, 1, "content of password", partial(edited, "password", "", "x"), True),
+    Row(BACKUP, 1, "would lack the configuration", keeps_files=True),
     Row("backup {top}/next --key-file {top}/lost @", 2, "name the key", keeps_files=True),
     Row(RESTORE + " --init --folder {top}/new --address 192.0.2.1", 4, "once the node runs"),
     *(Row(f"{order} @", 4, "not in force everywhere", BEHIND) for order in ORDERS),
@@ -231,7 +232,7 @@ EXCEPTIONS = {
     "Without systemd": Row(
         "init --folder {top}/a --address 192.0.2.1 --backend 127.0.0.1:1", 0, "start the node"
     ),
-    "It names [the files": Row(BACKUP, 0, "lacks the configuration"),
+    "It names [the files": Row(BACKUP.replace("saved", "sessions"), 0, "lacks the configuration"),
     "It warns of entries": None,
     "It lists what it could not": Row("import {top}/haproxy.cfg", 0, "not carried over"),
     "The archive has the error": Row(
@@ -265,6 +266,7 @@ def wrong_results(site: Site, rows: list[Row]) -> Iterator[str]:
 
 
 def test_no_command_exits_with_0_if_a_part_fails(site: Site) -> None:
+    (site.top / "ca.pem").write_text("another one")
     (site.top / "haproxy.cfg").write_text(HAPROXY)
     (site.etc / "long.toml").write_text("#" * 1_000_000 + site.node.config.read_text())
     for name, key in (("table", "alice"), ("other-table", "bob")):

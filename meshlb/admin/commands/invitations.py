@@ -40,8 +40,6 @@ FOR_COMMANDS: Final = ("environment", "ca.pem")
 _PURPOSE: Final = b"meshlb invitation"
 _NONCE_BYTES: Final = 12
 
-_private_keys = re.compile(rb"PRIVATE KEY-----[^-]+-----END").findall
-
 
 class InvitationError(Exception):
     """A token or a response cannot be used; the text says why."""
@@ -182,13 +180,26 @@ def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
     """Yield the Redis port's files if they have the cluster or admin key under another name."""
     common, own = files.document(files.config), files.document(files.own_file(folder))
     names = redis_keys(common, folder) & files.content.keys()
-    shared = b"".join(files.content[name][1] for name in names)
+    shared = {_identity(files.content[name][1]) for name in names}
     for table in ("cluster", "admin") if names else ():
         for _, name in paths.find([common, own], f"*.{table}.tls.key"):
             with suppress(ValueError):
                 key = read_content(folder / str(name), open_to_read)
-                if any(each in shared for each in _private_keys(key) or [key]):
+                if _identity(key) in shared:
                     yield from names
+
+
+def _identity(content: bytes) -> bytes:
+    """Return the public half of a private key in any format; other content stays as it is."""
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    from meshlb.config.certificates.loading import read_key  # It is slow to import.
+    from meshlb.config.kept_files import kept_path
+
+    with suppress(ValueError):
+        public = read_key(kept_path("key", content)).public_key()
+        return bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
+    return content
 
 
 def _ca_of_commands(folder: Path) -> list[str]:

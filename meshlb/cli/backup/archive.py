@@ -42,7 +42,7 @@ _HEADER: Final = struct.Struct(f">{len(MAGIC)}sH32s8s")
 _LENGTH_BYTES: Final = 4
 _NONCE_BYTES: Final = 12
 
-_date = re.compile(r"20\d\d[-_/]?[01]\d[-_/:T\d]*")
+_date = re.compile(r"(?:\d\d[-_.]\d\d[-_.]20\d\d|20\d\d[-_./]?[01]\d)[-_./:T\d]*")
 
 
 class Section(bytes, enum.Enum):
@@ -149,6 +149,17 @@ def earlier_backup(path: Path) -> str | None:
             if file.read(len(MAGIC)) == MAGIC:
                 return other
     return None
+
+
+def check_has_no_files(path: Path, key: bytes) -> None:
+    """Refuse to let a backup without the configuration replace one that has it."""
+    if path.is_file():
+        with path.open("rb") as file, suppress(ArchiveError):
+            if any(section == Section.FILES for section, _ in islice(read_frames(file, key), 2)):
+                raise click.ClickException(
+                    f"this backup would lack the configuration, so the earlier one, {path}, was"
+                    " kept; add --folder, or choose another name"
+                )
 
 
 def check_is_empty(path: Path, key: bytes) -> None:

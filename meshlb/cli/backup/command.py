@@ -212,6 +212,9 @@ def _save_file(
         files = configuration.files_in_force(folder, cluster)
         frames = configuration.file_frames(files, tally)
         lacks = configuration.lacking_files(files, folder.absolute())
+    elif place != "-":
+        with _file_errors(place):
+            archive.check_has_no_files(Path(place), key)
     if lacks:
         tally.remark(f"the backup lacks {', '.join(lacks)}; save these yourself", lacks=lacks)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # It removes the partial file.

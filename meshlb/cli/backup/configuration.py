@@ -24,7 +24,7 @@ from meshlb.cli.setup.joining import init_from
 from meshlb.cli.setup.new_node import has_node, is_service
 from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
 from meshlb.cli.setup.own_lines import Renumbering
-from meshlb.config import includes, load, paths
+from meshlb.config import Settings, includes, load, paths
 from meshlb.config.common_files import all_named, place_of
 from meshlb.config.credential_files import digest_of
 from meshlb.config.file import ConfigFile
@@ -83,6 +83,7 @@ def check_init(
     needs = ["a backup that has the configuration"]
     if files is not None:
         lacking, hosts = lacking_files(files, folder), _further_addresses(files, folder)
+        lacking += _folders_to_write(_stated(files, folder), folder)
         if changes is not None:
             lacking = [each for each in lacking if not (os.path.exists(each) or glob(each))]
             hosts = [
@@ -101,6 +102,23 @@ def _stated(files: InvitationFiles, folder: Path) -> dict[str, Any]:
     stated = files.document(files.config)
     lay_over(stated, files.document(files.own_file(folder)))
     return stated
+
+
+def _folders_to_write(stated: dict[str, Any], folder: Path) -> list[str]:
+    """Return the folders of logs and buffers, except for those that a start creates."""
+
+    def named(*patterns: str) -> Iterator[Path]:
+        for place, raw in (found for each in patterns for found in paths.find(stated, each)):
+            with suppress(ValueError):
+                if isinstance(path := paths.at(Settings, place).read(raw, folder), Path):
+                    yield path
+
+    needed = {
+        log.parent
+        for log in named("redis.access_log", "pubsub.access_log", "listener.*.access_log")
+    }
+    present = {folder, Path("/dev"), Path("/var/log/meshlb"), *named("node.data_dir")}
+    return sorted(map(str, needed.union(named("node.buffers.directory")) - present))
 
 
 def _further_addresses(files: InvitationFiles, folder: Path) -> list[str]:

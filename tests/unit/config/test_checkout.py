@@ -24,6 +24,7 @@ def test_a_copy_of_the_first_file_can_be_checked_elsewhere(tmp_path: Path, addre
         for option in (f"--folder={home}", "--checkout"):
             done = invoke("check", str(copy), option)
             assert done.exit_code == code, done.stderr
+    good += '[[pool.local.backend]]\nname = "has-its-address-in-the-own-file"\n'
     copy.write_text(good.replace('pool = "app"', 'pool = "app"\ntls = { cert = "c", key = "k" }'))
     assert f"{tmp_path}/k, " in invoke("check", str(copy), "--checkout").stdout
     (tmp_path / "k").write_text("not a key")

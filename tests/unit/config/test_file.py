@@ -152,3 +152,10 @@ def test_the_spare_copy_stays_while_the_file_is_torn(
         file.load()
     file.recover()
     assert file.path.read_text() == (MINIMAL if is_repaired else "new")
+
+
+def test_a_start_keeps_a_copy_of_a_repair_that_the_spare_replaces(file: ConfigFile) -> None:
+    (spare := file.path.with_name(".node.toml.next.meshlb-files")).write_text("new")
+    os.utime(spare, (0, 0))
+    file.recover()
+    assert file.path.with_name("node.toml.before-push-0").read_text() == MINIMAL

@@ -57,16 +57,18 @@ def test_a_check_names_the_files_and_addresses_that_init_needs(invoke, tmp_path:
     invoke("init", "--folder", str(old), *INIT)
     config, token = old / "node.toml", tmp_path / "elsewhere"
     text = config.read_text().replace("0.0.0.0", "203.0.113.1").replace('"token"', f'"{token}"')
-    config.write_text(text)
+    logs = tmp_path / "logs"
+    config.write_text(text.replace("[[listener]]", f'[[listener]]\naccess_log = "{logs}/web"'))
     with saved.open("wb") as file:
         files = file_frames(files_beside(config, "10.0.0.1"), Tally())
         write_frames(file, KEY, [next(frames()), *files])
     key.write_bytes(base64.b64encode(KEY))
     restore = "restore", str(saved), f"--key-file={key}"
-    assert f"without {token}, 203.0.113.1=NEW\n" in invoke(*restore, "--check").stdout
+    assert f"without {token}, {logs}, 203.0.113.1=NEW\n" in invoke(*restore, "--check").stdout
     init = *restore, "--init", f"--folder={new}", "--address=10.0.5.9", "203.0.113.1=127.0.0.1"
     assert invoke(*init, "--check").exit_code == 1
     (old / "token").rename(token)
+    logs.mkdir()
     assert "--init would work" in invoke(*init, "--check").stdout
     assert not new.exists()
     invoke(*init)

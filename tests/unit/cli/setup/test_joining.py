@@ -13,6 +13,7 @@ from meshlb.cli.own_node import stated
 from meshlb.cli.setup.joining import OWN, _member_files, _witness_files
 from meshlb.cli.setup.own_lines import adapt_own_file, with_seeds
 from meshlb.config import load
+from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.environment_file import follow_admin
 from meshlb.config.own_file import keep_common_seeds
 
@@ -262,11 +263,11 @@ def test_a_shared_redis_key_travels_unless_it_is_also_the_members_own(tmp_path: 
     config.write_text(f'redis.tls.key = "redis.key"\n{table}.tls.key = "own.key"')
     new.mkdir()
     for path in (tmp_path / "redis.key", tmp_path / "own.key", new / "own.key"):
-        path.write_text(str(path))
+        path.write_bytes(new_authority().key)
     files = files_beside(config, "10.0.0.1")
     assert {*files.content} == {"node.toml", "redis.key"}
     assert "redis.key" in _member_files(files, "10.0.0.2", new, is_first=False)
     (new / "redis.key").write_text("this machine has its own")
     assert "redis.key" not in _member_files(files, "10.0.0.2", new, is_first=False)
-    (tmp_path / "redis.key").write_text((tmp_path / "own.key").read_text())
+    (tmp_path / "redis.key").write_text((tmp_path / "own.key").read_text(), newline="\r\n")
     assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}
