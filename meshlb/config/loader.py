@@ -11,12 +11,11 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from pydantic import ValidationError
 
 from meshlb.config import checks, dns_command, includes, paths
-from meshlb.config.checkout import Checkout
 from meshlb.config.faults import origins, wording
 from meshlb.config.includes import IncludedFile
 from meshlb.config.own_file import OwnFile, keep_common_seeds, lay_over
@@ -28,6 +27,9 @@ from meshlb.core.password_hashes import fault_of
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.saved_files import text_of
+
+if TYPE_CHECKING:
+    from meshlb.config.checkout import Checkout
 
 TLS: Final = (
     "admin.tls",
@@ -58,7 +60,7 @@ def load(
     *,
     guarded: bool = False,
     also: FurtherCheck | None = None,
-    checkout: Checkout | None = None,
+    checkout: "Checkout | None" = None,
 ) -> Settings:
     """Return the settings in the file at `path`; relative paths in it start at its directory.
 
@@ -180,7 +182,10 @@ def _refuse_to_drop_routes(own: OwnFile | None, files: list[IncludedFile]) -> No
 
 
 def _lay_own_file(
-    document: dict[str, Any], directory: Path, open_file: OpenFile, checkout: Checkout | None = None
+    document: dict[str, Any],
+    directory: Path,
+    open_file: OpenFile,
+    checkout: "Checkout | None" = None,
 ) -> OwnFile | None:
     """Merge the file that `document` names for the node's own settings into it, if there is one."""
     dns_command.refuse_in_common(document)
@@ -213,7 +218,7 @@ def _settings(
     document: dict[str, Any],
     directory: Path,
     also: FurtherCheck | None = None,
-    checkout: Checkout | None = None,
+    checkout: "Checkout | None" = None,
 ) -> Settings:
     for name in ("node", "admin"):
         document.setdefault(name, {})
