@@ -768,8 +768,8 @@ class SharedConnection(ReactorStream):
         if self.closed:
             return
         with suppress(OSError):  # A Unix socket has no such option.
-            limit_ms = UNACKED_MS_MAX if unacked_bytes(self._sock) else 0
-            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
+            limit_ms = UNACKED_MS_MAX if unacked_bytes(self.sock) else 0
+            self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
             self.check_at(now + UNACKED_CHECK_S)
 
     def on_drained(self) -> None:
