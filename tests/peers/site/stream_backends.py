@@ -75,7 +75,12 @@ class StreamBackends:
                 raise ConnectionError("the messages of the call have ended early")
 
         end = StreamEnd(pieces(), call.write, lambda: asyncio.sleep(0))
-        await stream.run_side("backend", stream.at_backend(end))
+        try:
+            await stream.run_side("backend", stream.at_backend(end))
+        except asyncio.CancelledError:  # The library's other way to report a reset.
+            if stream.errors and stream.name in self._streams:
+                stream.fail("backend", ConnectionError("the call was cancelled"))
+            raise
         if "backend" in stream.errors:
             call.set_code(grpc.StatusCode.ABORTED)
 
