@@ -66,7 +66,7 @@ class Tier:
     """Three nodes of one product, which start at once."""
 
     def __init__(self, name: str, site: Site) -> None:
-        self.name, self.site = name, site
+        self.name, self.product, self.site = name, name, site
         self.folder = Path(tempfile.mkdtemp(dir=site.root))
         self.authority = Authority(self.folder) if site.has_tls else None
         uses = ("mesh", "admin", "store", *RULES)
@@ -87,7 +87,7 @@ class Tier:
         if self.name == "HAProxy":
             used = re.findall(r"header.*used:(\d+)", _ask(ports["admin"], "show table\n"))
             return any(int(count) >= pins for count in used)
-        if self.name == "Redis":
+        if self.product == "Redis":
             replicas = _ask(self.ports[0]["store"], "INFO replication\r\nQUIT\r\n")
             return replicas.count("state=online") == 2
         return " 200" in _ask(ports["store"], "GET /health HTTP/1.0\r\n\r\n")[:13]

@@ -1,4 +1,4 @@
-// The clients of `sessions`. Each line of the input is a job in JSON, and is answered by one line.
+// The clients of `sessions` and `scale`. Each line of the input is a job in JSON, and is answered by one line.
 const crypto = require("crypto"),
   http2 = require("http2"),
   net = require("net"),
@@ -21,7 +21,8 @@ function expect(got, wanted) {
 
 // `parse(text)` returns an answer and where it ends, once it is whole.
 function connection(port, parse, { unasked, ...more } = {}) {
-  const socket = net.connect({ host: HOST, port, noDelay: true, ...more }).setEncoding("latin1"),
+  const address = port.host ? port : { host: HOST, port },
+    socket = net.connect({ ...address, noDelay: true, ...more }).setEncoding("latin1"),
     waiting = [];
   let text = "";
   socket
@@ -92,7 +93,7 @@ function redis(port, waits) {
     close: ask.close,
     one,
     get: (key) => one("GET", key),
-    set: (key, value) => change("OK", "SET", key, value, "EX", 1800),
+    set: (key, value, ttl = 1800) => change("OK", "SET", key, value, "EX", ttl),
     touch: (key, times) => change("1", "EXPIRE", key, 1800 + 120 * times),
     isTouched: async (key, times) => (await one("TTL", key)) > 1700 + 120 * times,
   };
@@ -191,6 +192,22 @@ const write = (tier, node) => async (client, session) => {
   return () => elsewhere(tier, node, (other) => read(other, session));
 };
 
+// A client of the first `tier.keys` sessions of `filled.py`, each always at the same node.
+// They come at random; if there are few, each comes once before that.
+function withKnown(tier, node, step) {
+  const client = store(tier, node),
+    share = Math.floor(tier.keys / 3);
+  return [
+    client,
+    () => {
+      const turn = tier.turns[node]++,
+        place = share < 4000 && turn < share ? turn : crypto.randomInt(share),
+        hash = crypto.createHash("md5").update(`${3 * place + node}`);
+      return step(client, `sess:${hash.digest("hex")}`);
+    },
+  ];
+}
+
 async function subscribe(tier) {
   const underWay = new Map(),
     heard =
@@ -212,7 +229,7 @@ const KINDS = {
   header: (tier, node, client = web(tier.ports[node])) => [
     client,
     async () => {
-      const line = `X-Agent: ${newId()}`;
+      const line = `${tier.keys ? "X-Session" : "X-Agent"}: ${newId()}`;
       return stays(tier, (await client.get("/", line)).backend, line);
     },
   ],
@@ -248,6 +265,14 @@ const KINDS = {
         });
     }),
   write: (tier, node) => withSessions(tier, node, node, write(tier, node)),
+  readKnown: (tier, node) =>
+    withKnown(tier, node, async (client, key) =>
+      expect((await client.get(key)).includes(key), true),
+    ),
+  writeKnown: (tier, node) =>
+    withKnown(tier, node, async (client, key) => {
+      await client.set(key, (key + newValue()).slice(0, 300), 86400);
+    }),
   async create(tier, node) {
     const client = await store(tier, node);
     return [client, () => write(tier, node)(client, { key: `sess:${newId()}` })];
@@ -304,10 +329,12 @@ async function run(tier, count, rate) {
 
 const tiers = {};
 const JOBS = {
-  async open(name, { kind, clients, ports }) {
+  async open(name, { kind, clients, ports, keys }) {
     tiers[name]?.clients.forEach(([client]) => client?.close());
     const tier = (tiers[name] = {
-      product: name,
+      product: name.split(" ")[0],
+      keys: keys?.[name],
+      turns: [0, 0, 0],
       ports: ports[name],
       wrong: [],
       checks: [],
@@ -319,6 +346,17 @@ const JOBS = {
     );
   },
   run: (name, { count, rate }) => run(tiers[name], count, rate),
+  // One step after the other, with pauses, until `unwatch`, which returns the longest time.
+  watch(name) {
+    const tier = tiers[name];
+    tier.isWatched = true;
+    tier.worst = (async () => {
+      let worst = 0;
+      for (; tier.isWatched; await sleep(50)) worst = Math.max(worst, ...(await run(tier, 1)).times);
+      return worst;
+    })();
+  },
+  unwatch: (name) => ((tiers[name].isWatched = false), tiers[name].worst),
   async check(name) {
     const { checks, wrong, backends } = tiers[name],
       every = Math.ceil(checks.length / CHECKED);

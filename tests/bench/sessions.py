@@ -164,9 +164,9 @@ class Clients:
             raise SystemExit("the clients have failed")
         return json.loads(line)
 
-    def open(self, kind: str, clients: int = CLIENTS) -> None:
+    def open(self, kind: str, clients: int = CLIENTS, **more: object) -> None:
         ports = {t.name: [each.get(kind, each["store"]) for each in t.ports] for t in self.tiers}
-        self.begin("open", kind=kind, clients=clients, ports=ports)
+        self.begin("open", kind=kind, clients=clients, ports=ports, **more)
         self.results()
 
     def run(self, count: int, rate: int = 0, only: Tier | None = None) -> list[Any]:
@@ -179,7 +179,7 @@ class Clients:
         for tier, faults in zip(self.tiers, self.results(), strict=True):
             if faults:
                 text = f"{title}: {len(faults)} wrong answers of {tier.name}, such as: {faults[0]}"
-                if tier.name == "meshlb":
+                if tier.product == "meshlb":
                     raise SystemExit(text)
                 print(text)
 

@@ -31,11 +31,15 @@ def backend_of(number: int, backends: Sequence[str]) -> str:
     return backends[number % len(backends)]
 
 
-def fill(data_dir: Path, pins: int, *, secret: str, backends: Sequence[str]) -> None:
+def fill(
+    data_dir: Path, pins: int, *, secret: str, backends: Sequence[str], ttl_s: float = TTL_S
+) -> None:
     """Write so many pins of sessions in the header X-Session, made by a node that is no more."""
     data_dir.mkdir(parents=True)
     store = LmdbPins(data_dir)
-    for number, (key, pin) in enumerate(records(pins, secret=secret, backends=backends)):
+    for number, (key, pin) in enumerate(
+        records(pins, secret=secret, backends=backends, ttl_s=ttl_s)
+    ):
         store.put(key, pin)
         if number % BATCH_PINS == BATCH_PINS - 1:
             store.commit()
@@ -43,7 +47,9 @@ def fill(data_dir: Path, pins: int, *, secret: str, backends: Sequence[str]) -> 
     store.close()
 
 
-def records(pins: int, *, secret: str, backends: Sequence[str]) -> Iterator[tuple[SessionKey, Pin]]:
+def records(
+    pins: int, *, secret: str, backends: Sequence[str], ttl_s: float = TTL_S
+) -> Iterator[tuple[SessionKey, Pin]]:
     """The keys and pins of a table."""
     key_secret = first_hash_key(base64.b64decode(secret))
     pool, by, claimer = PoolName("app"), KeySource.HEADER, NodeName("lb-0")
@@ -52,7 +58,7 @@ def records(pins: int, *, secret: str, backends: Sequence[str]) -> Iterator[tupl
         key = hash_key(key_secret, pool, by, "X-Session", session(number).encode())
         backend = BackendName(backend_of(number, backends))
         stamp_ms = round(now * 1_000) - pins + number
-        yield key, Pin(pool, backend, by, 0, Rank.QUORATE, stamp_ms, claimer, now + TTL_S)
+        yield key, Pin(pool, backend, by, 0, Rank.QUORATE, stamp_ms, claimer, now + ttl_s)
 
 
 def copy(data_dir: Path, to: Path) -> None:

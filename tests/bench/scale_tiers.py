@@ -1,0 +1,123 @@
+"""The tiers of `session_tiers`, with many sessions from their start."""
+
+import base64
+import json
+import os
+import subprocess
+import urllib.request
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from tests.bench.filled import TTL_S, cache_by_pages, filled_mesh, key_of, value_of
+from tests.bench.frame import ending
+from tests.bench.session_tiers import RIVALS, Tier
+from tests.bench.usage import running_s, written_bytes
+from tests.peers.harness.backends import Backend, accepts, require
+from tests.peers.harness.child import Child, wait_until
+from tests.peers.harness.kubernetes import PROGRAMS
+from tests.peers.harness.ports import free_port
+
+BATCH = 128
+"""The most operations in a transaction of etcd."""
+
+
+class FilledTier(Tier):
+    """Three nodes of a product with `size` sessions, on any core; only meshlb has a `mesh`."""
+
+    def __init__(
+        self, product: str, size: int, root: Path, backends: Sequence[Backend], stores: Path
+    ) -> None:
+        self.product, self.size, self.name = product, size, f"{product} {size:,}"
+        self.folder = root / f"tier-{product}-{size}"
+        self.folder.mkdir()
+        self.idle_cores = self._ended_s = self._ended_bytes = 0.0
+        self.ports = [{"mesh": free_port(), "store": free_port()} for _ in range(3)]
+        if product == "meshlb":
+            self.mesh = filled_mesh(self.folder, backends, size, stores)
+            self.nodes, port = self.mesh.nodes, self.mesh.plan.redis_port
+            self.ports = [
+                {"header": node.port, "store": {"host": node.redis_host, "port": port}}
+                for node in self.nodes
+            ]
+        else:
+            self.nodes = [RIVALS[product](self, ports) for ports in self.ports]
+        if product == "etcd":
+            self._restore(etcd_snapshot(size, stores, self.folder))
+        for node in self.nodes:
+            node.start()
+        if product == "Redis":
+            self.wait_ready()
+            sets = "".join(f"SET {key_of(n)} {value_of(n)} EX {TTL_S}\r\n" for n in range(size))
+            _run("redis-cli", "-p", self.ports[0]["store"], "--pipe", given=sets + "WAIT 2 0\r\n")
+
+    def _restore(self, snapshot: Path) -> None:
+        peers = {f"n{it['mesh']}": f"http://127.0.0.1:{it['mesh']}" for it in self.ports}
+        for name, url in peers.items():
+            _run(
+                *("etcdctl", "snapshot", "restore", snapshot, f"--name={name}"),
+                f"--data-dir={self.folder / name / 'state'}",
+                f"--initial-cluster={','.join(map('='.join, peers.items()))}",
+                f"--initial-advertise-peer-urls={url}",
+            )
+            cache_by_pages(self.folder / name / "state/member/snap/db")
+
+    def is_ready(self, number: int, pins: int = 0) -> bool:
+        """Return whether a node is ready, and has all sessions."""
+        is_ready = super().is_ready(number)
+        if not is_ready or self.product != "meshlb":
+            return is_ready
+        status = self.nodes[number].status()
+        values = status["values"]
+        return values["in_sync"] and min(values["keys"], status["pins"]) >= self.size
+
+    def kill_last(self) -> Child:
+        """Kill a node, whose use of CPU and disk goes on counting."""
+        node = self.nodes[-1]
+        self._ended_s += running_s(node.pid)
+        self._ended_bytes += written_bytes(node.pid) / len(self.nodes)
+        node.kill()
+        return node
+
+    def cpu_s(self) -> float:
+        return super().cpu_s() + self._ended_s
+
+    def written_bytes(self) -> float:
+        return super().written_bytes() + self._ended_bytes
+
+
+def etcd_snapshot(size: int, stores: Path, folder: Path) -> Path:
+    """Return a snapshot with the sessions; if `stores` lacks it, fill a single member."""
+    os.environ["PATH"] += f"{os.pathsep}{PROGRAMS}"
+    require("etcd", "etcdctl")
+    if (snapshot := stores / f"etcd-{size}").exists():
+        return snapshot
+    port = free_port()
+    url, peer = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
+    argv = ["etcd", f"--data-dir={folder / 'single'}", f"--initial-cluster=default={peer}"]
+    argv += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+    argv += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+    with ending([etcd := Child("etcd", argv, folder / "log")]):
+        etcd.start()
+        wait_until(lambda: accepts(port), "etcd accepts")
+        for transaction in _transactions(size):
+            urllib.request.urlopen(f"{url}/v3/kv/txn", transaction).close()
+        stores.mkdir(parents=True, exist_ok=True)
+        _run("etcdctl", f"--endpoints={url}", "snapshot", "save", snapshot)
+    return snapshot
+
+
+def _transactions(size: int) -> Iterator[bytes]:
+    for first in range(0, size, BATCH):
+        puts = [
+            {"requestPut": {"key": _base64(key_of(n)), "value": _base64(value_of(n))}}
+            for n in range(first, min(size, first + BATCH))
+        ]
+        yield json.dumps({"success": puts}).encode()
+
+
+def _base64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def _run(*argv: object, given: str = "") -> None:
+    subprocess.run([*map(str, argv)], input=given.encode(), capture_output=True, check=True)
