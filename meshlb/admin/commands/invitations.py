@@ -180,26 +180,26 @@ def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
     """Yield the Redis port's files if they have the cluster or admin key under another name."""
     common, own = files.document(files.config), files.document(files.own_file(folder))
     names = redis_keys(common, folder) & files.content.keys()
-    shared = {_identity(files.content[name][1]) for name in names}
+    shared = {each for name in names for each in _identities(files.content[name][1])}
     for table in ("cluster", "admin") if names else ():
         for _, name in paths.find([common, own], f"*.{table}.tls.key"):
             with suppress(ValueError):
                 key = read_content(folder / str(name), open_to_read)
-                if _identity(key) in shared:
+                if shared.intersection(_identities(key)):
                     yield from names
 
 
-def _identity(content: bytes) -> bytes:
-    """Return the public half of a private key in any format; other content stays as it is."""
+def _identities(content: bytes) -> Iterator[bytes]:
+    """Yield a file's content, and the public half of each private key in it, in any format."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-    from meshlb.config.certificates.loading import read_key  # It is slow to import.
-    from meshlb.config.kept_files import kept_path
+    from meshlb.config.certificates.formats import key_in  # It is slow to import.
 
-    with suppress(ValueError):
-        public = read_key(kept_path("key", content)).public_key()
-        return bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
-    return content
+    yield content
+    for block in re.split(b"(?=-----BEGIN )", content):
+        with suppress(ValueError):  # Anybody can ask for an invitation, and validating is slow.
+            public = key_in(Path("key"), block, validate=False).parsed.public_key()
+            yield bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
 
 
 def _ca_of_commands(folder: Path) -> list[str]:
