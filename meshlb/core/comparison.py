@@ -255,7 +255,7 @@ def _excesses(ours: Tally, theirs: Tally, limits: Thresholds) -> Iterator[Compar
             yield Comparison("worse" if is_sure else "unclear", found)
     drops, old_drops = (ours.dropped, ours.websockets), (theirs.dropped, theirs.websockets)
     margin = max(DROPPED_MARGIN, limits.doubtful_max)
-    are_many = ours.dropped >= FAILURES_MIN or 2 * ours.dropped > ours.websockets
+    are_many = ours.dropped >= FAILURES_MIN or 2 * ours.dropped > max(2, ours.websockets)
     if are_many and min(1, _bound(*drops, 0)) > _bound(*old_drops, 0) + margin:
         found = (
             f"the backend ended {ours.dropped:,} of {ours.websockets:,} WebSockets"

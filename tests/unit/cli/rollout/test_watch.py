@@ -24,6 +24,7 @@ def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:
         (Tally(60), Tally(900), "good"),
         (Tally(60, waiting=20), Tally(900), "failed"),
         (Tally(), Tally(900), "scarce"),
+        (Tally(900, websockets=1, dropped=1), Tally(900, websockets=20), "good"),
         (Tally(900, websockets=2, dropped=2), Tally(900, websockets=20), "failed"),
         (Tally(2, active_s=48), Tally(900), "good"),
         (Tally(900, websockets=20, dropped=15), Tally(900, websockets=20), "failed"),
