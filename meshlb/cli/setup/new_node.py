@@ -165,8 +165,9 @@ def _start(config: Path) -> None:
     if not is_service(config):
         click.echo(f"{config} is written; start the node with: meshlb run {config}", err=True)
         return
-    start_service(config, "enable", "--now")
-    _flush_enabling()
+    start_service(config, "enable")
+    _flush_enabling()  # A set-up is not resumed once its node has run.
+    start_service(config, "start")
     click.echo(f"{config} is written, and the node is started", err=True)
 
 
@@ -205,7 +206,7 @@ def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
 
 
 def start_service(config: Path, *verb: str) -> None:
-    """Start the node by `systemctl VERB`; or show the end of its log, and raise an error."""
+    """Run `systemctl VERB` for the node; if that fails, show its log and raise an error."""
     with subprocess.Popen(["systemctl", *verb, UNIT]) as systemctl:
         try:
             if _wait_for_start(systemctl):
