@@ -207,7 +207,7 @@ protocols: $(STAMP) ## check each feature with each protocol, in twelve variants
 	$(BIN)/python -m tests.peers.protocols '$(ONLY)'
 
 runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic, as root: SEED=7, or SEEDS=5; ONLY='theft Replace'. BY_HAND=1: type them yourself
-	@ls dist/meshlb_*.deb >/dev/null 2>&1 || $(MAKE) deb
+	@find dist/meshlb_*.deb -newer requirements-dev.lock 2>/dev/null | grep -q . || $(MAKE) deb
 	$(BIN)/python -m tests.peers.runbooks $(ONLY) --seed $(or $(SEED),0) --seeds $(or $(SEEDS),1) $(if $(BY_HAND),--by-hand)
 
 guest: $(STAMP) ## boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'
