@@ -24,6 +24,7 @@ from meshlb.counters import (
 from meshlb.errors import AdminError, ConfigError, UpgradeError
 from meshlb.logs.recent_events import RecentEvents
 from meshlb.model import BackendName, BackendState, ClusterSecret, KeyId, MemberState, PoolName
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.events import event_views
 from meshlb.monitoring.findings.earlier_releases import of_sentences
 from meshlb.monitoring.findings.finding import Finding
@@ -31,7 +32,6 @@ from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.prometheus.exposition import collect, make_registry
 from meshlb.monitoring.prometheus.metrics import FAMILIES, numbers
 from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.views import (
     BackendView,
     CertificateView,
@@ -255,7 +255,7 @@ class FakeNode:
     def status(self) -> StatusView:
         facts = self._facts()
         status, members = asdict(facts), [asdict(each) for each in self.members()]
-        found = findings_of(Evidence(status, members, NOW, list(of_sentences(status))))
+        found = findings_of(evidence_from(status, members, NOW, list(of_sentences(status))))
         found = Incidents({}).update([*self.more_findings, *found], now=NOW, uptime_s=0)
         return replace(facts, findings=tuple(each.view() for each in found))
 

@@ -28,10 +28,10 @@ from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
 from meshlb.model import Address
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.facts.machine_limits import SPACE, measure
 from meshlb.monitoring.findings.finding import WARNING, Finding, some
 from meshlb.monitoring.rules.certificates import of_certificates
-from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.members import of_clocks
 from meshlb.monitoring.rules.outlook import of_near_limit
 from meshlb.net.sockets.tcp import describe
@@ -154,7 +154,7 @@ def reported(answers: NodeAnswers) -> Iterator[Finding]:
 def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
     """Yield what the rules of a node find on this machine, unless the node has reported it."""
     facts, today = register.read_facts(settings, register.files_of(settings)), utc_now()
-    evidence = Evidence(
+    evidence = evidence_from(
         {},
         answers.members,
         today.timestamp(),

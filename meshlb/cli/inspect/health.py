@@ -28,13 +28,13 @@ def findings(client: AdminClient, status: Fields) -> list[Finding]:
     """Return the findings that are not muted; for a node up to 0.2.0, work them out here."""
     if "findings" in status:
         return listed(status)
+    from meshlb.monitoring.decoded_views import evidence_from
     from meshlb.monitoring.findings.earlier_releases import of_sentences
     from meshlb.monitoring.findings.merging import limited
     from meshlb.monitoring.rules.all_rules import findings_of
-    from meshlb.monitoring.rules.evidence import Evidence
 
     members = client.ask("/v1/members")["members"]
-    found = findings_of(Evidence(status, members, time.time(), list(of_sentences(status))))
+    found = findings_of(evidence_from(status, members, time.time(), list(of_sentences(status))))
     return limited(each for each in found if not each.after_s)
 
 

@@ -4,7 +4,7 @@ A majority of the voters has to lease an address to this member again and again.
 member renews the address at its interface, for a limited time after which the kernel removes it
 automatically. So a member that is killed, hangs or is cut off loses its addresses without having to
 run any code, and before the voters lease them to anybody else. If there are only two voters, the
-network is a third one (see `network`).
+network is a third one (see `network_vote`).
 
 This module owns the lease requests and their answers, and decides when this member gives an address
 to another one. It must not know interfaces, nor how messages travel.

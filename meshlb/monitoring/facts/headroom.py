@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 from meshlb.model import MemberState
 from meshlb.monitoring.facts.reached_limits import ReachedLimits
-from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Fields, Finding
+from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.rules import outlook
 from meshlb.monitoring.rules.evidence import Evidence
+from meshlb.monitoring.views import StatusView
 
 if TYPE_CHECKING:
     from meshlb.node.wiring import Node
@@ -31,7 +32,7 @@ class Outlook:
         members, status = self._node.mesh.members(), evidence.status
         live: set[str] = {each.name for each in members if each.is_live}
         dead: set[str] = {each.name for each in members if each.state is MemberState.DEAD}
-        voters, proven = frozenset(status["voters"]), self._node.mesh.membership.proven_voters
+        voters, proven = frozenset(status.voters), self._node.mesh.membership.proven_voters
         after_s = RESTART_S if voters - live - dead else outlook.LOST_S
         abstainers = voting.shared.machine.abstainers if (voting := self._node.voting) else ()
         connected = voting.shared.machine.related_peers() if voting else live
@@ -42,15 +43,17 @@ class Outlook:
         for each in self._limits.near(is_reached=True):
             yield outlook.of_near_limit(each, ONLY_IF_OPEN)
 
-    def _of_addresses(self, status: Fields, live: set[str], dead: set[str]) -> Iterator[Finding]:
+    def _of_addresses(
+        self, status: StatusView, live: set[str], dead: set[str]
+    ) -> Iterator[Finding]:
         """Blame only dead members and this node: another one may be drained, and knows that."""
-        floating, me = self._node.addresses, status["node"]
-        for address, view in status["addresses"].items():
-            able = {*floating.able(address), *([] if view["why_not"] else [me])}
+        floating, me = self._node.addresses, status.node
+        for address, view in status.addresses.items():
+            able = {*floating.able(address), *([] if view.why_not else [me])}
             once = (self._once_able.get(address, set()) | able) & (live | dead)
             self._once_able[address] = once
             failures = [f"{name} is dead" for name in sorted(once & dead)]
-            is_expected = (me in once or floating.lacks) and me not in status["witnesses"]
+            is_expected = (me in once or floating.lacks) and me not in status.witnesses
             if is_expected and (why := floating.why_not(address)):
                 failures.append(f"{me}: {why}")
             yield from outlook.of_address(address, able, failures)

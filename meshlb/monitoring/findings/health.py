@@ -5,7 +5,6 @@ Owns the evidence that the status lacks. Must not know what the rules look for.
 
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from meshlb.config.certificates.dates import utc_now
@@ -46,8 +45,8 @@ class Health:
             ailing = status.backends_down  # The others would only continue incidents.
         now, today, outages = time.time(), utc_now(), self._watch.outages()
         evidence = Evidence(
-            status=asdict(status),
-            members=[asdict(member) for member in members],
+            status=status,
+            members=list(members),
             now=now,
             unserved=unserved,
             has_stolen_secrets=bool((keys := self._node.mesh.keys) and keys.theft),
@@ -77,7 +76,7 @@ class Health:
             diagnoses=[self._as_applied(each) for each in self._node.mesh.fitness.diagnoses()],
         )
         found = findings_of(evidence, self._rules)
-        silent = {it["name"] for it in evidence.members if it["state"] in ("suspect", "dead")}
+        silent = {it.name for it in evidence.members if it.state in ("suspect", "dead")}
         found = self._incidents.update(found, now=now, uptime_s=status.uptime_s, silent=silent)
         return by_severity(with_grace(found, evidence))
 

@@ -58,7 +58,7 @@ FIRST_CHECKS_S: Final = 5.0
 
 def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Finding]:
     """Yield the dated `incidents`; a new one of a pool is a warning unless its clients fail."""
-    grace_s = min(GRACE_S, evidence.status["uptime_s"] - FIRST_CHECKS_S)
+    grace_s = min(GRACE_S, evidence.status.uptime_s - FIRST_CHECKS_S)
     failing = {
         at.pool for outage in evidence.outages if not outage.is_minor for at in outage.places
     }
@@ -79,7 +79,7 @@ def after_grace(finding: Finding) -> Finding:
 def of_backends(evidence: Evidence) -> Iterator[Finding]:
     """Yield backends that are down or unstable, and pools that ignore their checks."""
     for pool, backends in evidence.pools.items():
-        is_served = pool in evidence.status["backends_down"]  # Else one finding names them all.
+        is_served = pool in evidence.status.backends_down  # Else one finding names them all.
         for each in (it for it in backends if it.has_failed):
             trouble = TAKEN_OUT if not each.is_wanted else STARTING if each.is_starting else DOWN
             yield trouble(
@@ -99,27 +99,29 @@ def of_backends(evidence: Evidence) -> Iterator[Finding]:
 def of_splits(evidence: Evidence) -> Iterator[Finding]:
     """Yield the pools that miss their share, unless another finding already says why."""
     status = evidence.status
-    explained = set(status.get("backends_down", ()))
+    explained = set(status.backends_down)
     for name, backends in evidence.pools.items():
         if not any(each.has_failed and each.is_wanted for each in backends):
             explained.discard(name)  # A backend that was drained and then stopped is no finding.
-    explained.update(status.get("unserved_pools", ()))
-    for split in status.get("splits", ()):
-        for pool in split["pools"] if split["routes"] else ():
-            if pool["weight"] and not pool["is_available"]:
-                after_s = ONLY_IF_OPEN if pool["name"] in explained else 0.0
-                yield SHARE_MISSED(pool=pool["name"], split=split["name"], after_s=after_s)
+    explained.update(status.unserved_pools)
+    for split in status.splits:
+        for pool in split.pools if split.routes else ():
+            if pool.weight and not pool.is_available:
+                after_s = ONLY_IF_OPEN if pool.name in explained else 0.0
+                yield SHARE_MISSED(pool=pool.name, split=split.name, after_s=after_s)
 
 
 def of_discovery(evidence: Evidence) -> Iterator[Finding]:
     """Yield sources of backends and routes that fail."""
-    for pool, found in evidence.status.get("discovery", {}).items():
-        if found["reason"]:
-            yield OUTDATED_POOL(pool=pool, reason=found["reason"])
-    if (kubernetes := evidence.status.get("kubernetes")) is not None:
-        if kubernetes["reason"]:
-            yield OUTDATED_OBJECTS(reason=kubernetes["reason"])
-        for name, reason in kubernetes["rejected"].items():
+    for pool, found in evidence.status.discovery.items():
+        if found.reason:
+            yield OUTDATED_POOL(pool=pool, reason=found.reason)
+    if (kubernetes := evidence.status.kubernetes) is not None:
+        if kubernetes.reason:
+            yield OUTDATED_OBJECTS(reason=kubernetes.reason)
+        for name, reason in kubernetes.rejected.items():
             yield REJECTED(name=f"Ingress {name}", reason=reason)
-        for name, reason in (kubernetes.get("gateway_api") or {}).get("rejected", {}).items():
+        for name, reason in (
+            kubernetes.gateway_api.rejected.items() if kubernetes.gateway_api else ()
+        ):
             yield REJECTED(name=name, reason=reason)

@@ -41,7 +41,7 @@ def of_certificates(evidence: Evidence) -> Iterator[Finding]:
     for it in evidence.trust:
         severity = ERROR if it.is_error else WARNING
         yield (EXPIRY if it.ends else TRUST)(severity=severity, file=it.path, **it._asdict())
-    for each in evidence.status.get("certificates", ()):
-        if each["reason"]:
-            severity = WARNING if each["ends"] else ERROR
-            yield ORDER_FAILED(severity=severity, names=list(each["names"]), reason=each["reason"])
+    for each in evidence.status.certificates:
+        if each.reason:
+            severity = WARNING if each.ends else ERROR
+            yield ORDER_FAILED(severity=severity, names=list(each.names), reason=each.reason)

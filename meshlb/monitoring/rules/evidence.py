@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from meshlb.core.fitness.checks import Diagnosis
 from meshlb.core.outages import Outage, TrafficScope
-from meshlb.monitoring.findings.finding import Fields, Finding
-from meshlb.monitoring.views import EventView
+from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.views import EventView, MemberView, StatusView
 
 if TYPE_CHECKING:  # Commands start sooner without these.
     from meshlb.config.certificates.dates import Lifetime
@@ -48,8 +48,8 @@ class BackendFacts(NamedTuple):
 class Evidence(NamedTuple):
     """What findings are made from; of a node up to 0.2.0, only the first four parts are known."""
 
-    status: Fields
-    members: Sequence[Fields]
+    status: StatusView
+    members: Sequence[MemberView]
     now: float = 0.0
     """The time in seconds of the wall clock."""
     unserved: Sequence[Finding] = ()
@@ -86,7 +86,7 @@ class Evidence(NamedTuple):
     @property
     def is_joining(self) -> bool:
         """Whether the node has just started, and is still meeting the others."""
-        return not self.status.get("in_sync", True) and self.status["uptime_s"] < JOINING_S
+        return not self.status.in_sync and self.status.uptime_s < JOINING_S
 
 
 Rule: TypeAlias = Callable[[Evidence], Iterable[Finding]]

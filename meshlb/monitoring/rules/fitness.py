@@ -158,7 +158,7 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
     found = list(others)
     for alike in _by_part(_paired(evidence.diagnoses)):
         worst, finding = alike[0], _finding(alike)
-        is_own = worst.members == (evidence.status["node"],)
+        is_own = worst.members == (evidence.status.node,)
         is_news = not worst.is_over and _stands_out(worst, evidence)
         after_s = 0.0 if worst.given_up else CONFIRMED_S
         if kind := CAUSE_OF.get(worst.check):
@@ -212,7 +212,7 @@ def _by_part(diagnoses: Iterable[Diagnosis]) -> Iterator[list[Diagnosis]]:
 
 def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
     """Return whether a trouble is that of a member which answers, and not common to all nodes."""
-    alive = {each["name"]: each for each in evidence.members if each["state"] == "alive"}
+    alive = {each.name: each for each in evidence.members if each.state == "alive"}
     if not alive.keys() >= set(diagnosis.members):
         return False
     if diagnosis.given_up or diagnosis.members[1:] or SYMPTOMS[diagnosis.check].severity == ERROR:
@@ -220,7 +220,7 @@ def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
     for each in evidence.diagnoses:
         if (each.check, each.subject) == (diagnosis.check, diagnosis.subject) and not each.is_over:
             alive.pop(each.members[0], None)
-    return any(not each.get("witness") for each in alive.values())
+    return any(not each.witness for each in alive.values())
 
 
 def _finding(alike: Sequence[Diagnosis]) -> Finding:

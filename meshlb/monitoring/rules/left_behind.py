@@ -51,7 +51,7 @@ class LeftBehind:
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
         """Yield what commands have left that have ended, or no longer renew their records."""
-        now: float = evidence.status["uptime_s"]
+        now: float = evidence.status.uptime_s
         seen_at, self._seen_at = self._seen_at, {}
         held: set[tuple[str, str]] = set()
         for override in self._overrides.settings(ROLLOUT):
@@ -88,8 +88,8 @@ class LeftBehind:
 
 def _has_share(evidence: Evidence, pool: str, *, set_before: str) -> bool:
     return any(
-        each["name"] == pool and each["weight"]
-        for split in evidence.status["splits"]
-        if split["routes"] and split["override"] and split["override"]["at"] <= set_before
-        for each in split["pools"]
+        each.name == pool and each.weight
+        for split in evidence.status.splits
+        if split.routes and split.override and split.override.at <= set_before
+        for each in split.pools
     )

@@ -53,31 +53,31 @@ CLOCKS_DIFFER: Final = Trouble(
 def of_members(evidence: Evidence) -> Iterator[Finding]:
     """Yield missing members, a lost majority and address conflicts."""
     status = evidence.status
-    unmet = ", ".join(status.get("unmet", ()))
-    if not status["quorate"]:
-        reason = status.get("minority") or (f"no node answered at {unmet}" if unmet else "")
+    unmet = ", ".join(status.unmet)
+    if not status.quorate:
+        reason = status.minority or (f"no node answered at {unmet}" if unmet else "")
         yield MINORITY(reason=reason, severity=WARNING if evidence.is_joining else ERROR)
-    for address in status.get("unmet", ()):
-        yield UNMET(address=address, after_s=0.0 if status["quorate"] else ONLY_IF_OPEN)
-    for name in sorted({*status.get("voters", ())} - {each["name"] for each in evidence.members}):
+    for address in status.unmet:
+        yield UNMET(address=address, after_s=0.0 if status.quorate else ONLY_IF_OPEN)
+    for name in sorted({*status.voters} - {each.name for each in evidence.members}):
         yield DEAD(member=name, after_s=ONLY_IF_OPEN)  # It is no longer in the view.
     for member in evidence.members:
-        name, since = member["name"], iso_time(evidence.now - member["for_s"])
-        if member["state"] == "dead":
+        name, since = member.name, iso_time(evidence.now - member.for_s)
+        if member.state == "dead":
             yield DEAD(member=name, since=since)
-        elif member["state"] == "suspect" and member["for_s"] >= REFUTED_WITHIN_S:
+        elif member.state == "suspect" and member.for_s >= REFUTED_WITHIN_S:
             yield SUSPECT(member=name, since=since)
-    for address, known in status.get("addresses", {}).items():
-        if known.get("also_at"):
-            yield ADDRESS_CONFLICT(address=address, mac=known["also_at"])
+    for address, known in status.addresses.items():
+        if known.also_at:
+            yield ADDRESS_CONFLICT(address=address, mac=known.also_at)
 
 
 def of_clocks(evidence: Evidence, off_s: float = CLOCK_WRONG_S) -> Iterator[Finding]:
     """Yield the clocks that are more than `off_s` from most others."""
     ahead_s = {
-        each["name"]: each["clock_ahead_s"]
+        each.name: each.clock_ahead_s
         for each in evidence.members
-        if each["state"] == "alive" and each.get("clock_ahead_s") is not None
+        if each.state == "alive" and each.clock_ahead_s is not None
     }
     if len(ahead_s) < CLOCKS_TO_COMPARE:
         return

@@ -134,10 +134,8 @@ def _latest_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
         elif "pool" in change.fields:
             is_related = change.fields["pool"] in pools
         elif "split" in change.fields:
-            splits = (
-                it for it in evidence.status["splits"] if it["name"] == change.fields["split"]
-            )
-            is_related = any(pool["name"] in pools for split in splits for pool in split["pools"])
+            splits = (it for it in evidence.status.splits if it.name == change.fields["split"])
+            is_related = any(pool.name in pools for split in splits for pool in split.pools)
         else:
             is_related = True
         if is_related and earliest <= change.at <= latest:

@@ -51,10 +51,10 @@ ROTATION_FAILED: Final = Trouble(
 
 def of_changes(evidence: Evidence) -> Iterator[Finding]:
     """Yield failed reloads, rotations and upgrades, and differing configurations."""
-    config, upgrade = evidence.status["config"], evidence.status["upgrade"]
-    if config.get("faults"):
-        yield RELOAD_FAILED(why="; ".join(config["faults"]), since=config["failed_at"])
-    for member, why in config.get("differing", {}).items():
+    config, upgrade = evidence.status.config, evidence.status.upgrade
+    if config.faults:
+        yield RELOAD_FAILED(why="; ".join(config.faults), since=config.failed_at)
+    for member, why in config.differing.items():
         yield OTHER_FILE(member=member, why=why)
     if evidence.lacks_new_secret:
         yield LEFTOVER_NOTE(after_s=HALF_WAY_S)
@@ -62,9 +62,9 @@ def of_changes(evidence: Evidence) -> Iterator[Finding]:
         yield STOLEN_SECRETS()
     for file in evidence.refused_credentials:
         yield REVOKED_CREDENTIAL(credential=file.label, path=str(file.path))
-    for credential in config.get("overdue_rotations", ()):
+    for credential in config.overdue_rotations:
         yield ROTATION_OVERDUE(credential=credential)
-    for credential, why in config.get("failed_rotations", {}).items():
+    for credential, why in config.failed_rotations.items():
         yield ROTATION_FAILED(credential=credential, why=why)
-    if upgrade["failed_at"]:
-        yield UPGRADE_FAILED(why=upgrade["reason"], since=upgrade["failed_at"])
+    if upgrade.failed_at:
+        yield UPGRADE_FAILED(why=upgrade.reason, since=upgrade.failed_at)

@@ -36,12 +36,12 @@ SET_ASIDE: Final = Trouble(
 
 def of_storage(evidence: Evidence) -> Iterator[Finding]:
     """Yield what cannot be saved, was missed, or was damaged."""
-    store, values = evidence.status["store"], evidence.status.get("values")
-    if not store["written"]:
-        yield PINS(reason=store["reason"], waiting=store["waiting"])
+    store, values = evidence.status.store, evidence.status.values
+    if not store.written:
+        yield PINS(reason=store.reason, waiting=store.waiting)
     after_s = 0.0
-    if values is not None and not values["written"]:
-        yield VALUES(reason=values["reason"])
+    if values is not None and not values.written:
+        yield VALUES(reason=values.reason)
         after_s = ONLY_IF_OPEN
     if values is not None and evidence.awaited_voters:
         yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from meshlb.core.fitness.checks import Duty
-from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Finding, Trouble
+from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Fields, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.unserved import NO_HOLDER, NO_ROOM, POOL_FULL, STRICT, UNROUTED
 
@@ -31,15 +31,14 @@ def of_clients(evidence: Evidence) -> Iterator[Finding]:
             yield finding
         if "pool" in finding.figures and finding.trouble is not POOL_FULL:
             yield NO_ROOM(pool=finding.about["pool"], after_s=ONLY_IF_OPEN)
-    if not status["ready"]:
+    if not status.ready:
         is_sick = any(  # Then another finding already says why.
-            each.members == (status["node"],) and Duty.REDIS in each.given_up and not each.is_over
+            each.members == (status.node,) and Duty.REDIS in each.given_up and not each.is_over
             for each in evidence.diagnoses
         )
-        yield NOT_READY(reason=status["reason"], after_s=ONLY_IF_OPEN if is_sick else 0.0)
-    for each in status.get("limits", ()):
-        limit = " of ".join(filter(None, (each["limit"], each["where"])))
+        yield NOT_READY(reason=status.reason, after_s=ONLY_IF_OPEN if is_sick else 0.0)
+    for each in status.limits:
+        limit = " of ".join(filter(None, (each.limit, each.where)))
         trouble = PIN_LIMIT_REACHED if limit in (PINS_CROWDED, PINS_AT_BOUND) else LIMIT_REACHED
-        yield trouble(
-            limit=limit, most=each["most"], beyond=each["beyond"], **each.get("about", {})
-        )
+        about: Fields = each.about
+        yield trouble(limit=limit, most=each.most, beyond=each.beyond, **about)

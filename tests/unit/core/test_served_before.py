@@ -8,8 +8,8 @@ import pytest
 
 from meshlb.core.outages import OutageDetector, TrafficScope
 from meshlb.core.served_before import REMEMBERED_MAX, ServedBefore
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.rules.blame import counts_of
-from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.outages import of_outages
 from meshlb.outcomes import ClientSample
 
@@ -61,7 +61,7 @@ class Site:
         return found
 
     def severity(self) -> str:
-        found = of_outages(Evidence({}, (), outages=self.detector.outages()), ())
+        found = of_outages(evidence_from({}, (), outages=self.detector.outages()), ())
         return " ".join(each.severity for each in found)
 
     def restart(self, *, has_same_settings: bool = False) -> None:

@@ -18,8 +18,8 @@ from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.keyring import first_hash_key
 from meshlb.errors import ConfigError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.mutes import MUTE
-from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.left_behind import ROLLOUT
 from meshlb.monitoring.rules.reloads import of_changes
 from meshlb.net.reactor import Reactor
@@ -318,5 +318,5 @@ async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_r
     assert secrets.admin_token == "second"
     assert secrets.redis_password not in (None, "hush")
     status = {"config": {}, "upgrade": {"failed_at": None}}
-    found = of_changes(Evidence(status, (), refused_credentials=secrets.refused))
+    found = of_changes(evidence_from(status, (), refused_credentials=secrets.refused))
     assert [each.text.split("`")[1] for each in found] == ["redis-password", "ca"]

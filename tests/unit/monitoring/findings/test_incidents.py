@@ -13,6 +13,7 @@ import trio
 from meshlb.config.certificates.dates import SOON, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.earlier_releases import as_muted, former_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, id_of
 from meshlb.monitoring.findings.incidents import Incidents
@@ -21,7 +22,7 @@ from meshlb.monitoring.findings.mutes import Mute, with_mutes
 from meshlb.monitoring.messages.webhook_messages import start_of
 from meshlb.monitoring.rules import unserved
 from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
+from meshlb.monitoring.rules.evidence import BackendFacts
 from tests.fakes.node import FakeNode
 from tests.unit.monitoring.findings.test_finding_reports import FULL, STALE_S, Echo, verdict_with
 
@@ -37,7 +38,7 @@ class Site:
     def has(self, facts: Facts, silent: str = "") -> list[Finding]:
         """Return the open incidents after the facts have lasted for a while."""
         given = {"members": (), "now": TODAY.timestamp(), **facts}
-        found = findings_of(Evidence(**given | {"status": WELL | facts.get("status", {})}))
+        found = findings_of(evidence_from(**given | {"status": WELL | facts.get("status", {})}))
         for _ in range(2):
             self.uptime_s = at = self.uptime_s + 20
             result = self.incidents.update(found, now=at, uptime_s=at, silent=[silent])

@@ -1,16 +1,16 @@
 """What counts as wrong, how severe it is, and since when."""
 
 from dataclasses import asdict
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.earlier_releases import of_sentences
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited
 from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
+from meshlb.monitoring.rules.evidence import BackendFacts
 from meshlb.monitoring.rules.members import of_clocks
 from tests.fakes.node import FakeNode
 
@@ -23,7 +23,7 @@ SPLIT = {"name": "a+b", "routes": ["web"], "pools": CLOSED}
 
 def found(changes: dict[str, Any], **evidence: Any) -> list[Finding]:
     given = {"members": (), "unserved": list(of_sentences(changes)), **evidence}
-    every = findings_of(Evidence(WELL | changes, now=NOW, **given))
+    every = findings_of(evidence_from(WELL | changes, now=NOW, **given))
     return [each for each in every if not each.after_s]
 
 
@@ -90,5 +90,5 @@ def test_a_thousand_findings_of_a_kind_are_counted() -> None:
 def test_a_clock_is_named_beyond_ten_seconds(ahead_s: int, is_named: bool) -> None:
     clocks = {"lb-1": 0, "lb-2": ahead_s, "lb-3": 0}
     members = [{"name": n, "state": "alive", "clock_ahead_s": s} for n, s in clocks.items()]
-    evidence: Any = SimpleNamespace(members=members)
+    evidence = evidence_from({}, members)
     assert ("clock of lb-2" in str([*of_clocks(evidence)])) == is_named

@@ -7,11 +7,12 @@ import pytest
 
 from meshlb.core.fitness.checks import ALL_DUTIES, MEMBER_DUTIES, Check, Diagnosis, Duty
 from meshlb.model import NodeName
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
 from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
+from meshlb.monitoring.rules.evidence import BackendFacts
 from meshlb.monitoring.rules.unserved import NONE_UP
 from tests.fakes.node import FakeNode
 
@@ -22,7 +23,9 @@ SLOW = Diagnosis((TWO,), Check.LINE_SLOW, amount=900, given_up=MEMBER_DUTIES)
 
 def at(node: str, *diagnoses: Diagnosis, status: Any = (), **more: Any) -> list[Finding]:
     own = asdict(FakeNode().status()) | {"node": node} | dict(status)
-    return findings_of(Evidence(own, now=99, diagnoses=diagnoses, **{"members": MEMBERS} | more))
+    return findings_of(
+        evidence_from(own, now=99, diagnoses=diagnoses, **{"members": MEMBERS} | more)
+    )
 
 
 def verdict(*diagnoses: Diagnosis, **at_two: Any) -> list[Finding]:

@@ -6,8 +6,8 @@ import pytest
 
 from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting
 from meshlb.model import BackendState
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutProgress, RolloutRecord
-from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.left_behind import ROLLOUT, LeftBehind
 from meshlb.monitoring.views import iso_time
 from meshlb.store.files import NO_CLUSTER, overrides_file
@@ -38,7 +38,7 @@ def test_what_a_command_has_left_is_a_finding(progress, ordered_at, counts) -> N
     rule = LeftBehind(overrides, lambda: {"app": SimpleNamespace(backends=["s1"])})
     pools = [{"name": "app", "weight": 5}]
     splits = [{"routes": ["/"], "override": {"at": iso_time(ordered_at)}, "pools": pools}]
-    looks = (Evidence({"uptime_s": now, "splits": splits}, []) for now in (0, LEASE_S))
+    looks = (evidence_from({"uptime_s": now, "splits": splits}, []) for now in (0, LEASE_S))
     assert [len([*rule.findings(each)]) for each in looks] == counts
 
 
@@ -49,7 +49,7 @@ def test_an_order_for_what_may_be_another_machine_is_a_finding_unless_a_rollout_
     known.make_setting(WEIGHT, "app", "s1", 0, wall_ms=1)
     known.locate = lambda _: Sighting("10.0.0.2:80")
     known.review(10)
-    rule, evidence = LeftBehind(known, dict), Evidence({"uptime_s": 0}, [])
+    rule, evidence = LeftBehind(known, dict), evidence_from({"uptime_s": 0}, [])
     assert len({each.id for each in rule.findings(evidence)}) == 2
     record = RolloutRecord("owner", RolloutProgress(held=HELD, process="p").pack())
     known.make_setting(ROLLOUT, "app", "", record, wall_ms=1)
@@ -65,5 +65,5 @@ def test_a_drill_is_not_blamed_for_what_an_earlier_rollout_has_left() -> None:
         settings=lambda _: [record], latest=lambda *_: order, inherited=list
     )
     rule = LeftBehind(overrides, lambda: {"app": SimpleNamespace(backends=["s1", "s2"])})
-    found = rule.findings(Evidence({"uptime_s": 0}, []))
+    found = rule.findings(evidence_from({"uptime_s": 0}, []))
     assert [each.figures["tool"] for each in found] == ["rollout", "drill"]

@@ -8,11 +8,11 @@ import pytest
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.changes import Difference
 from meshlb.core.outages import Outage, TrafficScope
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.monitoring.rules.backends import DOWN, with_grace
 from meshlb.monitoring.rules.blame import counts_of, is_failure
 from meshlb.monitoring.rules.certificates import of_certificates
-from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.outages import CHANGE_BEFORE_S, OUTAGES_MAX, of_outages
 from meshlb.monitoring.rules.symptoms import of_clients
 from meshlb.monitoring.rules.unserved import NONE_UP, POOL_FULL, why_node
@@ -32,14 +32,14 @@ def test_the_text_names_the_scope_and_the_id_stays() -> None:
         "pool app at node n1": (POOL._replace(node="n1"),),
     }
     outages = [OUTAGE._replace(scopes=each) for each in scopes.values()]
-    found = list(of_outages(Evidence({}, (), outages=outages * OUTAGES_MAX), ()))
+    found = list(of_outages(evidence_from({}, (), outages=outages * OUTAGES_MAX), ()))
     assert [each.text for each in found[:4]] == [f"Clients of {n} get errors" for n in scopes]
     assert (len(found), len({each.id for each in found})) == (OUTAGES_MAX, 1)
 
 
 def test_requests_without_a_route_are_a_finding_only_in_an_outage() -> None:
     (unrouted,) = why_node(is_strict=False, minority="", addresses={}, unrouted={"web": 9})
-    evidence = Evidence({"ready": True}, (), unserved=[unrouted], outages=[OUTAGE])
+    evidence = evidence_from({"ready": True}, (), unserved=[unrouted], outages=[OUTAGE])
     assert not list(of_clients(evidence))
     evidence = evidence._replace(outages=[OUTAGE._replace(service=TrafficScope(listener="web"))])
     assert [each.kind for each in of_clients(evidence)] == ["not_served"]
@@ -49,7 +49,7 @@ def test_only_a_certificate_in_use_is_a_cause() -> None:
     outages = [OUTAGE._replace(reasons=("own_cert_expired",))]
     ends = datetime.fromtimestamp(0, UTC)
     files = [Lifetime(Path(file), ends, ends) for file in ("/a/site.pem", "/site.pem")]
-    evidence = Evidence({}, (), now=9, certificates=files, tls_files=lambda _: ["/site.pem"])
+    evidence = evidence_from({}, (), now=9, certificates=files, tls_files=lambda _: ["/site.pem"])
     (found,) = of_outages(evidence._replace(outages=outages), list(of_certificates(evidence)))
     assert found.causes == (
         "The certificate /site.pem is not valid: expired at 1970-01-01 00:00 UTC",
@@ -62,7 +62,7 @@ def test_only_related_findings_and_changes_are_causes() -> None:
 
     def causes(*changes: EventView) -> tuple[str, ...]:
         known = [{"name": f"{it}+new", "pools": [{"name": it}]} for it in ("app", "app-2")]
-        evidence = Evidence({"splits": known}, (), outages=[OUTAGE], changes=changes)
+        evidence = evidence_from({"splits": known}, (), outages=[OUTAGE], changes=changes)
         return next(of_outages(evidence, others)).causes
 
     others = [
@@ -102,7 +102,7 @@ def test_a_pools_trouble_is_an_error_once_it_lasts_or_hurts(
     trouble, for_s, uptime_s, outages, severity
 ) -> None:
     finding = trouble(pool="app", backend="s1", effect="get 503", since=iso_time(1_000 - for_s))
-    evidence = Evidence({"uptime_s": uptime_s}, (), now=1_000, outages=outages)
+    evidence = evidence_from({"uptime_s": uptime_s}, (), now=1_000, outages=outages)
     assert [(it.id, it.severity) for it in with_grace([finding], evidence)] == [
         (finding.id, severity)
     ]
