@@ -1,10 +1,12 @@
-"""Asks the other nodes whether they have all that this one has lost, without joining them.
+"""Checks, without joining the cluster, whether peers have all the data that this node has lost.
 
-A node that joined with an empty store would tell the voters that its own is gone for good, and
-they might go on without its values (E18). So it only opens a stream, reads what every member sends
-first, and hangs up. Must not know why a store is lost.
+Suppose voters A and B have confirmed a value that C lacks. A's store is then damaged while B is
+down. If A joined with an empty store, it would tell the voters that its own is gone for good, and
+they might go on without its values. So it only opens a stream to each peer, reads what every member
+sends first (its view, and its state as a voter), and disconnects. `why_incomplete` judges the
+answers: with `needs_votes`, C alone is not enough.
 
-Spec: protocol/storage.md, "Damaged files".
+Spec: protocol/storage.md, "Damaged files"; protocol/spec/values.md, E18.
 """
 
 import secrets

@@ -1,4 +1,8 @@
-"""Getting in sync: when a new node holds the whole table, and from which members to pull it.
+"""Keeps a starting node from deciding on pins until it has the whole stick table.
+
+A node that became a primary with an empty table would take existing sessions for new ones, and pin
+them to other backends. So it first *pulls* (fetches) a peer's table, and is then *in sync*. It must
+also have no *gap*: no missed entries of a peer's replication log.
 
 `judge` is the rule, as a pure function of the present situation. `TableSync` tracks that situation,
 and acts on the decision. A node may own slots only once
@@ -20,16 +24,15 @@ and acts on the decision. A node may own slots only once
     the same instant would each consider itself the only owner;
 * no gap is left.
 
-Witnesses have no table: nobody pulls one from them, and they pull none. A member that has resigned
-is not waited for, and is the last choice to pull from.
+*Witnesses* only vote and have no table: nobody pulls one from them, and they pull none. A member
+that has *resigned* (asked to give up its slots) is not waited for, and is pulled from last.
 
-`SyncedPeers` owns which peers know everything in this node's table, so that this node may send them
-its markers. A log contains what its member has written since it started, not what was on its disk.
-Two members that were each in sync before they met may hold pins that the other has never received,
-for example after a restart of both sides of a partition, or pins of a third member that is gone by
-now. Such peers compare their tables before either sends the other its marker.
-
-Must not know how a table is pulled or compared, nor what else links are used for.
+`SyncedPeers` tracks which peers know everything in this node's table. Only they may get its
+*marker*, which says that they have all its pins (see `meshlb.core.pins.slots`). A log contains what
+its member has written since it started, not what was on its disk. Two members that were each in
+sync before they met may hold pins that the other has never received, for example after a restart of
+both sides of a partition, or pins of a third member that is gone by now. Such peers compare their
+tables before either sends the other its marker.
 
 Spec: protocol/spec/replication.md, "Joining"; protocol/spec/pins.md, B10.
 """

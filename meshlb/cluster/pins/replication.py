@@ -1,11 +1,14 @@
-"""Replication between tables: sends this node's log to peers, and merges their logs and tables.
+"""Gets each member's pins into every other's stick table, also after a broken connection.
 
-`Replication` owns, for each stream, where both logs continue; the pull of a whole table to this
-node, in any of its forms; and the gaps, which are the peers with log entries that are missing here.
-A marker of a peer with a gap is held back until a pull has filled the gap: the barrier relies on
-having everything that was logged before the marker.
+Each member numbers its changes in a *log*, and sends them in batches, the *deltas*. Suppose this
+node has A's log up to entry 40 when their stream breaks. On the next stream A continues at 41. If
+A's log no longer reaches back that far, this node has a *gap*, and *pulls* a whole table.
 
-A copy of a peer's table arrives in three steps, each of them bounded:
+The view marker of a peer with a gap is held back until a pull has filled the gap: the barrier (see
+`meshlb.core.pins.slots`) relies on having everything that was logged before the marker.
+
+A pull merges chunks of records, compares the two tables, or replaces this node's table by a *copy*.
+A copy arrives as *runs* of packed records, and takes three steps, each of them bounded:
 
     receiving ──▶ runs go to a table next to the one in use, which still takes deltas
     replaying ──▶ the copy is in use; records of the replaced table are merged into it
@@ -21,7 +24,7 @@ Two things are delayed a little, so that fewer frames are sent:
   to one peer must not overtake.
 
 All methods are called within a round of the member's loop, which commits the store before `flush`
-sends anything. All times are table time. Must not know sockets, nor which of two pins wins.
+sends anything. All times are table time; `meshlb.core.pins.pin` defines that, and which pin wins.
 
 Spec: protocol/spec/replication.md, R3 and R5.
 """

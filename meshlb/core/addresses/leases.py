@@ -1,13 +1,14 @@
-"""A voter's part in floating addresses: it leases each of them to one place at a time.
+"""A voter's part in keeping two machines from having the same floating address.
 
-A *place* is where an address can be: one kernel, and one network namespace in it. So a process that
-is restarted at the same place keeps the address that its kernel still has.
+A member needs leases from a majority to have an address (see `holder`). Suppose A has one, and is
+cut off. This voter refuses it to B until A's lease has ended; by then A's kernel has removed it.
 
-This module owns what this voter has leased, and when it leases nothing. It remembers that only in
-memory, so that a full disk costs nobody an address, and leaves a snapshot to the next process of
-the same voter. A voter without a snapshot, or with another list of voters than before, waits until
-all leases that it may not know of have ended. This module must not know interfaces, nor how a
-snapshot is left.
+An address is leased to one *place* at a time: one kernel, and one network namespace in it. So a
+process that is restarted at the same place keeps the address that its kernel still has.
+
+Leases are kept only in memory, so that a full disk costs nobody an address, and a voter leaves a
+snapshot to its next process. A voter without a snapshot, or with another list of voters than
+before, grants no new lease until all leases that it may not know of have ended.
 
 For the difference from other leases, see docs/architecture.md, "Leases".
 

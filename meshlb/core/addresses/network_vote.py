@@ -1,13 +1,13 @@
-"""The network as a third voter if there are only two: it leases an address by its silence.
+"""Lets a floating address fail over between only two voters, with the network as tie-breaker.
 
-One of two voters is not a majority. So a member that gets no answer from the other one has the
-neighbours asked whether another machine has the address: its kernel answers, whatever has happened
-to the process. A silence is valid only if somebody could have answered (see `neighbourhood`).
+Suppose A has the address and loses power. B alone is not a majority, so it probes for the address
+by ARP or IPv6 neighbour discovery. A kernel that has the address answers, whatever has happened to
+the process. An unanswered probe is a *silence*, and three in a row count as a third voter's lease.
+They must be *proven*: a known neighbour, such as the gateway, answers at the same time, which shows
+that B is not the one that is cut off (see `neighbourhood`; `is_silent` has the exceptions).
+
 During a partition both members may have the address, until the first answer after it: then the one
-without the clients lets go.
-
-This module owns when neighbours are asked, how long they have to be silent, and which member lets
-go. It must not know how neighbours are asked, nor what voters are.
+without the clients releases it. This module decides when to probe, and which member releases.
 
 Spec: protocol/spec/addresses.md, A11 to A13.
 """

@@ -1,13 +1,16 @@
-"""The clock by which values expire, and the date, which no minority of wall clocks can change.
+"""Gives the cluster a common time for expiry, which no minority of wrong wall clocks can change.
 
-* The **clock** is set once by a majority of the voters, and then runs by monotonic time for as long
-  as any member does. So a lifetime keeps its length when wall clocks step.
-* The **date** is what clients mean by a point in time. It follows the wall clocks of a majority.
-* A member that has just started only **guesses** the clock, until it hears one that is set, or
-  enough wall clocks to set one. Meanwhile it does not know how long it was off: that is its doubt.
-* Each cluster has its own clock. A member that joins another cluster **switches** to its clock.
+Suppose a value has ten minutes left, and one wall clock of three jumps an hour ahead. That member
+must not delete the value for everybody. So members keep two times, and neither moves in this case.
+If all three wall clocks jump, the date follows them, and the value still has its ten minutes.
 
-Must not know how reports travel, or what is timed.
+* Values expire by the *clock*. It is set once by a majority of the voters, and then runs by
+  monotonic time for as long as any member does.
+* The *date* is what clients mean by a point in time. It follows the wall clocks of a majority. The
+  *offset* is the clock minus the date, usually 0.
+* A member that has just started only *guesses* the clock, until it hears one that is set, or enough
+  wall clocks to set one. Its *doubt* is the downtime that it assumes meanwhile, but cannot verify.
+* Each cluster has its own clock. A member that joins another cluster *switches* to its clock.
 
 Spec: protocol/spec/broadcast.md, B11; protocol/spec/values.md, "Time".
 """

@@ -1,8 +1,12 @@
-"""What the cluster's clock tells the values, so that their expiry times can be read.
+"""The types for converting between stored expiry times and the dates that clients see.
 
-Expiry times are stored in the time of that clock, and commands see only dates. Usually the two are
-equal, and nothing is converted. This module must not know how members agree on the time or on
-values.
+Expiry times are stored by the cluster's *clock*, which ignores steps of wall clocks. Commands see
+only the *date*, which follows them (see `cluster_clock`). Usually the two are equal, and nothing is
+converted. But if all wall clocks are set back by an hour, the clock is an hour ahead of the date,
+and an EXPIREAT for 12:00 is stored as 13:00.
+
+`TimeFrame` has that offset, and `StoredTime` carries it across a restart. A `ClockStep` says that a
+member's clock itself has moved, so that stored expiry times may need a correction.
 
 Spec: protocol/spec/values.md, "Time".
 """

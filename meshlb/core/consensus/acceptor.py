@@ -1,11 +1,12 @@
-"""The acceptor: makes promises, accepts values, and reports what it has accepted.
+"""The CASPaxos acceptor: keeps an older attempt from overwriting what a newer one has decided.
 
-This module owns the rules by which this member's records change. It must not know which proposer
-asks, nor how answers are counted.
+Each key is a Paxos register. Its *record* has the promised ballot, the accepted ballot and the
+value. For example, an acceptor that has promised ballot 7 answers OUTBID to an Accept with ballot
+5. It also answers a *Look*, a read without a promise, and learns newer records from other voters.
 
 A key without a record never had a value, or had one whose deletion every voter knew of. For such a
-key the acceptor has promised the `floor`, the greatest ballot that any removed record had. So no
-attempt from before a deletion can win after it.
+key the acceptor has promised the `floor`, the greatest ballot that any removed record had. So a
+delayed Accept from before a deletion cannot bring the value back.
 
 Spec: protocol/spec/values.md, "Acceptors".
 """

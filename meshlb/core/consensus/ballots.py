@@ -1,8 +1,12 @@
-"""Ballots: how attempts are ordered, and which ballots this node may use.
+"""Paxos ballots that stay unique across restarts, and ordered across changes of the voters.
 
-This module owns the layout of a ballot's counter: the number of the list of voters is in its upper
-bits, a count in its lower ones. So an attempt under a later list outranks every attempt under an
-earlier one, wherever the two were made. This module must not know what is decided by ballots.
+An attempt under an earlier list of voters must never outrank one under a later list, wherever the
+two were made. So a ballot's *counter* has the number of the list in its upper bits, and a count in
+its lower ones: count 2 under list 4 outranks count 900 under list 3. Counts are reserved on disk,
+so that a restarted node reuses none.
+
+Ballots compare by counter, then by *proposer* (the number that identifies its store), then by
+*stamp*, a timestamp that is 0 unless the value was changed without a majority.
 
 Spec: protocol/spec/values.md, "Ballots".
 """

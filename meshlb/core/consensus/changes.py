@@ -1,10 +1,12 @@
-"""Applies the queued changes of a key to its value, each exactly once.
+"""Applies the queued changes of a key exactly once, even if `proposer` has to retry.
 
-An attempt may end without a majority of answers, and its value may win all the same, because the
-next proposer found it. So each record names the attempts that it came from (`Record.earlier`). A
-change that was proposed before is computed again only if none of its attempts is among these.
+A *change* computes a key's next value from its present one. Suppose an INCR proposes 6 in place of
+5, and gets no majority of answers. The 6 may win all the same, because the next proposer finds it.
+A blind retry would then increment twice.
 
-This module must not know how members agree on the result (`proposer`).
+So each record names the ballots of the attempts that it came from (`Record.earlier`). A change that
+was proposed before is computed again only if none of its attempts is among these. If the record can
+no longer show that (see `EARLIER_MAX`), the client is told that the outcome is unknown.
 
 Spec: protocol/spec/values.md, "Proposers".
 """

@@ -1,14 +1,16 @@
-"""Copies missing records from the other voters, one range of keys at a time.
+"""Lets a voter catch up on the values that were agreed on without it.
 
-This module owns the set of voters with which this member has compared its records. Once a majority
-of the present list is compared, the member is *whole*: it has all that was agreed on under earlier
-lists. It still continues with the other voters, and starts again with each new stream, since
-messages may have been lost with the old one. But then it takes its time, because clients have to
-wait while a range is compared.
+Suppose only voters A and B have a value, and they are replaced one after the other. Unless the
+other voters copy the value in between, it is lost. So under each new list of voters, `Copying`
+compares records with the others, one range of keys at a time, and takes the newer ones.
 
-A majority may agree on a value without this member. So before keys are listed, this member asks
-enough other voters for a majority whether they have newer records; `Listing` does that. This module
-must not know what records are for.
+Once it has compared with a majority of the list, counting itself, a member is *whole*: it has all
+that was agreed on under earlier lists. It still continues with the other voters, and starts again
+with each new stream, since messages may have been lost with the old one. But then it goes slowly,
+because clients have to wait while a range is compared.
+
+Even a whole member may lack a recent value. So before keys are listed for a client, `Listing` gets
+the newer records of that range from enough other voters for a majority.
 
 Spec: protocol/spec/values.md, "Copies and upkeep".
 """

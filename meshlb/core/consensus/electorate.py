@@ -1,8 +1,13 @@
-"""The electorate: the few members that vote on pins, values and whatever needs a single holder.
+"""Paxos reconfiguration: changes the voters as machines come and go, without losing values.
 
-This module owns the adoption of lists of voters, what each connected peer reports about itself as
-an acceptor, and which list ought to be next. It must not know values, nor how the next list is
-agreed on.
+The *voters* are the at most seven members whose majority counts for pins, values and whatever needs
+a single holder. Suppose C of the voters A, B and C dies, and D joins. The voters agree on the list
+A, B, and then on A, B, D. This module tracks what peers report about themselves as acceptors,
+chooses the list to propose next, and adopts agreed lists; `proposer` runs the agreement.
+
+Lists are numbered, and name each voter with its *store*, so a member with a wiped disk is not the
+same voter. The *founders* are the members expected in a new cluster. An *outdated* voter is one for
+which deletions are no longer kept, so it must drop its records before it votes again.
 
     no voters, number 0 ── most founders, all connected: once in a cluster's life ──▶ first list
     a list ── a newcomer can replace an absent voter, or join while none is absent ──▶ next list
@@ -17,13 +22,14 @@ agreed on.
 A voter that stops keeps its vote, however long it is away, until another member can replace it.
 Only an even number of voters can do without one: any majority of four members includes two of any
 three, so whatever could be decided with the fourth can be decided without it, and one more may be
-lost. A list changes by one voter at a time, so majorities of neighbouring lists have a voter in
-common; and it changes only once a majority of its voters is *whole* (see `Copying`). So each
-majority knows all that was agreed on under any earlier list, and a minority cannot change the list.
+lost. A list changes by one voter at a time, so majorities of consecutive lists overlap; and it
+changes only once a majority of its voters is *whole*, that is, has caught up (see `copying`). So
+each majority knows all that was agreed on under any earlier list, and a minority cannot change the
+list.
 
-A member's cluster is identified by the *origin* of its list, and by the origins that this one
-descends from. No member leaves its own cluster for another while that cluster may still have a
-majority.
+A member's cluster is identified by the *origin* of its list, an id that is chosen at the founding
+and after the loss of most voters, and by the origins that this one descends from. No member leaves
+its own cluster for another while that cluster may still have a majority.
 
 Spec: protocol/spec/values.md, "Voters".
 """

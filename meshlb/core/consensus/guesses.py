@@ -1,14 +1,17 @@
-"""Keeps a wrong guess of the time from having a lasting effect on values.
+"""Keeps a wall clock that is wrong at start-up from destroying values or reviving expired ones.
 
-A member that has just started serves by its own wall clock, but cannot tell a long pause from a
-fast clock. So a value that has expired only by this guess is *hidden*, and not deleted. And each
-key whose change depends on the guess gets an *undo note* in the same commit. Once the clock is set:
+Suppose a member restarts alone with its wall clock an hour fast. A value with ten minutes left
+seems expired, and the member cannot tell this from an hour of downtime. Until the cluster's clock
+is set (`meshlb.core.clock.cluster_clock`), the time by which it serves is only a *guess*.
+
+So a value that has expired only by the guess is *hidden* from clients, and not deleted. And each
+key whose change depends on the guess gets an *undo note* in the same commit, which records what was
+assumed. Once the clock is set:
 
 * If the guess was wrong about whether the key's earlier value had expired, the change is undone.
 * Otherwise its new expiry moves with the clock, so the lifetime keeps its length.
 
-A member that joins another cluster moves all its expiry times to that cluster's clock in the same
-way. This module owns the notes and these corrections. It must not know how the time is decided.
+A member that joins another cluster moves all its expiry times to that cluster's clock likewise.
 
 Spec: protocol/spec/values.md, "Time".
 """

@@ -1,14 +1,15 @@
-"""Read leases: a member answers reads of what it wrote last without asking anybody.
+"""Read leases: the fast path by which the last writer of a value reads it without a round trip.
 
 A sticky proxy brings a client back to the application that has its session, and so to the member
 that wrote the session last. This member has the value, but cannot know whether another one has
-written since. So voters lease to it what it wrote: if such a voter takes part in a write of another
-member, that write waits until the lease holder takes part in it too, or until the lease has run
-out.
+written since. So voters grant it a *lease* on all values that it wrote last.
 
-This module owns both sides of a lease: `GrantedLeases` belongs to a voter, `ReadLeases` to the
-member that reads. It must not know what a value means, nor how attempts proceed. For the difference
-from other leases, see docs/architecture.md, "Leases".
+Suppose A wrote a key, and has leases from a majority: it answers reads from its own record. If B
+wants to write the key, the promise of at least one voter mentions A's lease. B then waits until A
+has promised too, or until the lease has run out (`LEASE_S`).
+
+`GrantedLeases` is the voter's side, `ReadLeases` the reader's. For the difference from other
+leases, see docs/architecture.md, "Leases".
 
 Spec: protocol/spec/values.md, "Leases".
 """

@@ -1,7 +1,9 @@
-"""The proposer: reads and changes values by asking the voters, one attempt per key at a time.
+"""The CASPaxos proposer: lets any member read and change a value atomically, without a leader.
 
-This module owns the attempts of this node, and which answers make a majority. It must not know
-which members may vote, nor what a value means. `changes` applies the queued changes to a value.
+For an INCR, for example, this node gets promises from a majority of the voters (PREPARE), adds 1 to
+the newest value in their answers, and has a majority accept the result (ACCEPT). There are three
+fast paths: a read only compares ballots (LOOK), a read under a lease asks nobody (see `leases`),
+and the last writer of a key skips PREPARE.
 
     begun ── a read of what is leased to this node ──────────────────────────────────▶ done
       │ ╲ ╲── another read ──▶ LOOK ── a majority has the same ballot ──────────────▶ done
@@ -10,12 +12,14 @@ which members may vote, nor what a value means. `changes` applies the queued cha
       │                         ▲ ◀── outbid: BACKOFF ─────────────┘
       └─ a write, and this node wrote the value last ───────────▶ ACCEPT
 
-Changes of one key that are queued at the same time are made in one attempt, in order.
+An *attempt* is one run through this diagram, and each key has one at a time. Changes of a key that
+are queued together are made in one attempt, in order (see `changes`).
 
 If too few voters can be reached, a member is *alone*. With `mode = "available"` it then changes its
-own records, and marks this with the stamp of the ballot; otherwise it refuses.
+own records, and marks their ballots with a timestamp, the *stamp*; otherwise it refuses.
 
-A member that *abstains* uses no ballots, and asks a `delegate`. Without one it can only read.
+A member *abstains* from voting if, for example, its disk fails. It then uses no ballots, and asks
+another voter, its `delegate`, for a compare-and-swap. Without a delegate it can only read.
 
     begun ──▶ FETCH ── the changes leave the value as it is ─────────────────────────▶ done
                 ▲ ╲──▶ REPLACE ──────────────────────────────────────────────────────▶ done

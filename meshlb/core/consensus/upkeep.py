@@ -1,6 +1,9 @@
-"""Background work on values: they expire, are forgotten, and are merged after a partition.
+"""Background work on values: expiry, removal of tombstones, and repair after a partition.
 
-This module owns when a key is processed, and by which member. It must not know how members agree.
+A key that no client uses again still needs work. Suppose a value expires while voter C is down. It
+is replaced by a *deletion* (a tombstone). Keeping that for ever would fill the disk, but dropping
+it too early would let C bring its old record back. This module decides when a key is processed, and
+by which member:
 
 * An expired value is deleted by one voter; the others do it if that one does not.
 * A deletion is remembered until every voter has it, and then forgotten by all. If too many pile up

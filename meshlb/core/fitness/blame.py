@@ -1,8 +1,12 @@
-"""Finds out from the reports of all members which machine has which trouble.
+"""Works out from the reports of all members which machine is at fault.
 
-A reading about another member only shows that the line between the two is bad. This module owns
-which end is blamed, and which troubles are merely lag. The same reports give the same result on
-every node. It must not know time, nor duties that move.
+If A's pings to C are slow, that only shows a bad network link (a *line* in the code), and either
+end may be the cause. If B's link to C is slow too, and that between A and B is fine, C is blamed:
+it has the most bad links. One member's report alone never costs another member a duty.
+
+A delay that the *lag* of an event loop at either end explains does not count against the link. The
+result is each member's *troubles*, the failing checks that count against it, on which `judge` acts.
+It must not depend on time: the same reports give the same result on every node.
 
 Spec: protocol/spec/fitness.md, "Blame".
 """

@@ -1,10 +1,12 @@
-"""The duties of a node, the checks of its fitness, and which check costs which duty.
+"""Says which work a node should give up for which fault, if it is alive but sick.
 
-This module owns the terms that sensors, the judge and findings share. It must not know how anything
-is measured, nor how a duty is carried out.
+A node with a full disk, for example, should stop serving Redis clients, but can still proxy. Each
+job that can move is a `Duty`. A sensor reports the result of a `Check` as a `Reading`. A failing
+check is a *trouble*, and a `Diagnosis` attributes it to a machine or to a network link (a *line*).
+`RULES` lists the duties that each trouble *costs*, which a healthy node then takes over.
 
-Moving an address cuts every connection on it. So only a node that cannot serve its clients loses
-them; slowness, load and a bad disk cost the duties that move for free. The destinations of a
+Moving a floating address cuts every connection on it. So only a node that cannot serve its clients
+loses them; slowness, load and a bad disk cost the duties that move for free. The destinations of a
 forward proxy never count, because clients choose them.
 
 Spec: protocol/spec/fitness.md.

@@ -1,12 +1,17 @@
-"""Decides which duties this node leaves to fitter ones, and when it takes them back.
+"""Decides when a sick node leaves work to healthy ones, and takes it back without flapping.
+
+Suppose this node's disk is full and another's is not. This node gives up serving Redis clients, and
+resumes a minute after its disk has recovered. If all disks are full, nothing moves.
+
+Such a job is a *duty*, and a *trouble* is a failing check; `checks` says which duties it *costs*. A
+node that holds a duty is *fit* if none of its troubles costs that duty. The *calm* is a hold-down
+time: `CALM_S`, doubled by each relapse up to `CALM_S_MAX`.
 
     held      → given up   a trouble has cost the duty for some seconds, and another holder is fit
     given up  → held       that has not been so for the calm; or at once, if no fit holder is left
 
-A node decides only about itself. A holder is *fit* if none of its troubles costs the duty. Troubles
-are not ranked: between two sick nodes nothing moves, so some node always keeps each duty.
-
-This module must not know how readings are made, how reports travel, or what a duty involves.
+A node decides only about itself. Troubles are not ranked: between two sick nodes nothing moves, so
+some node always keeps each duty.
 
 Spec: protocol/spec/fitness.md, "Duties".
 """

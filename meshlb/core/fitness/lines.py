@@ -1,11 +1,13 @@
-"""The sensor of the lines to other members.
+"""Detects network links to other members that are bad although SWIM finds the members alive.
 
-It times the pings that the membership sends anyway. A late or missing answer begins a *line test*:
-about twice a second, pings go to that member in small datagrams, on the stream, and now and then in
-a large datagram. Their answers tell the faults apart. A test ends once the line has been good for a
-while. A node tests only a few lines at a time, so its traffic does not grow with the cluster.
+With a wrong MTU, for example, small pings pass while replication stalls. The code calls the network
+link to a member a *line*. `blame` decides which end of it is at fault.
 
-This module must not know which end of a line is at fault, nor how a ping is sent.
+The sensor times the pings that the membership sends anyway, and adds an occasional large one. A
+late or missing answer begins a *line test*: about twice a second, pings go to that member in small
+datagrams, on the TCP stream, and now and then in a large datagram. Their answers tell delay, loss,
+a blocked protocol and a wrong MTU apart. A test ends once the link has been good for a while. A
+node tests only a few links at a time, so its traffic does not grow with the cluster.
 
 Spec: protocol/spec/fitness.md, "Sensors".
 """

@@ -1,12 +1,13 @@
-"""The majority: a lease that most voters grant to this node, and renew.
+"""Tells whether this node is still in the majority, by a lease that the voters keep renewing.
 
-This module owns the requests to the voters, and when their answers expire. It must not know how
-voters are agreed on, nor what a node may do with the majority. `Membership` also takes the view
-into account, and decides whether the node is quorate.
+SWIM's view is not enough: a node that was suspended for a minute still lists everybody as alive,
+while the others have gone on without it. So this node pings the *voters*, the members that count
+for a quorum, on their streams, and needs valid answers from more than half, itself included if it
+votes. An answer is valid for `lease_s` from when its Ping was sent. So a node that was cut off,
+suspended or starved has lost the majority by the time it continues, and nobody has to tell it.
 
-A request is a Ping on the stream. A voter that knows of other voters has reported them on the same
-stream before it answers. An answer is valid from the time of its request. So a node that was cut
-off, suspended or starved has lost the majority by the time it continues, and nobody has to tell it.
+A voter that knows another list of voters has reported it on the same stream before it answers.
+`Membership` combines this lease with the view, and decides whether the node is quorate.
 
 Spec: protocol/spec/membership.md, "Majority".
 """

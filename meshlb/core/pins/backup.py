@@ -1,7 +1,7 @@
-"""The backup's role: hold the pin that the primary is about to confirm, or object to it.
+"""The backup's role: keep a new pin from being lost or contradicted if its primary fails.
 
-Owns the answer to a Replicate, the pins that this node holds as backup, and the pins that it
-announces in place of other members. Must not know client requests.
+Suppose a primary pins a session to web1 and crashes. Its successor must not choose web2. So the
+primary first sends the pin to the key's backup (Replicate), which *holds* it or objects.
 
 The backup's acknowledgement fences off outdated primaries: a deposed primary finds no backup that
 agrees, and a primary that lacks a pin learns of it from the backup before it makes another.
@@ -18,7 +18,7 @@ acknowledgement but before it has logged the pin, only the backup has the pin. S
 A peer that crashes may have sent the end of its log to only some members. So each member remembers
 the keys that a peer announced just before its last message, however long ago that was. When the
 peer leaves the view, the member announces the pins of these keys before it sends its marker of the
-new view.
+new view (see the barrier in `slots`).
 
 Spec: protocol/spec/pins.md, "Claims" and "Barrier".
 """

@@ -1,9 +1,13 @@
-"""The claim machine: claimer, primary and backup of one node behind one interface.
+"""Gives a new session one backend, even if its first requests reach several nodes at once.
 
-Owns the order in which the three roles process an event, the view markers, and the merge of the
-pins that peers send. The machine performs no I/O: `receive` and `handle_timer` return effects, and
-`events` states the two promises that the carrier of the effects has to keep. Must not know how pins
-are stored or how bytes travel.
+Suppose nodes A and B both see a new session key; A would choose web1, and B web2. Each sends a
+*claim*, a request to pin the key, to the key's *primary*. That member takes the first claim, has
+the key's *backup* hold the pin, and gives A and B the same answer.
+
+A node has all three roles: `claimer`, `primary` and `backup`. `ClaimMachine` passes events to them
+in order, exchanges the view markers (see `slots`), and merges the pins that peers send. It performs
+no I/O: `receive` and `handle_timer` return effects, and `events` states the two guarantees that the
+caller has to give when it carries them out.
 
 A message from this node to itself never leaves the machine, so a node sends claims to itself just
 as it does to others. `now` is table time in seconds throughout (see `pin`).

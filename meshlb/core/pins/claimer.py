@@ -1,7 +1,8 @@
-"""The claimer's role: ask the primary, then the backup as well, and serve the client in any case.
+"""The claimer's role: get a pin for a waiting client in bounded time, even if members are down.
 
-Owns the claims for this node's clients: one attempt per key, however many clients wait for it. Must
-not know how a primary decides.
+A *claim* asks a key's primary for the key's pin, and proposes a backend in case there is none.
+Suppose the primary hangs. After 100 ms the claim is *hedged*: it goes to the backup as well. There
+is one attempt per key, however many clients wait for it.
 
     asked ── a pin ─────────────────────────▶ done
       │ ╲─── FENCED, NOT_READY ── RETRY_S ──▶ asked
@@ -10,9 +11,11 @@ not know how a primary decides.
     hedged ─ a pin ─────────────────────────▶ done
       │ silence for REPEAT_S ───────────────▶ asked
 
+FENCED means that the receiver is not the primary in its own view, NOT_READY that its queue is full.
+
 From either state the attempt ends after CLAIM_TIMEOUT_S, with a pin that this node makes without
-agreement (`Fallback`). A provisional pin is claimed again in the background, without a client,
-until primary and backup agree on it.
+agreement (`Fallback`). For a new key that is a *provisional* pin, which is claimed again in the
+background, without a client, until primary and backup agree on it.
 
 Spec: protocol/spec/pins.md, "Claims".
 """

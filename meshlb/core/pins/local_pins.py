@@ -1,8 +1,12 @@
-"""Local pins: pins that one process follows for a while, in place of the record in the table.
+"""Keeps a session on one substitute backend while the cluster cannot move its pin.
 
-Owns when a local pin ends, for the member and for its workers: when it expires, or when the
-table has a higher epoch, because the cluster has moved the pin or an operator has removed it. Must
-not know why a local pin is made: `replica` decides that, and a worker learns it from its member.
+Suppose a session's backend fails while this node is in a minority, where pins must not move. The
+node picks another backend, and remembers it in a *local pin*: a pin that one process follows in
+place of the record in the table, and that is not replicated.
+
+A local pin ends when it expires, or when the table has a higher epoch (version) of the key, because
+the cluster has moved the pin or an operator has removed it. That applies to the member and to its
+worker processes. `replica` decides when to make one, and a worker learns of it from its member.
 
 Spec: protocol/spec/pins.md, "Without agreement".
 """

@@ -1,10 +1,12 @@
-"""The primary's role: one pin per key, confirmed once the backup holds the pin too.
+"""The primary's role: decide between competing claims, so that a key gets only one pin.
 
-Owns the pins that this node is making, the claims that wait for them, and the queries to members
-that may hold an unconfirmed pin. It also answers hedged claims, for which this node is the backup
-and the primary is silent. Must not know whose client asks.
+Suppose two nodes *claim* a new key: one asks to pin it to web1, the next to web2. The primary
+proposes web1 to the key's backup, and once the backup holds that pin, answers both with web1. This
+module also answers *hedged* claims, which reach this node as backup because the primary is silent.
 
-A claim is decided as follows:
+A claim *rejects* a pin from which it wants to move the session. A *provisional* pin was made
+without agreement. The *barrier* is the wait for the other owners' pins after a change of the view,
+which ends with a *marker* from each (see `slots`). A claim is decided as follows:
 
     a live pin that the claim accepts ───────────────────────────────▶ EXISTS
     no pin, a rejected pin or a provisional one

@@ -1,13 +1,14 @@
-"""Slots: which members hold a key, and when a holder may make pins.
+"""Assigns each session key a primary and a backup, and makes a change of the two safe.
 
-Owns the view of the cluster that claimer, primary and backup share, and `LocalNode`, which holds
-this view and everything else that they share. Must not know who claims what.
+Suppose node D joins and becomes the primary of a key that A has just pinned. If that pin is still
+in flight, D would take the key for new, and might choose another backend. The barrier prevents
+that. Claimer, primary and backup share it, and all other common state, through `LocalNode`.
 
-*Slots.* The first ten bits of a key are the number of its slot. Each owner has a weight for each
-slot, a hash of the two. The owner with the highest weight is the slot's primary, the next one its
-backup. Every node computes the same result. When an owner goes, only its own slots change, and the
-backup becomes the primary. When an owner joins and becomes the primary of a slot, the former
-primary becomes its backup.
+*Slots.* The first ten bits of a key are the number of its slot. The *owners* are the live members
+that are in sync and not excused (see below). Rendezvous hashing ranks them for each slot: the first
+is its primary, the second its backup. Every node computes the same result. When an owner goes, only
+its own slots change, and the backup becomes the primary. When an owner joins and becomes the
+primary of a slot, the former primary becomes its backup.
 
 *The barrier.* A primary may decide that a key is new only once every other owner has announced all
 pins that it confirmed. After each change of the ownership view, every member sends
@@ -20,9 +21,10 @@ own markers (see `backup`).
 Only a peer's latest marker is valid: an owner that moved to another view and came back has to send
 another one. For the same reason, a new stream voids the marker that came on the old one.
 
-*The handover.* The barrier does not wait for a member that is excused: each pin that it has agreed
-on is known to a second owner, which announces it. But if an owner goes before that barrier is
-complete, the excused member may be the only one with a pin. Then its marker is awaited once.
+*The handover.* An *excused* member is alive, but was allowed to give up its slots because it is
+sick. The barrier does not wait for it: each pin that it has agreed on is known to a second owner,
+which announces it. But if an owner goes before that barrier is complete, the excused member may be
+the only one with a pin. Then its marker is awaited once.
 
 Spec: protocol/spec/pins.md, "Slots" and "Barrier".
 """

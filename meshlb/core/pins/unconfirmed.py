@@ -1,12 +1,12 @@
-"""Pins that this node, as primary, has proposed to a backup without learning the outcome.
+"""Remembers proposals with an unknown outcome, so that this node never contradicts them.
 
-Owns those pins, and the list of requests for them that are still unanswered. Must not know views or
-streams.
+Suppose this node, as primary, proposes web1 for a key, and the backup's answer is lost. The backup
+may hold the pin. Then the two have agreed on it without the primary knowing, and a proposal of web2
+could give the session two backends. Such a pin is *unconfirmed*.
 
-A backup that never answered may hold the pin. Then primary and backup have agreed on the pin,
-although the primary does not know it. So until this node knows a later pin of the key, it supports
-no other pin of the same epoch: as primary it proposes the unconfirmed pin again, and as backup of
-another primary it answers with the unconfirmed pin, so that the other primary proposes it.
+Until this node knows the outcome or a later pin of the key, it supports no other pin of the same
+*epoch* (the version of a pin, which each move raises). As primary it proposes the unconfirmed pin
+again. As backup it answers with that pin, so that the other primary proposes it.
 
 Once every backup that was asked has refused, no member holds the pin, and it is forgotten. By
 answering EXISTS, a backup also refuses all earlier requests, even those of earlier streams. FENCED

@@ -1,7 +1,10 @@
-"""The findings that operators have muted, as the cluster carries them.
+"""Lets operators silence a known problem on all nodes for a limited time.
 
-Ids of findings are without number. So mutes share a fixed set of slots, and cannot use up the room
-for other overrides.
+A *finding* is a problem that monitoring reports. A *mute* covers one finding, or all of a kind. For
+example, an operator mutes a warning for a day; if it becomes an error, it is reported again.
+
+Mutes are replicated as overrides, whose number is limited, while that of possible findings is not.
+So mutes share `MUTES_MAX` numbered *slots*, and cannot use up the room for other overrides.
 
 Spec: protocol/spec/replication.md, R39.
 """

@@ -1,7 +1,11 @@
-"""The rules for findings about what a rollout or a drill has changed, and has not put back.
+"""Warns of overrides that are still in force although probably nobody wants them any more.
 
-An order of an operator is intended, and so is no finding. That of a command which has ended is not,
-nor is one that has passed to another machine of the same name.
+An *override* is a state or weight that is set at run time, in place of the configured one. Suppose
+a rollout drains web1 and is then killed: web1 stays out of service, and no health check says so.
+
+An operator's own override is intended, and is not reported. These rules report one that a rollout
+or a drill has not undone by its end, including the weight of an unwatched canary, and one that may
+have passed to another machine with the same backend name.
 """
 
 from collections.abc import Callable, Iterator, Mapping
