@@ -275,6 +275,17 @@ async def drop_and_return(clients: Sequence[Client]) -> None:
             group.create_task(client.drop_and_return(VISITS))
 
 
+def test_all_clients_of_a_room_reach_one_server_through_any_node(
+    start_backends: StartBackends, start_mesh: StartMesh
+) -> None:
+    recipe = Recipe("One server for each room", two("10.0.1.{}:9001", start_backends("plain", 2)))
+    ports = recipe.ports(start_mesh(tables=recipe.tables, size=2), 80)
+    with httpx.Client(timeout=60) as client:
+        for room in range(VISITS):
+            urls = [f"http://127.0.0.1:{port}/?room={room}" for port in ports * 2]
+            assert len({client.get(url).headers["X-Backend"] for url in urls}) == 1
+
+
 def haproxy(text: str, root: Path) -> Backend:
     """HAProxy as a section has it, started."""
     require("haproxy")
