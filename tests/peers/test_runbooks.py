@@ -8,7 +8,7 @@ from tests.peers.runbooks.site import packages, running_site
 SEED = 1629
 """Machines join after a theft, and workers, which make each start dearer, come last."""
 
-LEFT_TO_MAKE = ("upgrading: Go back", "upgrading: With the Debian package")
+LEFT_TO_MAKE = ("upgrading: Downgrade", "upgrading: With the Debian package")
 """Only `make runbooks` types these, which take a quarter of the time. test_installing.py and
 test_versions.py go to the last release and back, and test_package.py upgrades with `apt`."""
 

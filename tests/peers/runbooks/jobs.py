@@ -224,7 +224,7 @@ CHAINS = [
     [Job("reloading: Changes that need an upgrade", change_file_with_upgrade)],
     [Job("upgrading: All nodes with one command", partial(install, LATER))],
     [
-        Job("upgrading: Go back", go_back),
+        Job("upgrading: Downgrade", go_back),
         Job("upgrading: With the Debian package", partial(install, THIS)),
     ],
     [Job("operating: Members", only_type)],
