@@ -222,8 +222,8 @@ QUOTING = sorted(
     page.relative_to(TESTS.parent)
     for pattern in ("README.md", "docs/**/*.md", "docs/monitoring/*.yml", "docker/*.yaml")
     for page in TESTS.parent.glob(pattern)
-    # These quote the files of other proxies.
-    if page.name not in ("coming-from.md", "common-jobs.md")
+    # These quote the files of other proxies, or the log of an old release.
+    if page.name not in ("coming-from.md", "common-jobs.md", "renamed-log-events.md")
 )
 NOT_A_MESSAGE = re.compile(
     r"[=/{\[(]"  # settings, paths and code

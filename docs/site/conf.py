@@ -44,6 +44,7 @@ NOT_SEARCHED = (
     "UPGRADING",
     "docs/architecture",
     "docs/life-of-a-request",
+    "docs/renamed-log-events",
 )
 """Pages of the index that would crowd the answers for users out of the search results."""
 
