@@ -116,7 +116,7 @@ class ValuesInMemory(SharedValues):
         await trio.lowlevel.checkpoint()
         return None
 
-    def keys(self, after: bytes | None, limit: int) -> list[bytes]:
+    def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         start = 0 if after is None else bisect_right(self._keys, after)
         found: list[bytes] = []
         while len(found) < limit and start < len(self._keys):

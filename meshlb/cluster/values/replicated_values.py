@@ -383,7 +383,7 @@ class ReplicatedValues(Machine[Effect]):
             return answers[0].upto
         return answers[0]
 
-    def keys(self, after: bytes | None, limit: int) -> list[bytes]:
+    def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """Return at most `limit` live keys above `after`, in order, as this member knows them.
 
         Raises:
@@ -403,7 +403,7 @@ class ReplicatedValues(Machine[Effect]):
                 )
             self.machine.hurry()
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
-        return self._store.live_keys(after, limit, now_ms=self._time().wall_ms)
+        return self._store.live_keys(after, limit, upto, now_ms=self._time().wall_ms)
 
     def _refuse_if_behind(self) -> None:
         if voters := self.machine.awaited_voters:

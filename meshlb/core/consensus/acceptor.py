@@ -246,10 +246,8 @@ class Acceptor:
 
     def range_behind(self, after: bytes | None, limit: int) -> tuple[KeyBallot, ...]:
         """Return the accepted ballots of the next `limit` keys after `after`."""
-        return tuple(
-            KeyBallot(ValueKey(key), accepted)
-            for key, accepted in self._records.scan_ballots(after, limit)
-        )
+        found = self._records.scan_ballots(after, limit)
+        return tuple([tuple.__new__(KeyBallot, each) for each in found])  # As in `next_of`.
 
     def pull(self, request: int, after: ValueKey | None, limit: int) -> RecordsPull:
         """Build a request for newer records, covering the next `limit` keys known here."""

@@ -56,7 +56,8 @@ class Copying:
         """How often each voter has not answered in time."""
         self._peer: NodeName | None = None
         """The voter whose records are being compared."""
-        self._after: ValueKey | None = None
+        self._after: dict[NodeName, ValueKey | None] = {}
+        """How far each voter is compared, so that a late answer undoes no long comparison."""
         self._request = 0
         self._asked_at = 0.0
         self.is_busy = False
@@ -73,12 +74,14 @@ class Copying:
     def restart(self) -> None:
         self._compared.clear()
         self._timeouts.clear()
+        self._after.clear()
         self._peer, self.is_busy = None, False
 
     def lost(self, peer: NodeName) -> None:
         """Compare with `peer` again, because messages from it may have been lost."""
         self._compared.discard(peer)
         self._timeouts.pop(peer, None)
+        self._after.pop(peer, None)
         if self._peer == peer:
             self._peer, self.is_busy = None, False
 
@@ -103,7 +106,7 @@ class Copying:
             self._timeouts[self._peer] += 1
         peer = min(waiting, key=self._timeouts.__getitem__, default=None)
         if peer != self._peer:
-            self._peer, self._after, self.is_busy = peer, None, False
+            self._peer, self.is_busy = peer, False
         if peer is not None:
             self._ask(KEYS_AT_LEISURE, now)
 
@@ -112,7 +115,7 @@ class Copying:
         if not self.is_busy:  # A repeated request keeps its number, so that a late answer counts.
             self._request += 1
         self._asked_at, self.is_busy = now, True
-        pull = self._acceptor.pull(self._request, self._after, keys)
+        pull = self._acceptor.pull(self._request, self._after.get(self._peer), keys)
         self._member.send(self._peer, pull, at_once=bool(self._member.abstains))
 
     def answer(self, asked: RecordsPull) -> Records:
@@ -131,7 +134,7 @@ class Copying:
         if sender != self._peer or told.request != self._request or not self.is_busy:
             return
         self.is_busy = False
-        self._after = told.upto
+        self._after[sender] = told.upto
         self.unapplied = told.records
         if told.upto is not None and is_hurried:
             self._ask(KEY_BALLOTS_PER_MESSAGE_MAX, now)

@@ -15,6 +15,10 @@ from meshlb.core.timers import KeyTimers
 EXPIRIES_MAX: Final = 262_144
 """The most values whose expiry is remembered; a walk through the records finds the others."""
 
+DISTANT_EXPIRIES_MAX: Final = 32_768
+"""Beyond so many, only expiries that come soon are remembered. Otherwise distant ones would take
+all the room, and values that are due would wait for a walk."""
+
 DELETIONS_MAX: Final = 65_536
 """The most deletions remembered that other voters may not know of; a walk finds the others."""
 
@@ -39,6 +43,10 @@ class DueKeys:
     def __init__(self) -> None:
         self.expiries = KeyTimers[bytes]()
         """The times at which values may expire, in milliseconds of the wall clock."""
+        self.soon_ms = 0.0
+        """The time up to which an expiry cannot wait for the next walk."""
+        self.distant_ms = math.inf
+        """The earliest expiry that was left to a later walk."""
         self.deletions: dict[bytes, int] = {}
         """Keys whose record has no value, the earliest first, with the `period` of the deletion."""
         self._listed_bytes = 0
@@ -55,9 +63,14 @@ class DueKeys:
         self.stale: dict[bytes, None] = {}
         """Keys changed by a minority, and those whose last change this member refused."""
         self.is_complete = False
-        """Whether these lists contain all such keys."""
+        """Whether these lists contain all such keys, except for distant expiries."""
         self.has_all_stale = False
         """The same for `stale` alone; a large store never has room for all expiries."""
+
+    @property
+    def needs_walk(self) -> bool:
+        """Whether the lists may lack a key that needs attention soon."""
+        return not self.is_complete or self.distant_ms <= self.soon_ms
 
     @property
     def has_room_for_deletions(self) -> bool:
@@ -119,6 +132,9 @@ class DueKeys:
         Most expiries are postponed many times, so storing each of them would be wasteful.
         """
         known = self.expiries.get(key)
+        if known is None and at_ms > self.soon_ms and len(self.expiries) >= DISTANT_EXPIRIES_MAX:
+            self.distant_ms = min(self.distant_ms, at_ms)
+            return
         if known is None and not self._has_room(self.expiries, EXPIRIES_MAX):
             return
         if known is None or known > at_ms:

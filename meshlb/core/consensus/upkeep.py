@@ -15,6 +15,7 @@ by which member:
 Spec: protocol/spec/values.md, "Copies and upkeep".
 """
 
+import math
 import zlib
 from collections.abc import Callable
 from itertools import islice
@@ -39,11 +40,17 @@ STEP_S: Final = 0.1
 KEYS_PER_STEP: Final = 128
 """How many keys are processed at a time, so that clients do not wait."""
 
+LOOKS_PER_STEP: Final = 512
+"""How many keys are looked at in a step; most of them need nothing yet, which is cheap."""
+
 TURN_MS: Final = 2_000
 """How much longer each further voter waits for the others to delete an expired value."""
 
 WALK_AGAIN_S: Final = 300.0
-"""The pause between two walks through all records, if the notes had no room for all keys."""
+"""How often a walk through all records begins, if the notes had no room for all keys."""
+
+SOON_MS: Final = (WALK_AGAIN_S + 60) * 1_000
+"""How far ahead expiries are noted in a large store: until the next walk reaches the same key."""
 
 FORGET_AFTER_S: Final = 6.0
 """How long a deletion is remembered at least.
@@ -125,7 +132,8 @@ class Upkeep:
             self._has_spared = self._is_walking = self._notes.is_complete = False
             self._notes.has_all_stale = False
             self._walked, self._walk_at = None, now
-        if self._is_walking or (not self._notes.is_complete and now >= self._walk_at):
+        self._notes.soon_ms = self._clock.wall_ms(now) + SOON_MS
+        if self._is_walking or (self._notes.needs_walk and now >= self._walk_at):
             self._walk(now)
         if not is_alone and not self._read_repairs:
             # Read repair: a read has the voters agree on what it finds, if they have not yet.
@@ -133,11 +141,14 @@ class Upkeep:
             self._read_repairs = {
                 self._start(now, ValueKey(key), _read, None): key for key in stale
             }
-        for _ in range(KEYS_PER_STEP):
+        started = 0
+        for _ in range(LOOKS_PER_STEP):
             expired = self._notes.expiries.pop_due(self._clock.wall_ms(now))
             if expired is None:
                 break
-            self._end(expired, self._acceptor.known(expired), now)
+            started += self._end(expired, self._acceptor.known(expired), now)
+            if started == KEYS_PER_STEP:
+                break
         return False
 
     def rest(self, now: float) -> None:
@@ -164,35 +175,49 @@ class Upkeep:
         if not self._is_walking:
             self._is_walking = self._notes.is_complete = True  # unless there is no room again
             self._notes.has_all_stale = True
-            self._unlisted_bytes = 0
-        found = self._records.scan(self._walked, KEYS_PER_STEP)
-        for key, record in found:
-            self._notes.put(key, record)
-            if not self._notes.is_complete:
-                self._end(key, record, now)
-                if record.value is None and key not in self._notes.deletions:
-                    self._unlisted_bytes += deletion_bytes(key)
-        self._is_walking = len(found) == KEYS_PER_STEP
+            self._notes.distant_ms, self._unlisted_bytes = math.inf, 0
+            self._walk_at = now + WALK_AGAIN_S
+        wall_ms, examined = self._clock.wall_ms(now), 0
+        for key, at_ms in self._records.scan_expiries(self._walked, LOOKS_PER_STEP):
+            self._walked = key
+            if at_ms is None or 0 < at_ms <= wall_ms:
+                self._examine(key, now)
+                if (examined := examined + 1) == KEYS_PER_STEP:
+                    break
+            elif at_ms:
+                self._notes.expires(key, at_ms)
+        self._is_walking = bool(self._records.scan_ballots(self._walked, 1))
         if not self._is_walking or self._unlisted_bytes > self._notes.unlisted_bytes:
             self._notes.unlisted_bytes = self._unlisted_bytes
-        self._walked = found[-1][0] if self._is_walking else None
-        self._walk_at = now + WALK_AGAIN_S
+        if not self._is_walking:
+            self._walked = None
+
+    def _examine(self, key: bytes, now: float) -> None:
+        """Note a key that needs attention now, or attend to it if the notes may have no room."""
+        if (record := self._records.get(key)) is None:
+            return
+        self._notes.put(key, record)
+        if not self._notes.is_complete:
+            self._end(key, record, now)
+            if record.value is None and key not in self._notes.deletions:
+                self._unlisted_bytes += deletion_bytes(key)
 
     # Expired values ----------------------------------------------------------------------
 
-    def _end(self, key: bytes, record: Record, now: float) -> None:
-        """Delete the value of `key` if it has expired and it is this member's turn."""
+    def _end(self, key: bytes, record: Record, now: float) -> bool:
+        """Delete the value of `key` if it has expired and it is this member's turn; say if so."""
         if record.value is None or not record.value.expires_at_ms:
-            return
+            return False
         voters, wall_ms = self._member.quorum.names, int(self._clock.wall_ms(now))
         ends_ms = record.value.expires_at_ms + EXPIRED_KEPT_MS
         ends_ms += self._turn(key, voters) * TURN_MS
         if ends_ms <= wall_ms and (doubt_ms := self._guesses.doubt_ms(key, record.value)):
             ends_ms, self._has_spared = ends_ms + doubt_ms, True
-        if ends_ms <= wall_ms:
+        if is_due := ends_ms <= wall_ms:
             self._start(now, ValueKey(key), _read, None)
             ends_ms = wall_ms + TURN_MS * (len(voters) + 1)
         self._notes.expires(key, ends_ms)
+        return is_due
 
     def _turn(self, key: bytes, voters: tuple[NodeName, ...]) -> int:
         if self._name not in voters:

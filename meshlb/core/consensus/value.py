@@ -102,6 +102,12 @@ class RecordStore(Protocol):
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:
         """Return only the accepted ballots of the records that `scan` would return."""
 
+    def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
+        """Return at most `limit` keys above `after` with their `expires_at_ms`; none at the end.
+
+        None stands for a deletion, or a change by a minority.
+        """
+
 
 class StateStore(Protocol):
     """A few hundred bytes that the agreement stores together with this member's records.
@@ -248,8 +254,10 @@ class SharedValues(Protocol):
             ValuesError: too few members answer.
         """
 
-    def keys(self, after: bytes | None, limit: int) -> list[bytes]:
+    def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """Return at most `limit` live keys above `after`, in order, as this member knows them.
+
+        Keys beyond `upto` may be left out, which ends the search among many deleted ones.
 
         Raises:
             ValuesError: this member does not know all keys.

@@ -440,7 +440,7 @@ class Keyspace:
             upto = await self.values.sync_keys(after_key, limit)
             found = [
                 key
-                for key in self.values.keys(after_key, limit)
+                for key in self.values.keys(after_key, limit, upto)
                 if key.startswith(self._database + prefix) and (upto is None or key <= upto)
             ]
             if found:

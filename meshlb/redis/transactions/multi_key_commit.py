@@ -136,9 +136,9 @@ class Commits(ValueLayer[SharedValues]):
             await end.wait()
         return await self._values.sync_keys(after, limit)
 
-    def keys(self, after: bytes | None, limit: int) -> list[bytes]:
+    def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """See `SharedValues`."""
-        return self._values.keys(after, limit)
+        return self._values.keys(after, limit, upto)
 
     # One value ---------------------------------------------------------------------------
 

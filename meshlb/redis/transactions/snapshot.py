@@ -172,9 +172,9 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """See `SharedValues`."""
         return await self._values.sync_keys(after, limit)
 
-    def keys(self, after: bytes | None, limit: int) -> list[bytes]:
+    def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
         """See `SharedValues`."""
-        while found := self._values.keys(after, limit):
+        while found := self._values.keys(after, limit, upto):
             changed = {key: value for key, value in self.after.items() if key <= found[-1]}
             here = {key for key in found if changed.get(key, key) is not None}
             here |= {

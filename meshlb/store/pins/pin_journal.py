@@ -30,7 +30,7 @@ from meshlb.store.integrity import PINS
 from meshlb.store.journal import Journal, check_end, file_of, gap_before, numbered_groups
 
 BATCH_PINS_MIN = 8_192
-BATCH_PINS_MAX: Final = 131_072
+BATCH_PINS_MAX: Final = 262_144
 """The changed records at which the tables get them. Each takes 180 bytes in every process."""
 
 ROOM_BYTES_PER_PIN: Final = 400
@@ -51,7 +51,7 @@ def batch_pins(live_pins: int, records_max: int) -> int:
     Keys are hashes, so a batch rewrites nearly all pages. It has to grow with the table. A pin
     changes about three times in its life; for large tables, memory matters more than that.
     """
-    wanted = max(BATCH_PINS_MIN, min(2 * live_pins, BATCH_PINS_MAX // 2), live_pins // 2)
+    wanted = max(BATCH_PINS_MIN, min(2 * live_pins, BATCH_PINS_MAX // 4), live_pins // 2)
     return min(wanted, BATCH_PINS_MAX, records_max // 8)
 
 

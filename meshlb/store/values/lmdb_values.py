@@ -22,16 +22,16 @@ import shutil
 import struct
 import time
 import zlib
-from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import Any, Final
 
 import msgpack
 import structlog
+from sortedcontainers import SortedList
 
 from meshlb.bounded import UNUSED_S, RecentCache, cache_key
 from meshlb.core.consensus.ballots import next_of
@@ -75,6 +75,13 @@ ABSENT_KEYS_MAX: Final = 4_096
 RECORD_BYTES: Final = 512
 """The approximate memory that a record takes in addition to its value."""
 
+JOURNALED_KEYS_MAX: Final = 8_192
+"""The changed keys from which on the tables get the journal, even if it has room. In a large store
+each key has a page of its own, which LMDB copies in memory while clients wait."""
+
+SCANNED_BYTES_MAX: Final = 1024 * 1024
+"""The size of the values after which `scan_expiries` returns, because clients wait meanwhile."""
+
 _FORMAT: Final = b"1"
 _FORMAT_WITH_JOURNAL: Final = b"2"
 """The format of a store that was not closed, and whose journal a release up to 0.2.0.dev0 could not
@@ -97,6 +104,9 @@ them."""
 _HEAD: Final = struct.Struct("<BQIH")
 """A `ValueEncoding`, the expiry of the value, its length, and the length of the ballots, which
 follow."""
+_HEAD_BYTES: Final = _HEAD.size
+_AFTER_ALL: Final = b"\xff" * 512
+"""Greater than any key that LMDB takes."""
 
 _DAMAGE: Final = (SealError, struct.error, zlib.error, ValueError, TypeError)
 """The errors that a damaged record may cause."""
@@ -266,6 +276,9 @@ class LmdbValues:
         self._is_flushed_late = self.needs_sync = False
         self._unwritten: dict[bytes, Record | None] = {}
         """The changes that the tables do not have yet."""
+        self._unwritten_keys = SortedList()
+        """Their keys, without those that were added since the last scan."""
+        self._checked_upto = b""
         self._unflushed: dict[bytes, Record | None] = {}
         """The changes that are not committed yet, which are a part of `_unwritten`."""
         self.unflushed_bytes = self.changes = 0
@@ -457,30 +470,55 @@ class LmdbValues:
         """Return keys like `scan`, with the accepted ballot of each; no value is decrypted."""
         return [(key, self._accepted(row)) for key, row in islice(self._after(after), limit)]
 
-    def live_keys(self, after: bytes | None, limit: int, *, now_ms: int) -> list[bytes]:
-        """Return at most `limit` keys above `after` whose value has not expired, in order."""
-        live = (key for key, row in self._after(after) if _is_live(row, now_ms))
+    def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
+        """Return keys like `scan`, but fewer if values are large; see `RecordStore`.
+
+        The first pass through the store decrypts each value, to find damage before a client does.
+        """
+        found: list[tuple[bytes, int | None]] = []
+        size_bytes = 0
+        for key, row in islice(self._after(after), limit):
+            has_stamp = self._accepted(row).stamp
+            if isinstance(row, bytes):
+                if key > self._checked_upto:
+                    self._unpack(key, row)
+                    self._checked_upto = key
+                has_value, at_ms, data_bytes, _ = _HEAD.unpack_from(row)
+                size_bytes += data_bytes
+            else:
+                has_value, at_ms = row.value, row.value and row.value.expires_at_ms
+            found.append((key, at_ms if has_value and not has_stamp else None))
+            if size_bytes >= SCANNED_BYTES_MAX:
+                break
+        return found
+
+    def live_keys(
+        self, after: bytes | None, limit: int, upto: bytes | None = None, *, now_ms: int
+    ) -> list[bytes]:
+        """Return at most `limit` keys of a range whose value has not expired, in order."""
+        last = upto or _AFTER_ALL
+        rows = takewhile(lambda item: item[0] <= last, self._after(after))
+        live = (key for key, row in rows if _is_live(row, now_ms))
         return list(islice(live, limit))
 
     def _after(self, start: bytes | None) -> Iterator[tuple[bytes, Record | bytes]]:
         """Yield the keys above `start` in order, with their records; those from disk are packed."""
-        fresh = sorted(self._unwritten)
-        place = bisect_right(fresh, start or b"")
+        unwritten, in_order = self._unwritten, self._unwritten_keys
+        if added := len(unwritten) - len(in_order):
+            in_order.update(islice(reversed(unwritten), added))
+        changes = in_order.irange(start, inclusive=(False, True))
+        changed, replaced = next(changes, _AFTER_ALL), start
         cursor = self.environment.read().cursor(self._records)
-        is_there = cursor.set_range(start) if start else cursor.first()
-        if is_there and start and cursor.key() == start:
-            is_there = cursor.next()
-        while is_there or place < len(fresh):
-            key: bytes = cursor.key() if is_there else fresh[place]
-            if place == len(fresh) or key < fresh[place]:
-                yield key, cursor.value()
-                is_there = cursor.next()
-                continue
-            if (record := self._unwritten[fresh[place]]) is not None:
-                yield fresh[place], record
-            if is_there and key == fresh[place]:
-                is_there = cursor.next()
-            place += 1
+        stored = cursor.iternext() if cursor.set_range(start or b"") else ()
+        for key, packed in chain(stored, [(_AFTER_ALL, b"")]):
+            while changed <= key:
+                if changed is _AFTER_ALL:
+                    return
+                if (record := unwritten[changed]) is not None:
+                    yield changed, record
+                changed, replaced = next(changes, _AFTER_ALL), changed
+            if key != replaced:
+                yield key, packed
 
     # Writing -----------------------------------------------------------------------------
 
@@ -589,6 +627,8 @@ class LmdbValues:
         journal = self._journal
         if journal is None or not self._is_open or not journal.has_room(group.unflushed_bytes):
             return None
+        if len(self._journaled) >= JOURNALED_KEYS_MAX:
+            return None
         packed = _packer.pack((group.rows, group.state, group.sizes))
         if not journal.has_room(len(packed)):
             return None
@@ -643,6 +683,7 @@ class LmdbValues:
                 del self._unwritten[key]
                 if record is not None:
                     self._recent.put(key, record)
+        self._unwritten_keys.clear()
         self._journaled, self._journaled_state = {}, None
         self._sizes, self._generation = group.sizes, generation
         if self._journal is not None:
@@ -716,9 +757,9 @@ class LmdbValues:
         if not isinstance(row, bytes):
             return row.accepted
         try:
-            _, _, _, ballots_bytes = _HEAD.unpack_from(row)
-            _, accepted, _ = msgpack.unpackb(row[_HEAD.size : _HEAD.size + ballots_bytes])
-            return Ballot(*accepted)
+            end = _HEAD_BYTES + _HEAD.unpack_from(row)[3]
+            _, (counter, proposer, stamp), _ = msgpack.unpackb(row[_HEAD_BYTES:end])
+            return tuple.__new__(Ballot, (counter, proposer, stamp))  # Twice as fast as `Ballot`.
         except _DAMAGE as error:
             raise self._damaged() from error
 
@@ -757,7 +798,7 @@ def _is_live(row: Record | bytes, now_ms: int) -> bool:
     """Return whether a record, packed or not, has a value that has not expired."""
     if isinstance(row, bytes):
         form, expires_at_ms, _, _ = _HEAD.unpack_from(row)
-        return form != ValueEncoding.NONE and not is_past(expires_at_ms, now_ms)
+        return form != _NONE and not is_past(expires_at_ms, now_ms)
     return row.value is not None and not is_past(row.value.expires_at_ms, now_ms)
 
 

@@ -83,6 +83,12 @@ class Disk:
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:
         return [(key, record.accepted) for key, record in self.scan(after, limit)]
 
+    def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
+        return [
+            (key, value.expires_at_ms if value and not accepted.stamp else None)
+            for key, (_, accepted, value, _) in self.scan(after, limit)
+        ]
+
     def load_state(self) -> bytes | None:
         return self.state if self._state is None else self._state
 

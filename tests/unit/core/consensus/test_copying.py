@@ -75,6 +75,19 @@ def test_a_silent_voter_is_skipped_and_a_lost_stream_ends_the_pull() -> None:
     assert not member.copying.is_busy
 
 
+def test_a_comparison_continues_after_late_answers_but_not_on_a_new_stream() -> None:
+    member, full = Member(range(0)), Member(range(300))
+    member.copying.pull_next([B, C], 0.0)
+    first = full.copying.answer(member.asks()[0][1])
+    member.copying.receive(B, first, 0.0, is_hurried=True)
+    for now in (SILENCE_S, 2 * SILENCE_S):
+        member.copying.pull_next([B, C], now)
+    member.copying.lost(B)
+    member.copying.pull_next([B, C], now)
+    asked = [(peer, pull.after) for peer, pull in member.asks()]
+    assert asked == [(B, b"00255"), (C, None), (B, b"00255"), (B, None)]
+
+
 def test_an_answer_to_an_earlier_request_is_ignored() -> None:
     member, full = Member(range(0)), Member(range(5))
     member.copying.pull_next([B], 0.0)

@@ -3,6 +3,7 @@ from typing import Any
 
 import pytest
 
+from meshlb.core.consensus import due_keys
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
@@ -21,6 +22,7 @@ from meshlb.core.consensus.upkeep import (
     FORGET_AFTER_S,
     KEYS_PER_STEP,
     TURN_MS,
+    WALK_AGAIN_S,
     Upkeep,
 )
 from meshlb.core.consensus.value import Ballot, Record, Value
@@ -42,7 +44,8 @@ class Alone:
         """The key of each change; its token is its place, counted from 1."""
         acceptor = Acceptor(self.disk, member)
         guesses = Guesses(member, self.disk, acceptor)
-        self.upkeep = Upkeep(member, self.disk, acceptor, WallClockEstimate(), guesses, self.start)
+        self.clock = WallClockEstimate()
+        self.upkeep = Upkeep(member, self.disk, acceptor, self.clock, guesses, self.start)
 
     def start(self, now: float, key: ValueKey, change: Any, base: Any) -> int:
         self.started.append(key)
@@ -158,6 +161,39 @@ def test_a_value_whose_expiry_was_postponed_is_deleted_at_the_later_time() -> No
     assert cluster.all(Expired) == []
     cluster.run(1.0)
     assert cluster.stored(b"k") == dict.fromkeys("abc")
+
+
+def with_expiries(expiries_s: dict[bytes, int]) -> Alone:
+    alone, ballot = Alone(), Ballot(1, 1)
+    alone.clock.ahead_ms = 0.0
+    for key, at_s in expiries_s.items():
+        alone.disk.put(key, Record(ballot, ballot, Value(b"1", 1_000 * at_s)))
+    return alone
+
+
+def test_values_expire_in_time_although_the_notes_have_no_room_for_all(monkeypatch) -> None:
+    monkeypatch.setattr(due_keys, "EXPIRIES_MAX", 8)
+    monkeypatch.setattr(due_keys, "DISTANT_EXPIRIES_MAX", 2)
+    due = {b"soon %d" % at_s: at_s for at_s in range(50, 4 * int(WALK_AGAIN_S), 100)}
+    alone = with_expiries({b"distant %d" % number: 86_400 for number in range(20)} | due)
+    deleted = {}
+    for now in range(max(due.values()) + 2):
+        alone.upkeep.run(now, is_alone=False, may_clear=True)
+        while alone.started:
+            deleted[key := alone.started.pop()] = now - 1
+            alone.disk.remove(key)
+    assert deleted == due
+    alone.upkeep.run(now + WALK_AGAIN_S, is_alone=False, may_clear=True)
+    assert not alone.member.notes.needs_walk, "distant expiries alone are no reason for a walk"
+
+
+def test_postponed_expiries_do_not_use_up_the_deletions_of_a_step() -> None:
+    keys = [b"%03d" % number for number in range(4 * KEYS_PER_STEP)]
+    alone = with_expiries(dict.fromkeys(keys, 5) | dict.fromkeys(keys[::2], 900))
+    for key in keys:
+        alone.member.notes.expires(key, 5_000)
+    alone.upkeep.run(6.0, is_alone=False, may_clear=True)
+    assert len(alone.started) == KEYS_PER_STEP
 
 
 def test_a_value_from_before_a_restart_expires_too() -> None:

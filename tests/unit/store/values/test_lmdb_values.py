@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from meshlb.core.consensus.value import Record
+from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.store import environment as environment_module
 from meshlb.store.integrity import Owner
@@ -21,7 +21,9 @@ from meshlb.store.values.lmdb_values import (
     ABSENT_KEYS_MAX,
     GIVEN_UP,
     GIVEN_UP_KEPT_S,
+    JOURNALED_KEYS_MAX,
     RECENT_BYTES_MAX,
+    SCANNED_BYTES_MAX,
     LmdbValues,
     open_values,
 )
@@ -139,6 +141,40 @@ def test_a_large_text_takes_less_room_and_comes_back_as_it_was(tmp_path: Path) -
     assert text_file.stat().st_blocks < noise_file.stat().st_blocks / 2
 
 
+def test_a_scan_of_expiries_marks_deletions_and_changes_of_a_minority(tmp_path: Path) -> None:
+    agreed, stamped = Ballot(1, 1), Ballot(1, 1, 7)
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        store.put(b"a", Record(agreed, agreed, Value(b"", 5)))
+        store.put(b"b", Record(agreed, agreed, None))
+        store.put(b"c", Record(agreed, stamped, Value(b"", 5)))
+        store.put(b"d", Record(agreed, agreed, Value(bytes(SCANNED_BYTES_MAX))))
+        expected = [(b"a", 5), (b"b", None), (b"c", None), (b"d", 0)]
+        assert store.scan_expiries(None, 9) == expected
+        store.put(b"e", a_record(b"beyond the limit of bytes"))
+        store.commit()
+        assert store.scan_expiries(None, 9) == expected
+
+
+def test_the_first_scan_of_expiries_finds_a_damaged_value(tmp_path: Path) -> None:
+    with closing(LmdbValues(tmp_path, KEYRING)) as store:
+        store.put(b"alice", a_record(b"a basket"))
+    file = tmp_path / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"alice", b"alize"))
+    with closing(LmdbValues(tmp_path, KEYRING)) as store, pytest.raises(UnusableStoreError):
+        store.scan_expiries(None, 9)
+
+
+def test_many_small_changes_go_to_the_tables_before_the_journal_is_full(tmp_path: Path) -> None:
+    with closing(with_journal(tmp_path)) as store:
+        commits = []
+        for keys in (1, JOURNALED_KEYS_MAX, 1):
+            for number in range(keys):
+                store.remove(b"%d" % number)
+            store.commit()
+            commits.append(store.environment.lmdb.info()["last_txnid"])
+        assert commits[0] == commits[1] < commits[2]
+
+
 def test_expired_and_deleted_values_are_no_live_keys(tmp_path: Path) -> None:
     store = LmdbValues(tmp_path, KEYRING)
     for is_committed in (True, False):
@@ -152,6 +188,7 @@ def test_expired_and_deleted_values_are_no_live_keys(tmp_path: Path) -> None:
     found = store.live_keys(None, 10, now_ms=1_000)
     assert found == [b"new b", b"new d", b"old b", b"old d"]
     assert store.live_keys(b"new b", 2, now_ms=1_000) == [b"new d", b"old b"]
+    assert store.live_keys(b"new b", 2, b"old a", now_ms=1_000) == [b"new d"]
     store.close()
 
 
