@@ -1,12 +1,15 @@
 """`meshlb backup` and `meshlb restore`, with real nodes and a real Redis."""
 
 import asyncio
+import base64
 import json
 import os
 import pty
+import signal
 import sqlite3
 import subprocess
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,16 +19,18 @@ import httpx
 import pytest
 from redis import Redis
 
+from meshlb.cli.backup.archive import Section, read_frames
 from meshlb.cli.backup.redis_store import RedisStore
 from meshlb.cli.client import ClientTls
-from meshlb.wire.backup import SavedValue, ValueWrite, pack_content
+from meshlb.wire.backup import PINS, VALUES, SavedValue, ValueWrite, pack_content, unpack_content
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.backends import Backend, accepts, require, tool
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import meshlb
+from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import fetch
-from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.test_events import events
 
@@ -154,6 +159,61 @@ def test_a_new_cluster_gets_the_values_pins_and_orders_of_a_backup(
     assert (again["values"], new.redis(asked).get("")) == ({"kept": 1, "unchanged": 19}, "newer")
 
 
+def saved(file: tuple[str, ...]) -> tuple[int, list[tuple[str, str]]]:
+    """Return the number of pins in a backup, and its strings."""
+    pins, values = 0, list[SavedValue]()
+    with open(file[0], "rb") as opened:
+        for section, record in read_frames(opened, base64.b64decode(Path(file[2]).read_text())):
+            pins += len(PINS.unpack(record)) if section == Section.PINS else 0
+            values += VALUES.unpack(record).values if section == Section.VALUES else ()
+    return pins, [(it.key[1:].decode(), unpack_content(it.content)[1].decode()) for it in values]
+
+
+def test_a_node_that_was_away_saves_all_sessions_or_refuses_also_next_to_0_5_1(
+    start_backends: StartBackends, tmp_path: Path, file: tuple[str, ...]
+) -> None:
+    plan = Plan(backends=start_backends("plain", 1), sticky=[HEADER], redis_port=free_port())
+    mesh = Mesh(tmp_path / "mesh", replace(plan, secret=new_secret()))
+    asked, other, old = mesh.nodes
+    old.cwd = compiled(RELEASES["0.5.1"])
+    mesh.start()
+    mesh.wait_for_votes()
+    redis, values = client(plan.redis_port), {f"key{n}": f"{n}" for n in range(300)}
+    redis.set("key0", "outdated")
+    redis.set("logout", "outdated")
+    asked.signal(signal.SIGSTOP)
+    wait_until(lambda: asked.name not in alive(other) | alive(old), "the node is missed")
+    redis = mesh.redis(other)
+    for key, value in values.items():
+        redis.set(key, value)
+    redis.delete("logout")
+    for user in range(10):
+        backend_of(other, user)
+    expected = 10, sorted(values.items())
+    asked.signal(signal.SIGCONT)
+    for node in (asked, old):
+        wait_until(lambda at=node: not meshlb(at, "backup", *file).returncode, "it makes a backup")
+        assert saved(file) == expected
+    for way in ("backup", "restore"):
+        argv = [PYTHON, "-m", "meshlb", way, *file, f"--admin=127.0.0.1:{other.admin_port}"]
+        subprocess.run(argv, cwd=old.cwd, check=True)
+    assert saved(file) == expected
+
+    def status_of(path: str) -> int:
+        url = f"http://127.0.0.1:{asked.admin_port}/v1/backup/{path}"
+        return httpx.post(url, trust_env=False, verify=False, timeout=120).status_code
+
+    for node in (other, old):
+        node.signal(signal.SIGSTOP)
+    with ThreadPoolExecutor() as threads:  # The node has not noticed anything yet.
+        assert {*threads.map(status_of, ("pins", "range", "keys"))} <= {409, 503}
+    for node in (other, old):
+        node.kill()
+    assert "minority" in run(asked, "backup", *file, status=1)
+    run(asked, "backup", *file, "--force")
+    assert saved(file) == expected
+
+
 def test_a_cluster_with_pins_of_its_own_keeps_them_and_takes_the_values(
     start_backends: StartBackends, tmp_path: Path, file: tuple[str, ...]
 ) -> None:
@@ -167,7 +227,7 @@ def test_a_cluster_with_pins_of_its_own_keeps_them_and_takes_the_values(
     assert (said["pins"], said["values"]) == ({"failed": 1}, {"copied": 1})
     assert run(new.nodes[0], "explain", "user1")["backend"] == "s1"
     assert "not an earlier backup" in run(old.nodes[0], "backup", file[2], *file[1:], status=2)
-    for path in ("", "/pins", "/keys", "/values"):
+    for path in ("", "/pins", "/range", "/keys", "/values"):
         url = f"http://127.0.0.1:{old.nodes[0].admin_port}/v1/backup{path}"
         forwarded = {"X-Forwarded-For": "192.0.2.1"}
         assert httpx.post(url, headers=forwarded, trust_env=False, timeout=60).status_code == 403
@@ -241,10 +301,10 @@ def test_pages_are_logged_but_not_each_of_them(
     mesh = start_values(size=1)
     (node,) = mesh.nodes
     client(mesh.plan.redis_port).set("a", "1")
-    run(node, "backup", *file)  # It asks for two pages of keys.
+    run(node, "backup", *file)  # It asks for two pages of values.
     run(node, "restore", *file)
     wait_until(lambda: "POST /v1/restore/values" in str(events(node)), "it is logged")
-    assert sum("POST /v1/backup/keys" in each["text"] for each in events(node)) == 1
+    assert sum("POST /v1/backup/range" in each["text"] for each in events(node)) == 1
 
 
 def test_a_cluster_without_sessions_does_not_replace_a_backup_that_has_some(

@@ -143,6 +143,7 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     api.ask("post", "/v1/backup/files", b"\x90")
     api.ask("post", "/v1/restore/pins", api.ask("post", "/v1/backup/pins"))
     api.ask("post", "/v1/backup/values", api.ask("post", "/v1/backup/keys"))
+    api.ask("post", "/v1/backup/range")
     write = backup.ValueWrite(backup.SavedValue(b"\0a", backup.pack_content("string", b"b")))
     api.ask("post", "/v1/restore/values", backup.WRITES.pack((write,)))
 

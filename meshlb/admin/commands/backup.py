@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -10,8 +11,10 @@ from meshlb.config.credential_files import digest_of
 from meshlb.config.kept_files import OF_NODE, contents_of
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
-from meshlb.errors import AdminError, NoQuorumError, StoreError
-from meshlb.model import KeySource, SessionKey
+from meshlb.errors import AdminError, StoreError
+from meshlb.model import KeySource, NodeName, SessionKey
+from meshlb.net import own_time
+from meshlb.net.callbacks import answers_of
 from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedCluster, SavedPin
 
 if TYPE_CHECKING:
@@ -20,6 +23,33 @@ if TYPE_CHECKING:
 
 CLAIMS_AT_A_TIME: Final = 128
 """The claims of clients wait behind at most so many."""
+
+COMPARISON_S_MAX: Final = 15.0
+"""How long a backup waits for the comparison with one member; a stalled one ends sooner."""
+
+POLL_S: Final = 0.01
+
+
+async def fetch_missed_pins(node: "Node") -> list[NodeName]:
+    """Compare the table with those of the other members; return those that are still needed.
+
+    A node that was cut off or suspended counts as in sync while it catches up. Two members have
+    each agreed pin, so one of several may be out of reach.
+    """
+    mesh, began_at = node.mesh, node.mesh.clock.now()
+    repair, late = mesh.pins.repair, list[NodeName]()
+    peers = [it for it in mesh.proxies()[1:] if it.is_live and it.synced and not it.has_resigned]
+    for peer in (it.name for it in peers):
+        with own_time.move_on_after(COMPARISON_S_MAX):
+            while repair.is_linked(peer) and not repair.has_just_compared(peer, since=began_at):
+                repair.compare(peer, mesh.clock.now())
+                mesh.pins.wake()
+                await trio.sleep(POLL_S)
+        if not repair.has_just_compared(peer, since=began_at):
+            late.append(peer)
+        if len(late) == min(2, len(peers)):
+            return late
+    return []
 
 
 def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:
@@ -131,23 +161,15 @@ async def claim_pins(node: "Node", proposals: Sequence[Proposal]) -> int:
     Raises:
         AdminError: a strict cluster does not agree; some pins may have been made.
     """
-    table, waiting, made, refusal = node.mesh.table, iter(proposals), 0, ""
-
-    async def claim_next() -> None:
-        nonlocal made, refusal
-        try:
-            for proposal in waiting:
-                if not table.supersedes(proposal.key, 0):
-                    pin = await table.claim(proposal)
-                    made += pin.backend == proposal.backend
-        except NoQuorumError as error:
-            refusal = str(error)
-
-    async with trio.open_nursery() as nursery:
-        for _ in range(min(CLAIMS_AT_A_TIME, len(proposals))):
-            nursery.start_soon(claim_next)
-    if refusal:
-        raise AdminError(503, "not_ready", refusal)
+    table, made = node.mesh.table, 0
+    for start in range(0, len(proposals), CLAIMS_AT_A_TIME):
+        batch = proposals[start : start + CLAIMS_AT_A_TIME]
+        batch = [each for each in batch if not table.supersedes(each.key, 0)]
+        pins = await answers_of([partial(table.claim_soon, each) for each in batch])
+        for proposal, pin in zip(batch, pins, strict=True):
+            if isinstance(pin, Exception):
+                raise AdminError(503, "not_ready", str(pin))
+            made += pin.backend == proposal.backend
     await _flush_pins(node)
     return made
 

@@ -21,6 +21,7 @@ from starlette.responses import Response
 from meshlb.admin.call import BODY_BYTES_MAX, Call
 from meshlb.admin.commands.backup import (
     adopt_hash_key,
+    fetch_missed_pins,
     files_not_in_force,
     load_pins,
     restore_pins,
@@ -30,6 +31,7 @@ from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.cluster.backends.overrides import OverrideLimitError, is_reset
+from meshlb.core.consensus.value import KEY_BYTES_MAX
 from meshlb.errors import AdminError, StoreFullError, ValuesError, WireError, too_old
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
@@ -107,7 +109,22 @@ async def _list_pins(call: Call) -> Records:
     _check_node(call)
     if 0 < len(after) < SESSION_KEY_BYTES:
         raise bad_request("the body must be empty, or the last key of the previous page")
-    return _binary(backup.PINS.pack(saved_pins(call.node, after or None)))
+    if not after and (late := await fetch_missed_pins(call.node)) and not call.flag("force"):
+        message = f"this node may lack pins of {', '.join(late)}; ask another node, or add --force"
+        raise AdminError(503, "not_ready", message)
+    return _page(call, backup.PINS.pack(saved_pins(call.node, after or None)))
+
+
+@_route("/v1/backup/range", confirm=READS, is_step=True, body="application/octet-stream")
+async def _read_range(call: Call) -> Records:
+    """Return a page of Redis keys with their values, after the key in the body."""
+    after = await call.content(KEY_BYTES_MAX)
+    with _keyspace(call) as keyspace:
+        from meshlb.redis.keys.saved_values import values_after
+
+        assert call.node.values is not None
+        values = tuple(await values_after(keyspace, call.node.values.shared.read_range, after))
+    return _page(call, backup.VALUES.pack(backup.ValuePage(values, keyspace.clock_ms())))
 
 
 @_route("/v1/backup/keys", confirm=READS, is_step=True, body="application/octet-stream")
@@ -117,7 +134,7 @@ async def _list_keys(call: Call) -> Records:
     with _keyspace(call) as keyspace:
         from meshlb.redis.keys.saved_values import keys_from  # Most nodes have no Redis clients.
 
-        return _binary(backup.KEYS.pack(tuple(await keys_from(keyspace, start))))
+        return _page(call, backup.KEYS.pack(tuple(await keys_from(keyspace, start))))
 
 
 @_route("/v1/backup/values", confirm=READS, is_step=True)
@@ -128,7 +145,7 @@ async def _read_values(call: Call) -> Records:
         from meshlb.redis.keys.saved_values import read_page
 
         values = tuple(await read_page(keyspace, keys))
-        return _binary(backup.VALUES.pack(backup.ValuePage(values, keyspace.clock_ms())))
+        return _page(call, backup.VALUES.pack(backup.ValuePage(values, keyspace.clock_ms())))
 
 
 @_route(
@@ -239,6 +256,12 @@ async def _body(call: Call, codec: PayloadCodec[T]) -> T:
         return codec.unpack(await call.content(backup.PAGE_BYTES_MAX))
     except ValueError:
         raise bad_request("the body is not a page of a backup") from None
+
+
+def _page(call: Call, content: bytes) -> Records:
+    """Return a page, unless this node has lost the majority while it waited for the others."""
+    _check_node(call)
+    return _binary(content)
 
 
 def _binary(content: bytes) -> Records:

@@ -76,6 +76,19 @@ class ClusterStore:
             yield page
             after = page[-1].key
 
+    def values(self) -> Iterator[Sequence[SavedValue]]:
+        """Yield all values in pages."""
+        after = b""
+        try:
+            while page := self._fetch("/v1/backup/range", after, backup.VALUES).values:
+                yield page
+                after = page[-1].key
+        except NodeRefusedError as error:
+            if error.code != "not_found":  # Releases up to 0.5.1 read each key separately.
+                raise
+            for keys in self.scan():
+                yield from self.read([key for key in keys if key > after])
+
     def restore_pins(self, page: bytes) -> dict[str, int]:
         """Send a page of pins, and return their number for each outcome."""
         return dict(self._post(self._client.send, "/v1/restore/pins", page))

@@ -8,7 +8,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
-from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
@@ -281,8 +280,7 @@ def _frames(
     for pins in cluster.pins():
         yield Section.PINS, records.PINS.pack(pins)
         tally.add("pins", {CopyOutcome.COPIED: len(pins)})
-    keys = cluster.scan() if cluster.status.get("values") else ()
-    for page in chain.from_iterable(map(cluster.read, keys)):
+    for page in cluster.values() if cluster.status.get("values") else ():
         values = tuple(value for value in page if value.content)
         yield Section.VALUES, records.VALUES.pack(ValuePage(values, cluster.now_ms()))
         tally.add("values", {CopyOutcome.COPIED: len(values)})

@@ -139,9 +139,19 @@ class CopyState:
         rows = self._db.execute("SELECT * FROM pending WHERE target = ?", (target,))
         return {row[0]: KeyVersion(*row[1:3]) for row in rows}
 
-    def see(self, key: bytes) -> bool:
-        """Note that the source has listed `key`; return False if it has done so before."""
-        return self._db.execute("INSERT OR IGNORE INTO seen VALUES (?)", (key,)).rowcount > 0
+    def see(self, keys: Iterable[bytes]) -> None:
+        """Note that the source has listed `keys`."""
+        self._db.executemany("INSERT OR IGNORE INTO seen VALUES (?)", zip(keys))
+
+    def seen(self) -> Iterator[list[bytes]]:
+        """Yield the listed keys in sorted pages.
+
+        In the random order of Redis, each key would rewrite a page of its own on every disk.
+        """
+        query, after = "SELECT key FROM seen WHERE key > ? ORDER BY key LIMIT ?", b""
+        while page := [key for (key,) in self._db.execute(query, (after, PAGE_KEYS))]:
+            yield page
+            after = page[-1]
 
     def unseen(self) -> Iterator[list[bytes]]:
         """Yield in pages the remembered keys that the source has not listed."""

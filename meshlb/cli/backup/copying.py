@@ -173,11 +173,9 @@ class CopyPass:
                 if not value.fault and _is_same(KeyVersion.of(value), pending[value.key]):
                     state.put(value.key, pending[value.key])
         state.commit()
-        listed = (
-            [key for key in page if state.is_chosen(key) and state.see(key)]
-            for page in self._source.scan()
-        )
-        for keys in chain(listed, state.unseen()):
+        for listed in self._source.scan():
+            state.see(filter(state.is_chosen, listed))
+        for keys in chain(state.seen(), state.unseen()):
             for page in self._read(self._source, keys):
                 with _uninterrupted():
                     self._copy(page, tally)

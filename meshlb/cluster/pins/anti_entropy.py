@@ -158,6 +158,8 @@ class RepairSchedule:
         self._alike: set[NodeName] = set()
         """Peers whose latest digest has proved that the tables are equal."""
         self._sync: dict[NodeName, LastComparison] = {}
+        self._last_own: tuple[NodeName | None, float] = None, -math.inf
+        """The peer and the start of the last complete comparison that this node has started."""
         self._postponed: dict[NodeName, BucketHashes] = {}
         """Comparisons that peers have started while this node was still receiving its table."""
         self.on_compared: Callable[[NodeName], None] = lambda peer: None
@@ -197,6 +199,14 @@ class RepairSchedule:
     def sync(self) -> dict[NodeName, LastComparison]:
         """Return the latest comparison with each linked peer, if there was one."""
         return {peer: self._sync[peer] for peer in self._peers if peer in self._sync}
+
+    def is_linked(self, peer: NodeName) -> bool:
+        """Return whether there is a stream to `peer`."""
+        return peer in self._peers
+
+    def has_just_compared(self, peer: NodeName, *, since: float) -> bool:
+        """Return whether the last comparison has fetched all that `peer` had at that time."""
+        return self._last_own[0] == peer and self._last_own[1] >= since
 
     # Time --------------------------------------------------------------------------------
 
@@ -294,6 +304,7 @@ class RepairSchedule:
     def _client_done(self, asked: OwnComparison, now: float) -> None:
         """Note that this node's table now holds all that the peer's held at the start."""
         self._unknown.discard(asked.peer)
+        self._last_own = asked.peer, asked.began_at
         keep_newest(self._sync, asked.peer, LastComparison(now, asked.differing), PEERS_MAX)
         self._vector.cover(asked.vector)
         if asked.claimed is not None:

@@ -63,6 +63,7 @@ from meshlb.core.consensus.value import (
     Change,
     Resolve,
     Value,
+    ValueRange,
     VersionedAnswer,
 )
 from meshlb.core.consensus.value import OWN_KEYS as OWN_KEYS  # Releases up to 0.3.1 have it here.
@@ -78,6 +79,7 @@ from meshlb.model import NodeName
 from meshlb.net.callbacks import answer_of
 from meshlb.net.job_thread import JobThread
 from meshlb.records import dataclass
+from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
 from meshlb.wire.values import LeaseEnd, is_past
 
 if TYPE_CHECKING:
@@ -106,6 +108,10 @@ ASK_AGAIN_S: Final = 1.0
 LACKS_POLL_S: Final = 0.05
 """How often a caller that lists keys checks whether this member has received those that it
 lacked."""
+
+RANGE_KEYS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX
+RANGE_BYTES_MAX: Final = 1024 * 1024
+"""`read_range` ends its range after so many records or bytes, because clients wait meanwhile."""
 
 RETRY_S: Final = 1.0
 """The time between two attempts to write to a disk that has failed."""
@@ -404,6 +410,33 @@ class ReplicatedValues(Machine[Effect]):
             self.machine.hurry()
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
         return self._store.live_keys(after, limit, upto, now_ms=self._time().wall_ms)
+
+    async def read_range(self, after: bytes | None) -> ValueRange:
+        """Return the next values from this member's store, after a comparison with a majority.
+
+        Any majority has a voter with the last confirmed change of a key, or with a later one. So
+        the newest record needs no further round trip, but it may be of a change under way.
+
+        Raises:
+            ValuesError: too few members answer, or this member does not have all keys.
+        """
+        upto, machine = await self.sync_keys(after, RANGE_KEYS_MAX), self.machine
+        if machine.abstains or machine.is_alone or not (machine.has_all and self.is_lasting):
+            keys = [key for key in self.keys(after, RANGE_KEYS_MAX) if upto is None or key <= upto]
+            upto = keys[-1] if len(keys) == RANGE_KEYS_MAX else upto
+            return ValueRange([(key, None) for key in keys], upto)
+        found: list[tuple[bytes, Value | None]] = []
+        size_bytes, offset_ms = 0, self.frame.offset_ms
+        stored = self._store.live_values(after, now_ms=self._time().wall_ms)
+        for count, (key, value) in enumerate(stored, 1):
+            if upto is not None and key > upto:
+                break
+            if value is not None:
+                found.append((key, moved(value, -offset_ms) if offset_ms else value))
+                size_bytes += len(value.data)
+            if count == RANGE_KEYS_MAX or size_bytes >= RANGE_BYTES_MAX:
+                return ValueRange(found, key)
+        return ValueRange(found, upto)
 
     def _refuse_if_behind(self) -> None:
         if voters := self.machine.awaited_voters:

@@ -63,6 +63,15 @@ class Record(NamedTuple):
     """
 
 
+class ValueRange(NamedTuple):
+    """The live keys of a range, in order, with every change that was confirmed before."""
+
+    values: list[tuple[bytes, Value | None]]
+    """None stands for a value that has to be read from the cluster."""
+    upto: bytes | None
+    """The last key that the range covers; None if it covers all further keys."""
+
+
 class RecordStore(Protocol):
     """The records of one member, which are on disk before any answer leaves the process."""
 

@@ -1,21 +1,27 @@
-"""Reads and writes whole keys in the form of backups, each in one step, as a command would.
+"""Reads and writes whole keys in the form of backups, each of them atomically.
 
 Must not know files, the admin API, or why a key is written.
 """
 
 import os
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, cast
 
+import msgpack
+
+from meshlb.core.consensus.value import ValueRange
 from meshlb.errors import ValuesError
-from meshlb.redis.keys.changes import DELETED_BY_NAME, CommandError, KeyOutcome
-from meshlb.redis.keys.document import Content, Document, Fields, Members, type_name
+from meshlb.net.callbacks import answers_of
+from meshlb.redis.keys.attempts import NeedsTask, decode_undivided
+from meshlb.redis.keys.changes import DELETED_BY_NAME, CommandError, KeyEdit, KeyOutcome
+from meshlb.redis.keys.document import Content, Document, Fields, Members, encode, type_name
 from meshlb.redis.keys.elements import Elements
 from meshlb.redis.keys.keyspace import DATABASES, Keyspace
 from meshlb.redis.keys.list_items import Items
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.keys.stream import FIRST_ID, LAST_ID, Entry, EntryId, EntryStream
-from meshlb.redis.turns import for_each
+from meshlb.redis.turns import TaskPace, for_each
 from meshlb.wire.backup import (
     PAGE_BYTES,
     PAGE_KEYS,
@@ -32,6 +38,13 @@ WRITES_AT_A_TIME: Final = 256
 """They share round trips and flushes, but the commands of clients wait behind them. There are fewer
 reads because their size is not known beforehand."""
 
+_END: Final = bytes([DATABASES])
+"""The keys from here on belong to the nodes themselves, or are parts of other keys."""
+
+_STORED_STRING: Final = encode(Document(b"")).data.removesuffix(msgpack.packb(b""))
+_SAVED_STRING: Final = pack_content("string", b"").removesuffix(msgpack.packb(b""))
+"""Both forms of a string differ only in these prefixes, so most sessions need no decoding."""
+
 
 async def keys_from(keyspace: Keyspace, start: bytes) -> list[bytes]:
     """Return the next keys from `start` on, each after the number of its database."""
@@ -40,6 +53,39 @@ async def keys_from(keyspace: Keyspace, start: bytes) -> list[bytes]:
         if keys := await keyspace.database(number).keys(first, limit=PAGE_KEYS):
             return [bytes([number]) + key for key in keys]
     return []
+
+
+async def values_after(
+    keyspace: Keyspace, read_range: Callable[[bytes], Awaitable[ValueRange]], after: bytes | None
+) -> list[SavedValue]:
+    """Return a page of the values after the key `after`, in order; an empty one at the end.
+
+    Only keys that are divided, claimed by a transaction or unreadable are read one by one.
+    """
+    page: list[SavedValue] = []
+    size_bytes = 0
+    while after is not None and after < _END and len(page) < PAGE_KEYS:
+        values, after = await read_range(after)
+        now_ms, pace = keyspace.clock_ms(), TaskPace()
+        saved: dict[bytes, SavedValue | None] = {}
+        for key, value in values:
+            if key >= _END:
+                break
+            if value and value.data.startswith(_STORED_STRING):
+                content = _SAVED_STRING + value.data.removeprefix(_STORED_STRING)
+                saved[key] = SavedValue(key, content, value.expires_at_ms)
+            else:
+                document = value and decode_undivided(value)
+                saved[key] = document and _saved(key, document, now_ms)
+                await pace.step()
+        if others := [key for key, each in saved.items() if each is None]:
+            saved.update((each.key, each) for each in await read_page(keyspace, others))
+        for each in saved.values():
+            if each is None or size_bytes >= PAGE_BYTES:
+                return page
+            page.append(each)
+            size_bytes += len(each.content)
+    return page
 
 
 async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValue]:
@@ -89,21 +135,52 @@ async def write_page(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[s
     Raises:
         ValuesError: the cluster takes no writes now; some may have been made.
     """
-    outcomes = [""] * len(writes)
-
-    async def write_one(number: int) -> None:
-        try:
-            outcomes[number] = await _write(keyspace, writes[number])
-        except (CommandError, ValuesError, ValueError) as error:
-            if isinstance(error, ValuesError) and error.code != "ERR":
-                raise
-            outcomes[number] = str(error)
-
-    await for_each(range(len(writes)), write_one, at_a_time=WRITES_AT_A_TIME)
+    outcomes: list[str] = []
+    for start in range(0, len(writes), WRITES_AT_A_TIME):
+        outcomes += await _write_batch(keyspace, writes[start : start + WRITES_AT_A_TIME])
     return outcomes
 
 
-async def _write(keyspace: Keyspace, write: ValueWrite) -> str:
+async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[str]:
+    """Submit all `writes` at once; only those that have to be divided get a task."""
+    outcomes, large = [""] * len(writes), []
+    steps: dict[int, tuple[Keyspace, KeyEdit]] = {}
+    refusals: list[Exception] = []
+
+    def fail(number: int, error: Exception) -> None:
+        outcomes[number] = str(error)
+        is_of_key = isinstance(error, ValuesError) and error.code == "ERR"
+        if not (is_of_key or isinstance(error, (CommandError, ValueError))):
+            refusals.append(error)
+
+    async def write_large(number: int) -> None:
+        database, step = steps[number]
+        try:
+            outcomes[number] = cast("bytes", await database.change(*step)).decode()
+        except (CommandError, ValuesError) as error:
+            fail(number, error)
+
+    for number, write in enumerate(writes):
+        try:
+            steps[number] = _database_of(keyspace, write.value.key), _edit(write)
+        except (CommandError, ValueError) as error:
+            fail(number, error)
+    answers = await answers_of([partial(database.ask, step) for database, step in steps.values()])
+    for (number, (database, step)), answer in zip(steps.items(), answers, strict=True):
+        if isinstance(answer, Exception):
+            fail(number, answer)
+        elif isinstance(answer, NeedsTask):
+            large.append(number)
+        else:
+            database.announce(step.key, answer.events)
+            outcomes[number] = cast("bytes", answer.reply).decode()
+    await for_each(large, write_large, at_a_time=WRITES_AT_A_TIME)
+    if refusals:
+        raise refusals[0]
+    return outcomes
+
+
+def _edit(write: ValueWrite) -> KeyEdit:
     value, uid = write.value, os.urandom(16)
     unpacked = unpack_content(value.content) if value.content else None
 
@@ -116,9 +193,7 @@ async def _write(keyspace: Keyspace, write: ValueWrite) -> str:
         new = Document(_content(*unpacked, uid, now_ms), min(value.expires_at_ms, 2**63 - 1))
         return KeyOutcome(new, outcome.encode(), ("restore",))
 
-    reply = await _database_of(keyspace, value.key).change(value.key[1:], put)
-    assert isinstance(reply, bytes)
-    return reply.decode()
+    return KeyEdit(value.key[1:], put)
 
 
 def _database_of(keyspace: Keyspace, key: bytes) -> Keyspace:

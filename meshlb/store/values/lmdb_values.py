@@ -501,6 +501,17 @@ class LmdbValues:
         live = (key for key, row in rows if _is_live(row, now_ms))
         return list(islice(live, limit))
 
+    def live_values(
+        self, after: bytes | None, *, now_ms: int
+    ) -> Iterator[tuple[bytes, Value | None]]:
+        """Yield all keys above `after` with their live values, if any; nothing is cached."""
+        try:
+            for key, row in self._after(after):
+                value = self._value(key, row) if isinstance(row, bytes) else row.value
+                yield key, None if value is None or is_past(value.expires_at_ms, now_ms) else value
+        except _DAMAGE as error:
+            raise self._damaged() from error
+
     def _after(self, start: bytes | None) -> Iterator[tuple[bytes, Record | bytes]]:
         """Yield the keys above `start` in order, with their records; those from disk are packed."""
         unwritten, in_order = self._unwritten, self._unwritten_keys
@@ -731,23 +742,25 @@ class LmdbValues:
 
     def _unpack(self, key: bytes, packed: bytes) -> Record:
         try:
-            form, expires_at_ms, _, ballots_bytes = _HEAD.unpack_from(packed)
+            _, _, _, ballots_bytes = _HEAD.unpack_from(packed)
             end = _HEAD.size + ballots_bytes
             promised, accepted, earlier = msgpack.unpackb(packed[_HEAD.size : end])
-            value = None
-            if form != ValueEncoding.NONE:
-                data = self._key.decrypt(packed[end:], packed[:end] + key)
-                value = Value(
-                    zlib.decompress(data) if form == ValueEncoding.DEFLATED else data, expires_at_ms
-                )
             return Record(
                 Ballot(*promised),
                 Ballot(*accepted),
-                value,
+                self._value(key, packed),
                 tuple(Ballot(*each) for each in earlier),
             )
         except _DAMAGE as error:
             raise self._damaged() from error
+
+    def _value(self, key: bytes, packed: bytes) -> Value | None:
+        form, expires_at_ms, _, ballots_bytes = _HEAD.unpack_from(packed)
+        if form == _NONE:
+            return None
+        end = _HEAD.size + ballots_bytes
+        data = self._key.decrypt(packed[end:], packed[:end] + key)
+        return Value(data if form == _PLAIN else zlib.decompress(data), expires_at_ms)
 
     def _record(self, key: bytes, row: Record | bytes) -> Record:
         return self._unpack(key, row) if isinstance(row, bytes) else row
