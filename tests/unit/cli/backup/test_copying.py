@@ -144,3 +144,11 @@ def test_a_state_file_is_private_and_for_one_copy_at_a_time(tmp_path: Path) -> N
         path.chmod(0o644)
     with pytest.raises(CommandUsageError, match="mode 600"):
         CopyState(path, None)
+
+
+def test_keys_are_written_in_their_order_whatever_that_of_the_source_is(tmp_path: Path) -> None:
+    old, new = ManyKeys("old"), ManyKeys("new")
+    old.contents = {b"\0%d" % number: b"value" for number in range(1_100)}
+    with closing(CopyState(tmp_path / "state", None)) as state:
+        CopyPass(old, new, state, lambda: 1).run(Tally())
+    assert [*new.contents] == sorted(old.contents)
