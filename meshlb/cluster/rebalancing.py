@@ -5,7 +5,7 @@ an order for each. A node closes connections only on such an order, so nothing g
 leader. Every node has the progress, so any node can show or stop the rebalance.
 
 Owns the messages, which nodes take part, and which one leads automatic rebalances. Must not know
-how many to close (`core.rebalancing`), nor the proxy.
+how many to close (`core.load.rebalancing`), nor the proxy.
 
 Spec: protocol/spec/broadcast.md, B25 to B28, B90 and B91.
 """
@@ -20,7 +20,7 @@ import trio
 from meshlb.cluster.asking import Survey, Waiter
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema.cluster import RebalanceSettings
-from meshlb.core.rebalancing import (
+from meshlb.core.load.rebalancing import (
     NOUNS,
     RATE_MAX,
     STEP_S,

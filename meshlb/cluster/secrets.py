@@ -34,7 +34,7 @@ import structlog
 
 from meshlb.bounded import keep_newest
 from meshlb.config.secrets_file import Theft, theft_in, update
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.membership import Membership
 from meshlb.errors import AdminError, KeyCommandError, StoreError
 from meshlb.model import ClusterSecret, HashKey, KeyId, NodeName

@@ -27,7 +27,7 @@ from meshlb.config.credential_files import (
 from meshlb.config.faults.origins import with_file
 from meshlb.config.schema import ClusterSettings, Settings
 from meshlb.config.values.log_destinations import looks_foreign
-from meshlb.core.destinations import ANY
+from meshlb.core.access.destinations import ANY
 from meshlb.core.protocols.tls.certificate_patterns import (
     expected_of_expression,
     expected_of_pattern,

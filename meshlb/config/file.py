@@ -15,7 +15,7 @@ from meshlb.config.includes import document_of, read_shared, shared_patterns
 from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.config.table_digests import table_digests
-from meshlb.core.common_file import digest_of
+from meshlb.core.configuration.common_file import digest_of
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import is_trusted, open_to_read
 

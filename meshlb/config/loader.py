@@ -22,8 +22,8 @@ from meshlb.config.own_file import OwnFile, keep_common_seeds, lay_over
 from meshlb.config.schema import Inclusion, Settings
 from meshlb.config.values.include_patterns import matches, patterns_in
 from meshlb.config.values.kinds import SECRET
-from meshlb.core.common_file import FILE_BYTES_MAX
-from meshlb.core.password_hashes import fault_of
+from meshlb.core.access.password_hashes import fault_of
+from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.text.saved_files import text_of
@@ -284,7 +284,7 @@ def read_secrets(path: Path) -> list[bytes]:
 
 
 def read_users(path: Path) -> dict[str, bytes]:
-    """Return the hash of each user in a file in `htpasswd` format; see `core.password_hashes`.
+    """Return the hash of each user in a file in `htpasswd` format; see `password_hashes`.
 
     As with Apache and nginx, the first line of a user applies: so a new line above the old one
     changes a password, or blocks a user (`NAME:!`). The result omits blocked users.

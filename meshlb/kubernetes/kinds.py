@@ -12,7 +12,7 @@ from functools import cache
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from meshlb.core import password_hashes
+from meshlb.core.access import password_hashes
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.terminating_pods import is_terminating, serves
 from meshlb.records import dataclass

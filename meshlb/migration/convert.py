@@ -11,7 +11,7 @@ from pathlib import Path, PurePath
 from typing import Final
 
 from meshlb.config.loader import parse
-from meshlb.core.common_file import FILE_BYTES_MAX
+from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.foreign_config import keepalived, toml_text
 from meshlb.foreign_config.draft import Draft

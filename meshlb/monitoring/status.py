@@ -13,7 +13,7 @@ import trio
 
 from meshlb import __version__
 from meshlb.cluster.membership.member_changes import cost_of_leaving, why_minority
-from meshlb.core.acme_schedule import SECOND_MS, Issuance, next_order_ms
+from meshlb.core.configuration.acme_schedule import SECOND_MS, Issuance, next_order_ms
 from meshlb.core.membership.members import Member
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.pool_states import PoolStates

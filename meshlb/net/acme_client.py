@@ -2,7 +2,7 @@
 
 Owns the requests to the authority, the meaning of its responses, and which of its errors end an
 order. Certbot's library signs the requests and keeps the nonces. Every call blocks, so it
-belongs in a thread. Must not know when certificates are ordered (`core.acme_schedule`), nor the
+belongs in a thread. Must not know when certificates are ordered (`acme_schedule`), nor the
 sequence of the calls and the responses to the authority's challenges (`node.acme.orders`).
 
 Loads some forty modules: import it only where it is first needed.

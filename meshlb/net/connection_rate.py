@@ -1,6 +1,6 @@
 """Tells clients apart by their address, and limits the rate at which each opens connections.
 
-`core.rate_limits` counts; `proxy.filters.rate_limit` limits requests. Must not know protocols.
+`core.load.rate_limits` counts; `proxy.filters.rate_limit` limits requests. Must not know protocols.
 """
 
 import socket
@@ -10,8 +10,8 @@ from typing import Final
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.listener import ConnectionLimitSettings
+from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.forwarded import parse_address
-from meshlb.core.rate_limits import KEY_BYTES_MAX, Limit, LimitPlan, Limits
 
 _MAPPED: Final = bytes(10) + b"\xff\xff"
 """The prefix of IPv6 addresses that stand for an IPv4 address."""

@@ -17,7 +17,7 @@ from meshlb import __version__
 from meshlb.config.certificates.loading import trusting
 from meshlb.config.loader import read_content
 from meshlb.config.schema.webhook import RECEIVER, URL, WebhookSettings
-from meshlb.core.webhook_outbox import PostFailure
+from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
 
 TIMEOUT_S: Final = 5.0

@@ -1,7 +1,7 @@
 """Cluster-wide request limits: the counts that nodes exchange, and each partition's share.
 
 Owns how much of each limit this node's side of a partition may use. Must not know how requests are
-counted: that is the subject of `core.rate_limits`.
+counted: that is the subject of `core.load.rate_limits`.
 
 A silent member may still be running where this node cannot reach it, and admit clients there. So
 each side of a partition uses only its share of the limits, as soon as a member is late with an
@@ -18,9 +18,9 @@ from typing import Final
 import trio
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.core import rate_limits
 from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.fitness.checks import Duty
+from meshlb.core.load import rate_limits
 from meshlb.core.membership.members import Member
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.net import alarms

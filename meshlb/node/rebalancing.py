@@ -4,7 +4,7 @@ Owns which part of the node has each kind. Must not know how many are closed, no
 """
 
 from meshlb.cluster.rebalancing import KindCounts
-from meshlb.core.rebalancing import ConnectionKind
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
 from meshlb.tunnel.surplus_closing import tunnel_kinds

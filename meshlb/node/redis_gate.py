@@ -6,8 +6,8 @@ They are in `proxy`, which `redis` may not import. Must not know connections or 
 import trio
 
 from meshlb.config import PubsubSettings
-from meshlb.core.connection_line import ConnectionLine
-from meshlb.core.rate_limits import Limits
+from meshlb.core.load.rate_limits import Limits
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.connection_rate import connection_limit_at, key_of_address
 from meshlb.outcomes import REDIS_PORT
 from meshlb.proxy.logs.access_log import AccessLogs

@@ -17,11 +17,11 @@ import structlog
 import trio
 
 from meshlb.config.schema import Settings
-from meshlb.core.acme_schedule import IssuedCertificates
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.rebalancing import ConnectionKind
+from meshlb.core.configuration.acme_schedule import IssuedCertificates
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
 from meshlb.monitoring.views import WorkerView

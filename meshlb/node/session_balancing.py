@@ -17,8 +17,8 @@ from typing import Final
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.stick_table import OnClaimed
-from meshlb.core.balancing import least_loaded
 from meshlb.core.pins.pin import ANY_BACKEND, NO_BACKEND, Pin, Proposal
+from meshlb.core.upstream.balancing import least_loaded
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.records import dataclass

@@ -34,10 +34,10 @@ from meshlb.config import Settings
 from meshlb.config.environment_file import follow_admin
 from meshlb.config.file import ConfigFile
 from meshlb.config.schema.cluster import RebalanceSettings
+from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.core.consensus.value import NO_VOTERS
 from meshlb.core.fitness.checks import Duty
-from meshlb.core.keyring import first_hash_key
-from meshlb.core.outages import OutageDetector
+from meshlb.core.monitoring.outages import OutageDetector
 from meshlb.errors import ConfigError, UpgradeError
 from meshlb.logs.recent_events import recent
 from meshlb.model import Address, BackendName, BackendState, HashKey, MemberState, PoolName

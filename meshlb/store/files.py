@@ -5,7 +5,7 @@ overrides of operators and the members belong to one cluster. Their files begin 
 because a node that moves to another cluster must not take them along; if it moves back, it uses
 them again. A node without a cluster has a secret of its own, `cookie.secret`.
 
-Must not know what the contents mean: `meshlb.core.keyring` merges secrets, and
+Must not know what the contents mean: `meshlb.core.configuration.keyring` merges secrets, and
 `meshlb.cluster.backends.overrides` decides which of two overrides is in force.
 """
 

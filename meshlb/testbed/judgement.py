@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Any, Final
 
-from meshlb.core.comparison import is_worse_status
+from meshlb.core.monitoring.comparison import is_worse_status
 from meshlb.records import dataclass
 
 CHANGES_MAX: Final = 100

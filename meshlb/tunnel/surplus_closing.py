@@ -1,7 +1,7 @@
 """Closes some tunnels of a process, so that their clients reconnect and spread over the nodes.
 
 Owns which tunnels are closed, and the pace within one order. Must not know how many the node has
-too many (`core.rebalancing`), nor how a WebSocket is closed (`websocket_closing`).
+too many (`core.load.rebalancing`), nor how a WebSocket is closed (`websocket_closing`).
 
 The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
 stays if its backend no longer serves its sessions, because the client would lose its session.
@@ -19,8 +19,8 @@ from typing import Final
 import trio
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.protocols.http.websocket import CloseCode
-from meshlb.core.rebalancing import ConnectionKind
 from meshlb.net.deadlines import end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import silent_s, stalled_s

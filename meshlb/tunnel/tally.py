@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
-from meshlb.core.connection_line import ConnectionLine, EndedBy, OpeningRequest
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.errors import Cause
 from meshlb.tunnel.opening import BACKEND_ENDED, BACKEND_RESET, CLIENT_ENDED, CLIENT_RESET
 

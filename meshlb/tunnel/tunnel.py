@@ -27,7 +27,7 @@ import socket
 from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
-from meshlb.core.connection_line import EndedBy
+from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.errors import Cause
 from meshlb.model import SessionKey
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor, end_failed

@@ -18,7 +18,7 @@ from typing import Final
 
 import trio
 
-from meshlb.core.connection_line import EndedBy
+from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.core.protocols.http.websocket import MASK_BYTES, CloseCode, close_frame
 from meshlb.core.protocols.http.websocket_frames import FrameSearch
 from meshlb.tunnel.registry import Tunnels

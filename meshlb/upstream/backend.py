@@ -14,7 +14,7 @@ A host name may have several addresses, for instance that of a service with repl
 is an `Endpoint`, with its own health and idle connections; together they are the backend that pins
 and operators refer to.
 
-Satisfies `meshlb.core.balancing.Candidate`.
+Satisfies `meshlb.core.upstream.balancing.Candidate`.
 """
 
 import enum
@@ -25,8 +25,8 @@ from typing import Final, NamedTuple, Protocol
 
 from meshlb.config.schema import BackendHealthSettings, BackendSettings
 from meshlb.core.affinity.address_pins import code_of
+from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
-from meshlb.core.rate_limits import LimitSharing
 from meshlb.model import Address, BackendName, BackendState, PoolName
 from meshlb.net.dns.host_names import ResolvedAddress, SocketAddress, UnixSocketAddress
 from meshlb.net.reactor import Reactor

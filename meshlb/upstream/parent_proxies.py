@@ -15,7 +15,7 @@ import trio
 from meshlb.config.loader import read_credentials
 from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.listener import ParentSettings
-from meshlb.core.destinations import AllowList
+from meshlb.core.access.destinations import AllowList
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.errors import UpstreamError
 from meshlb.model import Address

@@ -19,8 +19,8 @@ from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.old_proxy import OldCookie, OldHash, OldServer
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.core.balancing import HASHED_MAX, FindPlace, Policy, policy_named
-from meshlb.core.rate_limits import LimitSharing
+from meshlb.core.load.rate_limits import LimitSharing
+from meshlb.core.upstream.balancing import HASHED_MAX, FindPlace, Policy, policy_named
 from meshlb.counters import QueueCounters
 from meshlb.model import BackendName, BackendState, KeySource, PoolName
 from meshlb.net.tls.to_backends import ClientTls

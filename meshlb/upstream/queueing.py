@@ -31,7 +31,7 @@ from typing import Final, Protocol
 
 import trio
 
-from meshlb.core.rate_limits import LimitSharing
+from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.counters import QueueCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName

@@ -1,7 +1,8 @@
 """Slow start: the share of a backend grows for a while after it has begun to take new sessions.
 
 Owns this node's observations of its backends, and keeps their warmth up to date by the rule in
-`core.slow_start`. Must not know how other nodes report theirs, nor how workers learn the result.
+`core.upstream.slow_start`. Must not know how other nodes report theirs, nor how workers learn
+the result.
 
 A node that starts joins a slow start where the others are, and takes all other backends for warm. A
 backend also stays warm if only one node had lost it.
@@ -14,7 +15,7 @@ from typing import Any, Final
 
 import trio
 
-from meshlb.core.slow_start import Observation, warmth_at
+from meshlb.core.upstream.slow_start import Observation, warmth_at
 from meshlb.model import Address, BackendId, PoolName
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Among, Pool, pools_among

@@ -8,7 +8,7 @@ from typing import assert_never
 
 import trio
 
-from meshlb.core.rebalancing import ConnectionKind
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.errors import HandOverError
 from meshlb.net.fd_passing import ParcelService
 from meshlb.proxy.data_plane import address_draining

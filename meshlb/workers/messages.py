@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple, get_args
 
 import msgpack
 
-from meshlb.core.acme_schedule import IssuedCertificates
 from meshlb.core.affinity.samples import SessionSample
 from meshlb.core.affinity.split import SplitOverride
+from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import WireError, WorkerError
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
@@ -320,9 +320,9 @@ class Admitted(NamedTuple):
     """The requests that a process has admitted; sent by both the member and its workers."""
 
     payload: Payload
-    """See `meshlb.core.rate_limits.Limits.news`."""
+    """See `meshlb.core.load.rate_limits.Limits.news`."""
     is_total: bool = False
-    """See `meshlb.core.rate_limits.Limits.receive`."""
+    """See `meshlb.core.load.rate_limits.Limits.receive`."""
 
 
 class CounterReport(NamedTuple):

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from meshlb.core.affinity.session_key import hash_key
-from meshlb.core.keyring import first_hash_key
+from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.model import ClusterSecret, KeySource, PoolName
 from meshlb.store.pins.reading import PinReader
 from tests.bench.frame import counts, mesh_of_three, origins, print_table

@@ -10,7 +10,7 @@ from prometheus_client.core import Metric
 
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.cluster.values.replicated_values import ValuesCounters, ValuesRoom
-from meshlb.core.acme_schedule import Issuance
+from meshlb.core.configuration.acme_schedule import Issuance
 from meshlb.core.fitness.checks import Duty
 from meshlb.core.pins.slots import ClaimCounters
 from meshlb.counters import (

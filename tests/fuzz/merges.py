@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.members import View
 from meshlb.model import (
     BackendName,

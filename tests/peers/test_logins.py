@@ -20,7 +20,7 @@ from tests.peers.harness.backends import python_backend, require
 from tests.peers.harness.http import Response, fetch
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Tables, code, put
-from tests.unit.core.test_password_hashes import PASSWORD, WRITTEN
+from tests.unit.core.access.test_password_hashes import PASSWORD, WRITTEN
 
 NGINX = """
 server {{

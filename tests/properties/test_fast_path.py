@@ -6,9 +6,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from meshlb.core.expressions import path_expression_of
+from meshlb.core.load.rate_limits import Limits
 from meshlb.core.protocols.http.path_patterns import pieces_of, starred
 from meshlb.core.protocols.http.paths import compared_path
-from meshlb.core.rate_limits import Limits
 from meshlb.native import is_compiled
 from meshlb.proxy.plans.facts import Fact, Piece
 from meshlb.proxy.route_parts.place import RoutePlace

@@ -5,7 +5,7 @@ from functools import reduce
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.wire.messages import KeyringState
 from meshlb.wire.seal import key_id_of

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.model import (
     BackendName,
     BackendState,

@@ -3,7 +3,7 @@
 import random
 from collections.abc import Collection, Sequence
 
-from meshlb.core.rate_limits import TELL_EVERY_S, Limits
+from meshlb.core.load.rate_limits import TELL_EVERY_S, Limits
 
 STEP_S = 0.002
 

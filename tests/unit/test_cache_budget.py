@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.bounded import BRIEF_S, BriefCache, Memo, RecentCache
 from meshlb.cache_budget import GRANT_BYTES, budget
-from meshlb.core.rate_limits import Limits
+from meshlb.core.load.rate_limits import Limits
 from meshlb.proxy.decision_cache.decisions import Remembered
 from meshlb.redis.keys.parts import RANKED_S, PartCache
 from tests.memory import expire_caches

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.core.rate_limits import Bucket
+from meshlb.core.load.rate_limits import Bucket
 from meshlb.model import BackendName
 from meshlb.native import c_struct, check_struct, check_type, is_compiled
 from meshlb.proxy.logs.request_counts import Latest
@@ -71,7 +71,7 @@ def test_the_fast_path_is_not_imported_after_a_type_has_changed(tmp_path: Path) 
     shutil.copytree(PACKAGE, tmp_path / "meshlb", ignore=shutil.ignore_patterns("*.pyc.*"))
     for name, line, error in (
         ("net/stream.py", "fd: int", "ReactorStream.fd to be int"),
-        ("core/rate_limits.py", "level: float", "Bucket.level to be float"),
+        ("core/load/rate_limits.py", "level: float", "Bucket.level to be float"),
     ):
         source, changed = (PACKAGE / name).read_text(), tmp_path / "meshlb" / name
         changed.write_text(source.replace(f"    {line}\n", f"    {line} | None\n"))
@@ -101,7 +101,7 @@ def test_the_structs_are_found_after_an_installation_has_removed_their_file(tmp_
 @compiled
 def test_importing_a_struct_leaves_a_forked_node_the_choice_of_plain_python() -> None:
     """Otherwise both twins would be compiled, and could never differ."""
-    code = "import os, meshlb.core.rate_limits; os.environ['MESHLB_NATIVE'] = '0'"
+    code = "import os, meshlb.core.load.rate_limits; os.environ['MESHLB_NATIVE'] = '0'"
     code += "; assert not meshlb.native.is_compiled()"
     subprocess.run([sys.executable, "-c", code], check=True)
 

@@ -22,8 +22,8 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.version_pins import FIRST_TTL_S, version_name
-from meshlb.core.balancing import score, shares_of
 from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal, proposal_from_pin, touch_interval_s
+from meshlb.core.upstream.balancing import score, shares_of
 from meshlb.errors import AdminError, NoQuorumError
 from meshlb.model import (
     POSITIONS,

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from meshlb.core.destinations import destination_of
-from meshlb.core.networks import Networks
+from meshlb.core.access.destinations import destination_of
+from meshlb.core.access.networks import Networks
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.core.protocols.http.forwarded import as_ip, unmapped
 from meshlb.errors import DownstreamError

@@ -26,7 +26,7 @@ from meshlb.config.common_files import needed_by, own_keys, place_of, redis_keys
 from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import cluster_label

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from meshlb.cluster.rebalancing import RebalanceError, RebalanceProgress, Rebalancer
-from meshlb.core.rebalancing import ConnectionKind, surplus_of
+from meshlb.core.load.rebalancing import ConnectionKind, surplus_of
 from meshlb.errors import AdminError
 from meshlb.model import NodeName
 from meshlb.monitoring.views import RebalanceNodeView, RebalanceView

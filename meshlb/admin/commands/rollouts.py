@@ -14,7 +14,7 @@ from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.backends.results import ResultsSurvey
 from meshlb.cluster.backends.survey import SILENT, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.comparison import Tally, tally_of
+from meshlb.core.monitoring.comparison import Tally, tally_of
 from meshlb.counters import WorkerCounters
 from meshlb.errors import AdminError, too_old
 from meshlb.model import NodeName, PoolName

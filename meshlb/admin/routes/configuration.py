@@ -9,7 +9,7 @@ from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, Parameter, route
-from meshlb.core.common_file import FILE_BYTES_MAX
+from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
 from meshlb.monitoring.views import (
     PushPreviewView,

@@ -6,7 +6,7 @@ from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
-from meshlb.core.rebalancing import RATE_MAX, ConnectionKind
+from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.monitoring.views import (
     RebalanceView,
 )

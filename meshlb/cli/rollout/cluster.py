@@ -11,7 +11,7 @@ from meshlb.cli.client import AdminClient, backend_path, in_path
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import ABSENCE_S_MAX, PROBE_TIMEOUT_S
-from meshlb.core.comparison import Tally
+from meshlb.core.monitoring.comparison import Tally
 from meshlb.monitoring.findings.earlier_releases import with_facts
 
 POLL_S: Final = 0.25

@@ -13,7 +13,7 @@ from meshlb.cli.rollout.rolling import RollingDeployment
 from meshlb.cli.rollout.scripts import Scripts
 from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.cli.rollout.watch import ReleaseWatch
-from meshlb.core.comparison import Thresholds
+from meshlb.core.monitoring.comparison import Thresholds
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 
 

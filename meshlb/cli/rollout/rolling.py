@@ -20,7 +20,7 @@ from meshlb.cli.rollout.report import (
 from meshlb.cli.rollout.scripts import Scripts
 from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
-from meshlb.core.comparison import Comparison, Tally, handicap_of, summed
+from meshlb.core.monitoring.comparison import Comparison, Tally, handicap_of, summed
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 
 TRIAL_STEP: Final = 0.1

@@ -18,7 +18,7 @@ from meshlb.cli.rollout.report import (
     ScarceTrafficError,
 )
 from meshlb.cli.steer.backend_waiting import BackendKey
-from meshlb.core.comparison import Comparison, Tally, Thresholds, compare, summed
+from meshlb.core.monitoring.comparison import Comparison, Tally, Thresholds, compare, summed
 from meshlb.outcomes import SILENT_S
 
 PAUSE_S_MAX: Final = 2.0

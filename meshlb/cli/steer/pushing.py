@@ -26,7 +26,7 @@ from meshlb.cli.exit_codes import (
 from meshlb.cli.options import admin_options
 from meshlb.cli.setup.node_files import letting_node_read
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
-from meshlb.core.common_file import FILE_BYTES_MAX
+from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
 
 PUSH_S_MAX: Final = 130.0

@@ -13,7 +13,14 @@ from meshlb.cli import console, plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.options import admin_options
-from meshlb.core.rebalancing import NOUNS, RATE_MAX, STEP_S, TOLERANCE, ConnectionKind, surplus_of
+from meshlb.core.load.rebalancing import (
+    NOUNS,
+    RATE_MAX,
+    STEP_S,
+    TOLERANCE,
+    ConnectionKind,
+    surplus_of,
+)
 
 PATH: Final = "/v1/rebalance"
 

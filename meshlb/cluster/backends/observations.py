@@ -1,7 +1,7 @@
 """Exchanges since when backends have served, so that a slow start is alike on all nodes.
 
 Owns the latest observations of each member with a stream, and those that this node has sent. Must
-not know pools, nor what follows from the observations: see `core.slow_start`.
+not know pools, nor what follows from the observations: see `core.upstream.slow_start`.
 
 Spec: protocol/spec/broadcast.md, B29.
 """
@@ -13,7 +13,7 @@ import trio
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
-from meshlb.core.slow_start import Observation
+from meshlb.core.upstream.slow_start import Observation
 from meshlb.model import BackendId, BackendName, NodeName, PoolName
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic

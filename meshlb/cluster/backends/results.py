@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from meshlb.cluster.asking import Survey
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.comparison import Tally
+from meshlb.core.monitoring.comparison import Tally
 from meshlb.model import NodeName, PoolName
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic

@@ -28,7 +28,7 @@ from meshlb.config.certificates.loading import (
     read_certificates,
     read_key,
 )
-from meshlb.core.acme_schedule import CertificatePair
+from meshlb.core.configuration.acme_schedule import CertificatePair
 
 CA_NAME: Final = "meshlb CA"
 

@@ -19,8 +19,8 @@ from meshlb.config.values.kinds import (
     ip_port,
     whole,
 )
+from meshlb.core.load.rebalancing import RATE_MAX
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
-from meshlb.core.rebalancing import RATE_MAX
 from meshlb.model import Address
 
 

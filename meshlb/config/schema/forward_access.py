@@ -15,7 +15,7 @@ from meshlb.config.values.kinds import (
     public_text,
     whole,
 )
-from meshlb.core.destinations import AllowedDestination
+from meshlb.core.access.destinations import AllowedDestination
 from meshlb.core.expressions import expression_of
 
 _USER: Final = public_text(r"[^:\x00-\x1f\x7f]{1,255}", "a name from `users_file`, or `*`")

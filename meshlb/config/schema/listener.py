@@ -36,7 +36,7 @@ from meshlb.config.values.kinds import (
 )
 from meshlb.config.values.log_destinations import LOG_DESTINATION, LogDestination
 from meshlb.config.values.pool_weights import POOL_WEIGHTS, PoolWeights
-from meshlb.core.destinations import AllowedDestination
+from meshlb.core.access.destinations import AllowedDestination
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import Address, PoolName
 

@@ -20,9 +20,9 @@ from pydantic import GetCoreSchemaHandler, WrapValidator
 from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
 from meshlb.bounded import keep_newest
-from meshlb.core.destinations import AllowedDestination
+from meshlb.core.access.destinations import AllowedDestination
+from meshlb.core.access.networks import Networks, network_text
 from meshlb.core.expressions import ExpressionError, expression_of
-from meshlb.core.networks import Networks, network_text
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, OF_CERTIFICATE, names_certificate
 from meshlb.core.protocols.tls.client_identity import MATCHED

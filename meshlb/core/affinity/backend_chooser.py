@@ -36,7 +36,6 @@ from meshlb.core.affinity.session_key import (
 from meshlb.core.affinity.sessions import FoundSession, SessionFinder, is_over
 from meshlb.core.affinity.table import StickTable, moves_of, place_of_moves
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by
-from meshlb.core.balancing import MultiProbe, Policy, Rendezvous, Routable, policy_named, score
 from meshlb.core.pins.pin import (
     ANY_BACKEND,
     ANY_IF_UNPINNED,
@@ -49,6 +48,14 @@ from meshlb.core.pins.pin import (
 )
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
+from meshlb.core.upstream.balancing import (
+    MultiProbe,
+    Policy,
+    Rendezvous,
+    Routable,
+    policy_named,
+    score,
+)
 from meshlb.model import SESSION_KEY_BYTES, BackendName, KeySource, PoolName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Rank

@@ -22,9 +22,9 @@ from operator import xor
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from meshlb.core.balancing import Routable
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_cookie, find_further_cookies
+from meshlb.core.upstream.balancing import Routable
 from meshlb.model import BackendName
 
 B = TypeVar("B", bound=Routable)

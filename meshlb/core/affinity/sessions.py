@@ -20,10 +20,10 @@ from meshlb.core.affinity.rule_order import (
 )
 from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.core.affinity.table import StickTable, moves_of
-from meshlb.core.balancing import Routable
 from meshlb.core.pins.pin import Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
+from meshlb.core.upstream.balancing import Routable
 from meshlb.model import KeySource, PoolName, SessionKey
 from meshlb.records import dataclass
 

@@ -26,9 +26,9 @@ from meshlb.core.affinity.backend_chooser import UNKNOWN_ID_TTL_S, BackendChoose
 from meshlb.core.affinity.sessions import FoundSession, is_over
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, version_name
-from meshlb.core.balancing import FindPlace, first_place, score
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.core.upstream.balancing import FindPlace, first_place, score
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName
 
 _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2

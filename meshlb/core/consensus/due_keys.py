@@ -9,8 +9,8 @@ import math
 from collections.abc import Sized
 from typing import Final
 
+from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.consensus.value import Record
-from meshlb.core.timers import KeyTimers
 
 EXPIRIES_MAX: Final = 262_144
 """The most values whose expiry is remembered; a walk through the records finds the others."""

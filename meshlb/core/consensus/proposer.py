@@ -37,6 +37,7 @@ from dataclasses import field
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, REGISTERS, Acceptor
 from meshlb.core.consensus.ballots import ZERO, Ballots, is_at_rest, list_of, next_of
 from meshlb.core.consensus.changes import apply, came_from, has_expired
@@ -45,7 +46,6 @@ from meshlb.core.consensus.guesses import Guesses
 from meshlb.core.consensus.leases import ReadLeases
 from meshlb.core.consensus.state import NO_QUORUM, NOTHING, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Record, Value, VersionedAnswer
-from meshlb.core.timers import KeyTimers
 from meshlb.errors import MissedWritesError, NoMajorityError, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass

@@ -25,6 +25,7 @@ import enum
 import math
 from collections.abc import Collection
 
+from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.pins.events import ClaimDone
 from meshlb.core.pins.pin import (
     ClaimOutcome,
@@ -35,7 +36,6 @@ from meshlb.core.pins.pin import (
 )
 from meshlb.core.pins.replica import Fallback, Replica
 from meshlb.core.pins.slots import PATIENCE_BUSY_S, RETRY_S, LocalNode
-from meshlb.core.timers import KeyTimers
 from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import Claim, ClaimAnswer, Rank, Verdict

@@ -37,6 +37,7 @@ Spec: protocol/spec/pins.md, "Claims".
 from dataclasses import replace
 from typing import Final
 
+from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.pins.pin import (
     EPOCH_MAX,
     Pin,
@@ -58,7 +59,6 @@ from meshlb.core.pins.pin import (
 from meshlb.core.pins.replica import Fallback, Replica
 from meshlb.core.pins.slots import RETRY_S, LocalNode, PeerRun
 from meshlb.core.pins.unconfirmed import UnconfirmedPins
-from meshlb.core.timers import KeyTimers
 from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.wire.messages import (

@@ -11,7 +11,7 @@ from typing import Final
 
 import bcrypt
 
-from meshlb.core.password_hashes import BCRYPT_BYTES_MAX, fault_of
+from meshlb.core.access.password_hashes import BCRYPT_BYTES_MAX, fault_of
 from meshlb.foreign_config.draft import Draft, Options, fits, label, refusal, unique
 from meshlb.foreign_config.haproxy.syntax import VARIABLE, Line, Section
 from meshlb.foreign_config.notes import unset

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from meshlb.core.destinations import ANY, AllowedDestination
+from meshlb.core.access.destinations import ANY, AllowedDestination
 from meshlb.foreign_config.draft import Options, Row
 from meshlb.foreign_config.squid.acls import IS_ADDRESS, STRICTER, Acls, allows, by_default
 from meshlb.foreign_config.squid.request_sets import EVERYTHING, AclTest, RequestSet, matching

@@ -10,8 +10,8 @@ from ipaddress import ip_address, ip_network, summarize_address_range
 from operator import and_, or_
 from typing import Final
 
-from meshlb.core.destinations import ANY, AllowedDestination, read_ports
-from meshlb.core.networks import Networks
+from meshlb.core.access.destinations import ANY, AllowedDestination, read_ports
+from meshlb.core.access.networks import Networks
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.foreign_config.draft import fits
 from meshlb.foreign_config.source import UnreadableError

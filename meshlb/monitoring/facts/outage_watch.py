@@ -10,8 +10,8 @@ from zlib import crc32
 
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.schema import Table
-from meshlb.core.outages import Outage, TrafficScope
-from meshlb.core.served_before import RowKey, ServedBefore
+from meshlb.core.monitoring.outages import Outage, TrafficScope
+from meshlb.core.monitoring.served_before import RowKey, ServedBefore
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.recent_events import EVENTS_MAX, recent

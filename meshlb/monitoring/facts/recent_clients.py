@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.outages import OutageDetector, TrafficScope
-from meshlb.core.served_before import RowKey
+from meshlb.core.monitoring.outages import OutageDetector, TrafficScope
+from meshlb.core.monitoring.served_before import RowKey
 from meshlb.model import NodeName
 from meshlb.monitoring.facts.response_statistics import LATELY_S
 from meshlb.monitoring.rules.blame import SERVED, counts_of, is_failure

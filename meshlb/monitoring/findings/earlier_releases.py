@@ -4,7 +4,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from meshlb.core.webhook_outbox import Notice
+from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
 from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of, some
 

@@ -1,4 +1,4 @@
-"""Posts the cluster's findings and its heartbeat, as `core.webhook_outbox` decides.
+"""Posts the cluster's findings and its heartbeat, as `core.monitoring.webhook_outbox` decides.
 
 Owns what the nodes tell each other about it, and its file. Spec: protocol/spec/broadcast.md, B72.
 """
@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from meshlb.config.schema.webhook import WebhookSettings
-from meshlb.core.webhook_outbox import Notice, Outbox, PostFailure, Schedule, SenderState
+from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, Schedule, SenderState
 from meshlb.errors import AdminError
 from meshlb.model import NodeName
 from meshlb.monitoring.findings.dead_backends import summed_up

@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from meshlb.core.webhook_outbox import Course, Notice
+from meshlb.core.monitoring.webhook_outbox import Course, Notice
 from meshlb.monitoring.findings.finding import ERROR, Finding, some
 from meshlb.text.terminal import legible
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from meshlb import __version__
 from meshlb.cluster import rebalancing
-from meshlb.core.acme_schedule import SECOND_MS, next_order_ms
+from meshlb.core.configuration.acme_schedule import SECOND_MS, next_order_ms
 from meshlb.core.fitness.checks import Duty
 from meshlb.core.membership.members import Member
 from meshlb.counters import ProxyCounters, WorkerCounters

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from meshlb.core.outages import STEPS_MIN, ClientCounts, TrafficScope
-from meshlb.core.served_before import REFUSALS
+from meshlb.core.monitoring.outages import STEPS_MIN, ClientCounts, TrafficScope
+from meshlb.core.monitoring.served_before import REFUSALS
 from meshlb.outcomes import Blame, Reason, Remark
 
 SERVED: Final = Reason.SERVED.label

@@ -5,7 +5,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from meshlb.core.fitness.checks import Diagnosis
-from meshlb.core.outages import Outage, TrafficScope
+from meshlb.core.monitoring.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.views import EventView, MemberView, StatusView
 

@@ -1,13 +1,13 @@
 """Words outages as findings, and attaches their known causes.
 
-Must not know how an outage is detected; see `meshlb.core.outages`.
+Must not know how an outage is detected; see `meshlb.core.monitoring.outages`.
 """
 
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from meshlb.core.outages import EVERY_ROUTE, Outage, TrafficScope
+from meshlb.core.monitoring.outages import EVERY_ROUTE, Outage, TrafficScope
 from meshlb.monitoring.findings.finding import ERROR, NAMES_SHOWN, WARNING, Finding, Trouble, some
 from meshlb.monitoring.rules.blame import describe
 from meshlb.monitoring.rules.evidence import Evidence

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from meshlb.config.certificates.loading import issuer_of
-from meshlb.core.acme_schedule import CertificatePair
+from meshlb.core.configuration.acme_schedule import CertificatePair
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.files.memory_files import file_with
 

@@ -26,7 +26,7 @@ from meshlb.config.schema import CertificateSettings, TlsSettings
 from meshlb.config.schema.client_checks import ChecksByHost, CheckTerms, terms_of
 from meshlb.config.schema.sites import NO_SITES, Sites, deep_wildcards
 from meshlb.config.schema.tls import ClientCheckSettings
-from meshlb.core.acme_schedule import NOTHING_ISSUED, IssuedCertificates
+from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.tls.certificate_choice import (
     Candidate,

@@ -12,7 +12,7 @@ import trio
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.config import Settings
-from meshlb.core.acme_schedule import Issuance, IssuedCertificates
+from meshlb.core.configuration.acme_schedule import Issuance, IssuedCertificates
 from meshlb.wire.seal import Keyring
 
 if TYPE_CHECKING:

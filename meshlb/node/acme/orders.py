@@ -3,12 +3,12 @@
 Owns the task of each certificate: it reads and changes the shared value, takes an order through its
 steps, tells the other nodes the response to the authority's challenge, and gives the result to the
 listeners. Must not decide when a certificate is due, or which node may order it:
-`meshlb.core.acme_schedule` does. `meshlb.net.acme_client` talks to the authority, in a thread, and
+`acme_schedule` does. `meshlb.net.acme_client` talks to the authority, in a thread, and
 is imported when it is first needed.
 
 The names of a listener start out in one certificate. Names that fail get certificates of their own,
 so that each `acme` table of the configuration becomes a tree of certificates; see
-`meshlb.core.acme_schedule.shares`.
+`meshlb.core.configuration.acme_schedule.shares`.
 
 If a node stops in the middle, its order remains in the value, and the next node continues it.
 
@@ -34,8 +34,8 @@ from meshlb.config import Settings
 from meshlb.config.certificates.dns_challenge import record_name, record_text
 from meshlb.config.loader import read_token
 from meshlb.config.schema import AcmeSettings
-from meshlb.core import acme_schedule
-from meshlb.core.acme_schedule import (
+from meshlb.core.configuration import acme_schedule
+from meshlb.core.configuration.acme_schedule import (
     SECOND_MS,
     CertificatePair,
     ChallengeResponse,

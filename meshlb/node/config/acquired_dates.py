@@ -10,7 +10,7 @@ from pathlib import Path
 from meshlb.config.certificates.dates import notice
 from meshlb.config.certificates.register import ExpiringFile, Fact, files_in
 from meshlb.config.certificates.trust import Expiry
-from meshlb.core.acme_schedule import SECOND_MS
+from meshlb.core.configuration.acme_schedule import SECOND_MS
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import probe_targets

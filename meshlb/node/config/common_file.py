@@ -32,8 +32,8 @@ from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, Drafts, FileChange
 from meshlb.config.file import ConfigFile, why_not_written
 from meshlb.config.loader import load
-from meshlb.core import common_file
-from meshlb.core.common_file import AgreedFile, PushedFile
+from meshlb.core.configuration import common_file
+from meshlb.core.configuration.common_file import AgreedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread

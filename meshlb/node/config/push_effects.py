@@ -12,7 +12,7 @@ from meshlb.cluster.asking import shortened
 from meshlb.config import Settings
 from meshlb.config.drafts import FileChange, SetAside
 from meshlb.config.file import COPY, ConfigFile
-from meshlb.core.common_file import PushedFile
+from meshlb.core.configuration.common_file import PushedFile
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade.obstacles import obstacles
 from meshlb.wire.topics import Topic

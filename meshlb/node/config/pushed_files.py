@@ -18,7 +18,7 @@ from meshlb.config.credential_files import digest_of, read_history, was_replaced
 from meshlb.config.drafts import NewFile
 from meshlb.config.file import COPY, copy_of
 from meshlb.config.loader import read_content
-from meshlb.core.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import ConfigError
 
 MODE: Final = 0o640

@@ -12,7 +12,7 @@ from meshlb.config import includes, paths
 from meshlb.config.drafts import FileChange, NewFile, SetAside
 from meshlb.config.file import copy_of
 from meshlb.config.loader import read_content
-from meshlb.core.common_file import PushedFile
+from meshlb.core.configuration.common_file import PushedFile
 from meshlb.errors import ConfigError
 from meshlb.node.config.pushed_files import FORCE, MODE
 

@@ -28,8 +28,8 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config import includes, paths
 from meshlb.config.changes import WITNESS_KEEPS
 from meshlb.config.common_files import named_in
-from meshlb.core import common_file
-from meshlb.core.common_file import AgreedFile, AttachedFile, PushedFile
+from meshlb.core.configuration import common_file
+from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.model import BootId, MemberState, NodeName, StickyBy

@@ -23,8 +23,8 @@ from typing import Any, Final
 import structlog
 import trio
 
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.pins.pin import LIFETIME_S_MAX
-from meshlb.core.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
 from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey

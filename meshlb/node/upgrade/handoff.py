@@ -47,7 +47,7 @@ class NodeState(NamedTuple):
     onsets: Mapping[str, str] = MappingProxyType({})
     """When each finding was first seen; see `monitoring.findings.incidents`."""
     outages: Mapping[str, Any] | None = None
-    """The state of `core.outages.OutageDetector`."""
+    """The state of `core.monitoring.outages.OutageDetector`."""
     backends_since: Sequence[Sequence[Any]] = ()
     """The pool, name and state of each backend, and since when it has been in that state."""
     port_outcomes: Mapping[str, Mapping[str, int]] | None = None

@@ -7,7 +7,7 @@ import re
 from hashlib import sha256
 from typing import Final
 
-from meshlb.core.acme_schedule import ChallengeResponse
+from meshlb.core.configuration.acme_schedule import ChallengeResponse
 from meshlb.core.protocols.http.error_pages import TEXT
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.proxy.actions.action import Action

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.destinations import destination_of
+from meshlb.core.access.destinations import destination_of
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser

@@ -9,7 +9,7 @@ flow replaces the one that has been silent for the longest time.
 import math
 from collections.abc import Callable
 
-from meshlb.core.rate_limits import Limit
+from meshlb.core.load.rate_limits import Limit
 from meshlb.counters import ListenerCounters
 from meshlb.net.connection_rate import key_of_address
 from meshlb.net.reactor import Reactor

@@ -11,7 +11,7 @@ before it joined is no sign of that: it may have given up long ago, while this p
 import select
 from typing import Protocol
 
-from meshlb.core.adaptive_queue import LONG_S, AdaptiveQueue
+from meshlb.core.load.adaptive_queue import LONG_S, AdaptiveQueue
 from meshlb.counters import ListenerCounters
 from meshlb.net.deadlines import Abortable, end_failed
 from meshlb.net.reactor import Reactor

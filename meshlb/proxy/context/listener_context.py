@@ -13,7 +13,7 @@ import trio
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.connection_line import ConnectionLine
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.counters import ListenerCounters, ProxyCounters
 from meshlb.errors import DownstreamError

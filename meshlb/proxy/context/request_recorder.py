@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.core.connection_line import ConnectionLine, EndedBy
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import ListenerCounters, ProxyCounters
 from meshlb.errors import Cause
 from meshlb.model import PoolName

@@ -23,9 +23,9 @@ from meshlb.config.schema import (
     Settings,
 )
 from meshlb.config.schema.sites import Sites
-from meshlb.core.acme_schedule import NOTHING_ISSUED, IssuedCertificates
+from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED, IssuedCertificates
+from meshlb.core.load.rate_limits import LimitPlan, LimitSharing
 from meshlb.core.protocols.http.error_pages import ErrorPages
-from meshlb.core.rate_limits import LimitPlan, LimitSharing
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import PoolName
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp

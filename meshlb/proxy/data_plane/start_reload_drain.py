@@ -23,12 +23,12 @@ from meshlb.config.changes import SitesChange, may_be_absent
 from meshlb.config.schema import BackendSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.sites import split_key
 from meshlb.config.values.pool_weights import PoolWeights
-from meshlb.core.acme_schedule import IssuedCertificates
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.table import StickTable
+from meshlb.core.configuration.acme_schedule import IssuedCertificates
+from meshlb.core.load.rate_limits import LimitPlan, Limits
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.error_pages import ErrorPages
-from meshlb.core.rate_limits import LimitPlan, Limits
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.model import Address, BackendName, PoolName
@@ -98,7 +98,7 @@ class DataPlane:
         limits: count clients' requests for routes with a rate limit.
         splits: the overrides and turns of the routes that split their sessions.
         place: the rank of this node's first process among all processes of the cluster; see
-            `core.balancing.RoundRobin`.
+            `core.upstream.balancing.RoundRobin`.
     """
 
     def __init__(

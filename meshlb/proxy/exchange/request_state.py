@@ -17,7 +17,7 @@ from meshlb.core.affinity.cookie import without_replacing
 from meshlb.core.affinity.samples import SampledExchange
 from meshlb.core.affinity.session_key import cookies_given
 from meshlb.core.affinity.split import Split
-from meshlb.core.connection_line import ConnectionLine
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer

@@ -1,6 +1,6 @@
 """Limits the request rate of each client of a route: the option `limit`.
 
-Owns what identifies a client, which routes share a count, and the refusal. `core.rate_limits`
+Owns what identifies a client, which routes share a count, and the refusal. `core.load.rate_limits`
 counts the requests.
 """
 
@@ -13,8 +13,8 @@ from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.config.schema.route import LimitSettings
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
+from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.core.rate_limits import Limit, LimitPlan, Limits
 from meshlb.model import KeySource
 from meshlb.net.connection_rate import key_of_address, limit_id_of
 from meshlb.proxy.filters.filter import Filter, FilteredRequest, Objection

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.connection_line import ConnectionLine
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.sockets.connecting import packed_place
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.to_clients import proof_of

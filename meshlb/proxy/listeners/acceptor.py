@@ -21,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from meshlb.core.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.errors import ListenError
 from meshlb.native import c_struct
 from meshlb.net.descriptors import left_to_clients

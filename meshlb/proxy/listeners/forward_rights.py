@@ -1,6 +1,6 @@
 """Applies `access` and `allow` of a forward proxy to requests.
 
-Owns how settings and request heads become the terms of `core.forward_access`. Must not know
+Owns how settings and request heads become the terms of `core.access.forward_access`. Must not know
 connections or passwords.
 """
 
@@ -12,16 +12,16 @@ import trio
 from meshlb.bounded import Memo
 from meshlb.config.schema import ListenerSettings
 from meshlb.config.schema.forward_access import AccessConditions, AccessSettings
-from meshlb.core.destinations import ANY, AllowedDestination, AllowList, with_nat64
-from meshlb.core.expressions import expression_of
-from meshlb.core.forward_access import (
+from meshlb.core.access.destinations import ANY, AllowedDestination, AllowList, with_nat64
+from meshlb.core.access.forward_access import (
     AccessCondition,
     AccessRequest,
     AccessRule,
     Clearance,
     clearance_of,
 )
-from meshlb.core.networks import Networks
+from meshlb.core.access.networks import Networks
+from meshlb.core.expressions import expression_of
 from meshlb.core.protocols.http.forwarded import Ip, parse_address
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import DownstreamError, UpstreamError

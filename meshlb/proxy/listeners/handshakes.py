@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from meshlb.core.connection_line import EndedBy
+from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.core.protocols.proxy_protocol import (
     AddressPair,
     ProxyHeader,

@@ -12,7 +12,7 @@ import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
-from meshlb.core.connection_line import ConnectionLine, EndedBy
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, UpstreamError
 from meshlb.net.reactor import end_failed

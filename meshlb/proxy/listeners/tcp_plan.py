@@ -14,7 +14,7 @@ import trio
 
 from meshlb.bounded import cache
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.connection_line import ConnectionLine
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.model import KeySource, SessionKey
 from meshlb.native import c_struct
 from meshlb.net.sockets.connecting import packed_place

@@ -34,7 +34,7 @@ import trio
 from meshlb.config.schema.listener import TimeoutSettings
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
-from meshlb.core.connection_line import ConnectionLine, EndedBy
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, PoolName

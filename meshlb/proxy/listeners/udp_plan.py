@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 
 from meshlb.bounded import BriefCache
 from meshlb.core.affinity.backend_chooser import Decision
-from meshlb.core.connection_line import EndedBy
-from meshlb.core.rate_limits import Limit
+from meshlb.core.load.rate_limits import Limit
+from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.native import c_struct
 from meshlb.net.connection_rate import key_of_address
 from meshlb.net.deadlines import end_failed

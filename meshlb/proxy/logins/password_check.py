@@ -20,8 +20,8 @@ import trio
 
 from meshlb.bounded import keep_newest
 from meshlb.config.loader import read_users
-from meshlb.core.adaptive_queue import AdaptiveQueue
-from meshlb.core.password_hashes import is_bcrypt, match_in_steps, matches
+from meshlb.core.access.password_hashes import is_bcrypt, match_in_steps, matches
+from meshlb.core.load.adaptive_queue import AdaptiveQueue
 from meshlb.errors import UpstreamError
 from meshlb.net.scheduler import Scheduler, Stage
 

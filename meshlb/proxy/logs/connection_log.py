@@ -13,7 +13,7 @@ import time
 from typing import Any, Final
 
 from meshlb.config.schema.tracing import LogFilterSettings
-from meshlb.core.connection_line import ConnectionLine, EndedBy, OpeningRequest
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.errors import Cause
 from meshlb.outcomes import Blame, Reason
 from meshlb.proxy.logs.access_line import (

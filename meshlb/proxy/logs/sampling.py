@@ -1,7 +1,7 @@
 """Keeps a few of a listener's latest clients in its counters, with what they have asked for.
 
 Counts alone cannot tell a page that is lost from one that never existed. A sample has checksums in
-place of the path and the address. Must not know what is concluded; see `core.served_before`.
+place of the path and the address. Must not know what is concluded; see `served_before`.
 """
 
 import random

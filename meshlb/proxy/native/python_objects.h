@@ -139,8 +139,8 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(EVENT_STREAM, "core.affinity.issued_session_ids") \
     OBJECT(GO_ON, "core.protocols.http.soap") \
     OBJECT(may_issue_id, "core.affinity.issued_session_ids") \
-    OBJECT(ADMIT, "core.rate_limits") \
-    OBJECT(TAKE_BACK, "core.rate_limits") \
+    OBJECT(ADMIT, "core.load.rate_limits") \
+    OBJECT(TAKE_BACK, "core.load.rate_limits") \
     OBJECT(IDENTITY, "proxy.plans.facts") \
     OBJECT(SERVER_NAME, "proxy.plans.facts") \
     OBJECT(NO_IDENTITY, "core.protocols.tls.client_identity") \

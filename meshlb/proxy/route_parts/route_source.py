@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.affinity.split import Split
+from meshlb.core.load.rate_limits import LimitPlan, Limits
 from meshlb.core.protocols.http.error_pages import ErrorPages
-from meshlb.core.rate_limits import LimitPlan, Limits
 from meshlb.model import PoolName
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.rewriting.certificate_fields import IdentityFields

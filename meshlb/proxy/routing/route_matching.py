@@ -29,12 +29,12 @@ from typing import Final
 from meshlb.bounded import BriefCache, HostMemo
 from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
+from meshlb.core.load.rate_limits import Limit
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_path, served_path
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
-from meshlb.core.rate_limits import Limit
 from meshlb.model import PoolName
 from meshlb.native import c_struct
 from meshlb.proxy.actions.acme_challenge import token_of

@@ -24,12 +24,12 @@ from meshlb.config.schema.route import SplitHeaderSettings, UnlessSettings
 from meshlb.config.schema.sites import NO_SITES, Site, Sites
 from meshlb.config.schema.tls import SniSettings
 from meshlb.config.values.pool_weights import FixedShares, PoolWeights
-from meshlb.core.acme_schedule import ChallengeResponse
 from meshlb.core.affinity.split import Split, Splits
 from meshlb.core.affinity.table import ClosedTable
+from meshlb.core.configuration.acme_schedule import ChallengeResponse
+from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.request import SHARED_MARK
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
-from meshlb.core.rate_limits import Limit, LimitPlan, Limits
 from meshlb.counters import ListenerCounters
 from meshlb.model import PoolName
 from meshlb.net.connection_rate import connection_limit_of, limit_id_of
@@ -95,7 +95,7 @@ class ListenerPools:
 
         Args:
             pools: all configured pools.
-            challenges: the responses to ACME challenges, see `meshlb.core.acme_schedule`.
+            challenges: the responses to ACME challenges, see `acme_schedule`.
             make_own: see `MakeOwn`; None: these routes have no pool.
             limits: the limits of this process; None: the listener has limits of its own.
             admin: the settings of the admin API, which has the dashboard.

@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import trio
 
 from meshlb.bounded import cache
-from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.consensus.value import ASKER
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, ValuesError
 from meshlb.net.reactor import READ, Reactor, end_failed

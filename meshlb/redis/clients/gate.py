@@ -5,7 +5,7 @@ Must not know the rules or the log, which the node shares with its listeners.
 
 from typing import Final, Protocol
 
-from meshlb.core.connection_line import ConnectionLine
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.outcomes import Reason
 
 PROTOCOL: Final = "Redis"

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 import structlog
 import trio
 
-from meshlb.core.connection_line import ConnectionLine, EndedBy
 from meshlb.core.consensus.value import SharedValues
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import Reactor

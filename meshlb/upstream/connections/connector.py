@@ -32,7 +32,6 @@ from meshlb.core.affinity.issued_session_ids import (
 )
 from meshlb.core.affinity.session_key import NOTHING_SAID
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.balancing import FindPlace, first_place
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
@@ -43,6 +42,7 @@ from meshlb.core.protocols.proxy_protocol import (
     write_header,
     write_own_header,
 )
+from meshlb.core.upstream.balancing import FindPlace, first_place
 from meshlb.counters import ProxyCounters
 from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
@@ -125,7 +125,7 @@ class PoolContext:
         table, table_now: the stick table, and its clock in seconds.
         cookie_secrets: the first encrypts load-balancer cookies and TLS tickets, all decrypt them.
         key_secret: the key for the hash of session keys; the same on all nodes.
-        find_place: see `core.balancing.RoundRobin`.
+        find_place: see `core.upstream.balancing.RoundRobin`.
         speed_up_tls: gets each connection whose handshake is done; see `TlsChannel.records`.
     """
 

@@ -28,9 +28,9 @@ from meshlb.core.affinity.address_pins import (
 )
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.session_key import KeyRule, hash_key
-from meshlb.core.balancing import score
+from meshlb.core.load.rate_limits import Limit
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal, endpoint_key
-from meshlb.core.rate_limits import Limit
+from meshlb.core.upstream.balancing import score
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, KeySource, PoolName, SessionKey
 from meshlb.net import own_time

@@ -2,7 +2,7 @@
 
 Owns when backends are probed (`Prober`), how (`probe`), and the consequences for a backend. Must
 not know how addresses are found (`discovery.host_names`), nor how many good or bad probes it takes
-to change a backend's state (`core.rise_fall`).
+to change a backend's state (`core.upstream.rise_fall`).
 
 A probe connects as requests do and reads the response with the same parser, so it finds what a new
 client would find. Its rules:
@@ -36,7 +36,7 @@ from meshlb.config.schema import HealthSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.protocols import mysql
 from meshlb.core.protocols.proxy_protocol import AddressPair, ProxyVersion, write_own_header
-from meshlb.core.rise_fall import Health
+from meshlb.core.upstream.rise_fall import Health
 from meshlb.errors import UpstreamError
 from meshlb.model import Address, BackendState, PoolName, UnixAddress
 from meshlb.net import own_time

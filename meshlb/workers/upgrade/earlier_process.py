@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from meshlb import __version__
-from meshlb.core.rebalancing import ConnectionKind
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, growth
 from meshlb.net.fd_passing import Parcel
 from meshlb.net.memory import give_back

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from meshlb.core.affinity.session_key import hash_key
-from meshlb.core.keyring import first_hash_key
+from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.core.pins.pin import Pin
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
 from meshlb.store import LmdbPins

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from redis import Redis, RedisError
 
 from meshlb.core.affinity.session_key import hash_key
-from meshlb.core.keyring import first_hash_key
+from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.model import KeySource
 from meshlb.wire.backup import PINS
 from tests.peers.harness.http import Connection

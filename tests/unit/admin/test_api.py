@@ -9,7 +9,7 @@ from meshlb.admin.api import build_app
 from meshlb.admin.call import LIMIT_MAX
 from meshlb.admin.routes.configuration import BY_CHARACTERS_MAX, PUSHED_BYTES_MAX
 from meshlb.admin.routes.pins import KEY_CHARACTERS_MAX
-from meshlb.core.rebalancing import RATE_MAX
+from meshlb.core.load.rebalancing import RATE_MAX
 from meshlb.model import WEIGHT_MAX, BackendState
 from tests.fakes.node import FakeNode
 

@@ -21,7 +21,7 @@ from meshlb.cluster.rebalancing import (
     Rebalancer,
 )
 from meshlb.config.schema.cluster import RebalanceSettings
-from meshlb.core.rebalancing import RATE_MAX, ConnectionKind
+from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
 from meshlb.wire.versions import OURS, Feature
 from tests.fakes.mesh import FakeMesh
 

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.cluster.secrets import PEERS_MAX, ClusterKeys
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.errors import KeyCommandError, StoreError, UnusableStoreError
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.store.files import KEYRING_FILE, keyring_file

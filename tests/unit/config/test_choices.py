@@ -9,8 +9,8 @@ from pydantic import BaseModel
 from meshlb.config.certificates.tls_policy import TLS_VERSIONS
 from meshlb.config.schema import Settings
 from meshlb.core.affinity.session_key import SOURCES
-from meshlb.core.balancing import _POLICIES
 from meshlb.core.membership.timings import PROFILES
+from meshlb.core.upstream.balancing import _POLICIES
 from meshlb.model import StickyBy
 from meshlb.proxy.logs.access_line import FORMS
 

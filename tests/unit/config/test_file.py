@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.file import ConfigFile
-from meshlb.core.common_file import digest_of
+from meshlb.core.configuration.common_file import digest_of
 from meshlb.errors import ConfigError
 from tests.unit.config.test_loader import MINIMAL
 

@@ -8,7 +8,7 @@ import pytest
 from meshlb.config import Settings, advice, parse
 from meshlb.config.changes import differences
 from meshlb.config.schema import PoolSettings
-from meshlb.core.rate_limits import Limits
+from meshlb.core.load.rate_limits import Limits
 from meshlb.model import PoolName
 from meshlb.proxy.filters.rate_limit import contested
 from meshlb.proxy.routing.routes_from_settings import ListenerPools

@@ -8,7 +8,7 @@ from meshlb.cluster.options import ClusterOptions
 from meshlb.config import DnsSeed, UnixPath, load, parse
 from meshlb.config.advice import warnings
 from meshlb.config.loader import read_content, read_credentials, read_token, read_users
-from meshlb.core.common_file import FILE_BYTES_MAX
+from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.model import Address, KeySource, PoolName
 from tests.memory import allocating_below, sparse_file

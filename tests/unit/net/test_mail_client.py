@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.schema.webhook import RECEIVER, WebhookSettings
-from meshlb.core.webhook_outbox import PostFailure
+from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net import mail_client
 from meshlb.net.webhook_client import post
 from tests.fakes.certificates import Authority

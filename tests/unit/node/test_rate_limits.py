@@ -10,8 +10,8 @@ from trio.testing import MockClock
 
 from meshlb.cluster.mesh import NO_PORT
 from meshlb.core.fitness.checks import NO_DUTY, Duty
+from meshlb.core.load.rate_limits import Limits
 from meshlb.core.membership.members import Member
-from meshlb.core.rate_limits import Limits
 from meshlb.model import BootId, MemberState, NodeName
 from meshlb.node.rate_limits import ADMITTED, AWAY_S, TOTALS, ClusterLimits
 from meshlb.wire.messages import Payload

@@ -56,7 +56,7 @@ NEVER_NEEDED = {
 }
 """By a member without TLS. If a library imports one, see `meshlb.files.lean_libraries`."""
 
-OWN_MODULES_MAX = 750
+OWN_MODULES_MAX = 755
 """Each costs every node some 35 kB. Import a feature where its option is applied."""
 
 

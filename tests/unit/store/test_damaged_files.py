@@ -13,8 +13,8 @@ import meshlb
 from meshlb.cluster.backends.overrides import Overrides
 from meshlb.cluster.membership.known_members import KnownMembers
 from meshlb.cluster.secrets import ClusterKeys
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.consensus.value import Value
-from meshlb.core.keyring import KeyBook
 from meshlb.errors import StoreError
 from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.model import ClusterSecret, NodeName

@@ -2,7 +2,7 @@
 
 import msgpack
 
-from meshlb.core.connection_line import ConnectionLine, EndedBy, OpeningRequest
+from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy, OpeningRequest
 from meshlb.tunnel.tally import TunnelTally
 
 

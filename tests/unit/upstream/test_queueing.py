@@ -4,7 +4,7 @@ from functools import partial
 import pytest
 import trio
 
-from meshlb.core.rate_limits import LimitSharing
+from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import Reactor
 from meshlb.upstream.queueing import (

@@ -11,7 +11,7 @@ import trio
 
 from meshlb.config.schema import Settings
 from meshlb.core.affinity.table import ClosedTable
-from meshlb.core.rate_limits import Limits
+from meshlb.core.load.rate_limits import Limits
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane

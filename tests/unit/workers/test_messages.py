@@ -1,8 +1,8 @@
 import msgpack
 import pytest
 
-from meshlb.core.acme_schedule import CertificatePair, IssuedCertificates
-from meshlb.core.acme_schedule import ChallengeResponse as Question
+from meshlb.core.configuration.acme_schedule import CertificatePair, IssuedCertificates
+from meshlb.core.configuration.acme_schedule import ChallengeResponse as Question
 from meshlb.errors import WorkerError
 from meshlb.model import BackendName, BackendState, KeySource, PoolName
 from meshlb.upstream.backend import EndpointState

@@ -22,7 +22,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from meshlb.bounded import BriefCache, cache
-from meshlb.core.networks import Networks
+from meshlb.core.access.networks import Networks
 from meshlb.core.protocols.http.fields import TOKEN_CHAR, field_value, hyphenated
 from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.tls.client_identity import TlsClient

@@ -1,4 +1,4 @@
-/* The request limits of routes; see `core/rate_limits.py`. */
+/* The request limits of routes; see `core/load/rate_limits.py`. */
 
 #pragma once
 

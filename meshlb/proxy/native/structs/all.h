@@ -33,7 +33,7 @@
     EACH(StreamState, "core.protocols.http2.session") \
     EACH(Decoder, "core.protocols.http2.hpack") \
     EACH(Occupancy, "upstream.connections.http2") \
-    EACH(Limit, "core.rate_limits") \
-    EACH(Bucket, "core.rate_limits") \
+    EACH(Limit, "core.load.rate_limits") \
+    EACH(Bucket, "core.load.rate_limits") \
     EACH(Capacity, "upstream.queueing") \
     EACH(QueuedRequest, "upstream.queueing")

@@ -8,7 +8,7 @@ import runpy
 import secrets
 from random import Random
 
-from meshlb.core import slow_start
+from meshlb.core.upstream import slow_start
 from meshlb.proxy.listeners import udp_flow
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ import trio
 
 from meshlb.admin.commands.keys import KeyCommands
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.keyring import KeyBook
+from meshlb.core.configuration.keyring import KeyBook
 from meshlb.errors import AdminError
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.net.reactor import Reactor

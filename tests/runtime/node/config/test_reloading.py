@@ -15,7 +15,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config.advice import revoked_credentials
 from meshlb.config.loader import load
 from meshlb.core.affinity.split import SplitOverride
-from meshlb.core.keyring import first_hash_key
+from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.errors import ConfigError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.monitoring.decoded_views import evidence_from

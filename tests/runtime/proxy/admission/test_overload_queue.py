@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from meshlb.core.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.counters import ListenerCounters
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM, OverloadQueue

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from meshlb.core.rate_limits import Limits
+from meshlb.core.load.rate_limits import Limits
 from meshlb.native import is_compiled
 from meshlb.proxy.plans.steps import Count
 from tests.runtime.proxy import rig

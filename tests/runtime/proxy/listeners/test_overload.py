@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 import pytest
 import trio
 
-from meshlb.core.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.net import scheduler
 from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM
 from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX

@@ -8,7 +8,7 @@ import pytest
 from h2.errors import ErrorCodes
 from structlog.testing import capture_logs
 
-from meshlb.core.rate_limits import LimitSharing
+from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.proxy.logins.login_service import SAID_MAX, TRIES_MAX
 from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client

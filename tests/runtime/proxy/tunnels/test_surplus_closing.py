@@ -2,7 +2,7 @@
 
 import trio
 
-from meshlb.core.rebalancing import ConnectionKind
+from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.model import BackendState
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import eventually, scripted

@@ -4,7 +4,7 @@ from hashlib import blake2b
 
 import pytest
 
-from meshlb.core.balancing import score
+from meshlb.core.upstream.balancing import score
 from meshlb.model import SESSION_KEY_BYTES
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import scripted

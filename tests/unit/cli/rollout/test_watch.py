@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.cli.rollout.report import BadReleaseError, RolloutStopError
 from meshlb.cli.rollout.watch import HANG_SHOWS_S, Meter, ReleaseWatch
-from meshlb.core.comparison import Tally, Thresholds, summed
+from meshlb.core.monitoring.comparison import Tally, Thresholds, summed
 
 
 def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from meshlb.cluster.backends.observations import SharedObservations
 from meshlb.cluster.reports import BACKENDS_MAX
 from meshlb.cluster.transport.broadcasts import BestEffortBroadcasts, Broadcasts
-from meshlb.core.slow_start import Observation
+from meshlb.core.upstream.slow_start import Observation
 from meshlb.model import BackendId, BackendName, BootId, NodeName, PoolName
 from meshlb.wire.codec import decode, encode
 from meshlb.wire.messages import POSTED, Broadcast

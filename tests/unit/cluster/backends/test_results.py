@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.cluster.backends.results import REPORT, ResultsSurvey
-from meshlb.core.comparison import Tally
+from meshlb.core.monitoring.comparison import Tally
 from meshlb.model import PoolName
 from meshlb.wire.limits import NAME_BYTES_MAX, PAYLOAD_BYTES_MAX
 from tests.fakes.mesh import FakeMesh

@@ -12,10 +12,10 @@ from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.issued_session_ids import PLACES
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.table import moves_of
-from meshlb.core.balancing import policy_named
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestParser
+from meshlb.core.upstream.balancing import policy_named
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
 from meshlb.wire.messages import Rank

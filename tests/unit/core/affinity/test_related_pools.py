@@ -8,8 +8,8 @@ from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
-from meshlb.core.balancing import policy_named
 from meshlb.core.protocols.http.request import RequestParser
+from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import PoolName
 from tests.unit.core.affinity.test_backend_chooser import (
     COOKIE,

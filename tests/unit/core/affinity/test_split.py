@@ -11,9 +11,9 @@ from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.version_pins import FIRST_TTL_S
-from meshlb.core.balancing import policy_named
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, NodeName, PoolName
 from meshlb.wire.messages import Rank
 from tests.unit.core.affinity.test_backend_chooser import (

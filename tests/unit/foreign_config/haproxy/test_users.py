@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from meshlb.core.password_hashes import BCRYPT_BYTES_MAX, matches
+from meshlb.core.access.password_hashes import BCRYPT_BYTES_MAX, matches
 from meshlb.migration.convert import Conversion
-from tests.unit.core.test_password_hashes import PASSWORD, WRITTEN
+from tests.unit.core.access.test_password_hashes import PASSWORD, WRITTEN
 from tests.unit.migration.importing import imported, listener_of
 
 SHA = WRITTEN["mkpasswd -m sha-512"]

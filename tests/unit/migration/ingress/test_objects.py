@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.schema import RouteSettings
-from tests.unit.core.test_password_hashes import WRITTEN
+from tests.unit.core.access.test_password_hashes import WRITTEN
 from tests.unit.migration.importing import http_answer, imported, served
 
 INGRESS = """

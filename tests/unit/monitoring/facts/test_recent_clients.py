@@ -5,7 +5,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from meshlb.core.outages import OutageDetector
+from meshlb.core.monitoring.outages import OutageDetector
 from meshlb.monitoring.facts.recent_clients import (
     NAME_CHARACTERS_MAX,
     OUTCOMES,

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.changes import Difference
-from meshlb.core.outages import Outage, TrafficScope
+from meshlb.core.monitoring.outages import Outage, TrafficScope
 from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.monitoring.rules.backends import DOWN, with_grace

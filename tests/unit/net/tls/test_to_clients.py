@@ -9,7 +9,11 @@ from cryptography import x509
 
 from meshlb.config.certificates.loading import served_names, server_names
 from meshlb.config.schema import AcmeSettings, TlsSettings
-from meshlb.core.acme_schedule import CertificatePair, ChallengeResponse, IssuedCertificates
+from meshlb.core.configuration.acme_schedule import (
+    CertificatePair,
+    ChallengeResponse,
+    IssuedCertificates,
+)
 from meshlb.errors import ConfigError
 from meshlb.net.sockets.tcp import connected_pair
 from meshlb.net.tls import to_clients as tls_server

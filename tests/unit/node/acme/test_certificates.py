@@ -3,7 +3,7 @@ from pathlib import Path
 import trio
 
 from meshlb.config import Settings, parse
-from meshlb.core.acme_schedule import IssuedCertificates
+from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.wire.seal import Keyring
 

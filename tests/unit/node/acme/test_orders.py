@@ -16,7 +16,12 @@ from trio.testing import MockClock
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config import Settings, parse
 from meshlb.config.certificates.loading import served_names
-from meshlb.core.acme_schedule import ChallengeResponse, Issuance, IssuedCertificates, pack
+from meshlb.core.configuration.acme_schedule import (
+    ChallengeResponse,
+    Issuance,
+    IssuedCertificates,
+    pack,
+)
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AuthorityError
 from meshlb.model import NodeName

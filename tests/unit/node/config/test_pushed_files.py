@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.core.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import ConfigError
 from meshlb.model import NodeName
 from meshlb.node.config.pushed_files import brought

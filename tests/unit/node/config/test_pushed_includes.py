@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshlb.core.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import AdminError, ConfigError
 from meshlb.node.config.pushed_includes import changes_for
 from tests.unit.config.test_includes import MAIN, team, write

@@ -23,7 +23,14 @@ from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
 from meshlb.config.loader import read_secrets
 from meshlb.config.secrets_file import Theft, theft_in, with_secrets
-from meshlb.core.common_file import AgreedFile, PushedFile, digest_of, proposed, unpack, withdrawn
+from meshlb.core.configuration.common_file import (
+    AgreedFile,
+    PushedFile,
+    digest_of,
+    proposed,
+    unpack,
+    withdrawn,
+)
 from meshlb.core.consensus.value import Change, Value
 from meshlb.core.membership.members import Member as ClusterMember
 from meshlb.errors import AdminError, ConfigError

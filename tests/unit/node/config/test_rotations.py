@@ -18,7 +18,7 @@ from meshlb.config.credential_changes import after_theft
 from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
 from meshlb.config.drafts import drafts
 from meshlb.config.kept_files import kept_if_needed
-from meshlb.core.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import NodeName

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import parse
-from meshlb.core.rate_limits import KEY_BYTES_MAX, Limits
+from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limits
 from meshlb.net.connection_rate import key_of_address
 from meshlb.proxy.filters.rate_limit import (
     RETRY_AFTER_S_MAX,

@@ -4,14 +4,14 @@ import bcrypt
 import pytest
 import trio
 
-from meshlb.core.adaptive_queue import LONG_S
+from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.errors import UpstreamError
 from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Scheduler
 from meshlb.proxy.logins import password_check
 from meshlb.proxy.logins.password_check import ANONYMOUS, CHECKS_MAX, Users
 from tests.runtime.net.test_reactor import reactor
-from tests.unit.core.test_password_hashes import WRITTEN
+from tests.unit.core.access.test_password_hashes import WRITTEN
 
 __all__ = ["reactor"]
 

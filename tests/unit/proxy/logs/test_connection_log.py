@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.config.schema.tracing import LogFilterSettings
-from meshlb.core.connection_line import ConnectionLine
+from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.counters import ProxyCounters
 from meshlb.errors import Cause
 from meshlb.outcomes import Reason

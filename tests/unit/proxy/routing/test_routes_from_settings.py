@@ -9,7 +9,7 @@ import pytest
 
 from meshlb.config.loader import parse
 from meshlb.config.schema import PoolSettings
-from meshlb.core.acme_schedule import ChallengeResponse
+from meshlb.core.configuration.acme_schedule import ChallengeResponse
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.proxy.actions.acme_challenge import AcmeChallenge
 from meshlb.proxy.actions.fixed_answer import FixedAnswer

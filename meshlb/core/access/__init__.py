@@ -1,0 +1,1 @@
+"""Access rules: which clients are let in, and which destinations they may reach."""

@@ -1,0 +1,1 @@
+"""The settings on which all nodes agree: the pushed file, secrets and certificates."""

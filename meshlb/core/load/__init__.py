@@ -1,0 +1,1 @@
+"""Limits, queues and spreads the load that clients put on the nodes."""

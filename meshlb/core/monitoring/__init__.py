@@ -1,0 +1,1 @@
+"""Judges from counts whether clients are served, and what to log or post about it."""

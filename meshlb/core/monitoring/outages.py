@@ -1,0 +1,780 @@
+"""Decides from counts of served and failed clients whether there is an outage, and where.
+
+Counts arrive every few seconds, from all nodes, for each `TrafficScope`. They are added to each
+wider scope too: its pool, its backend, its route and so on. A scope has three detectors:
+
+* Failures that are the fault of the node or a backend begin an `Episode`. It becomes an outage if
+  they go on, and is forgotten if clients are served.
+* Refusals, such as 404 or a failed handshake, are what scanners get all day. They are an outage
+  only if they have taken the place of clients that were served regularly, or are proven to hit
+  what was served before. Redirects, waits and brief connections that are new count as refusals.
+  Where nobody was served yet, a steady run of `MISMATCHED` clients is enough for a warning.
+* While others are served, refusals are an outage if their share is surely above the usual one.
+
+Thresholds count clients, and waits follow the gaps between clients, so the same rules fit one
+request a minute and thousands a second. An outage is only a warning while the usual clients may
+still get what they came for: if only images are missing, a lost page has had only two requests, or
+one part of a quiet TCP or UDP pool ignores what may be a scanner's junk.
+
+Must not know how an outage is worded. protocol/guarantees.md, "Alarms", lists what goes unnoticed.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import field, fields, replace
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from meshlb.core.monitoring.comparison import FAILED_MARGIN, REFUSED_MARGIN, exceeds
+from meshlb.outcomes import Reason, Remark, labels
+from meshlb.records import dataclass
+
+STEPS_MIN: Final = 3
+SPAN_MIN_S: Final = 5.0
+"""An outage has failures in this many steps, over this long; a backend's restart has fewer."""
+
+SHARE_MIN: Final = FAILED_MARGIN
+STRAYS_MAX: Final = 5
+"""Unless most clients fail, an outage needs this share of them, plus this many to rule out luck."""
+
+RECOVERY_S: Final = 8.0
+RECOVERY_CLIENTS: Final = 2
+RECOVERY_FAILURES: Final = 7
+"""An outage ends after this long without failures, once this many clients were served, and enough
+that this many would have failed. That happens by luck once in a thousand times."""
+
+SUSPICION_S: Final = 15.0
+"""How long failures that are not yet an outage are remembered while clients are served."""
+
+HOLD_S: Final = 90.0
+"""After this long without failures, one served client ends an outage in which all had failed."""
+
+UNVISITED_S: Final = 86_400.0
+"""For how long an outage of a whole service outlasts its last client; a night proves no repair."""
+
+GAPS: Final = 2.5
+"""Clients are overdue after this many of the longest recent gaps between them."""
+
+SILENCE_S: Final = 12.0
+"""The least time without a served client before refusals are an outage."""
+
+NEVER_ROUTINE: Final = labels(
+    *(Reason.OWN_CERT_EXPIRED, Reason.CLIENT_CERT_EXPIRED, Reason.GAVE_UP),
+    *(Reason.PARENT_REFUSED, Reason.DESTINATION_FAILED),
+)
+"""If nearly all clients get these refusals, that is an outage even without earlier clients."""
+
+UNLIKE_SCANNERS: Final = NEVER_ROUTINE | labels(
+    *(Reason.CLIENT_CERT_REVOKED, Reason.CLIENT_CERT_UNTRUSTED, Reason.UNANSWERED),
+    *(Reason.BODY_STALLED, Reason.UPGRADE_REFUSED, Reason.GRPC_REFUSED, Reason.BODY_LIMIT),
+)
+"""Scanners rarely cause these refusals, so a single served client is enough to compare with."""
+
+BY_SETTINGS: Final = labels(
+    *(Reason.NO_ROUTE, Reason.NOT_ALLOWED, Reason.UNKNOWN_NAME),
+    *(Reason.BAD_REQUEST, Reason.NOT_TLS, Reason.TLS_MISMATCH),
+)
+"""What is refused for these reasons was never served, unless the settings have changed."""
+
+MISSING: Final = labels(Reason.STATUS_404, Reason.FILE_MISSING)
+
+IGNORED: Final = labels(Reason.UNANSWERED, Reason.CLOSED_UNANSWERED)
+"""Healthy TCP and UDP servers treat junk like this, and no sample says who has sent it."""
+
+MISMATCHED: Final = labels(
+    Reason.PROXY_HEADER, Reason.CLOSED_UNANSWERED, Reason.NOT_TLS, Reason.BAD_REQUEST
+)
+"""All clients get one of these if a balancer in front, or a backend, expects another protocol."""
+
+LUCK_MAX: Final = 16
+"""This many clients of a service in a row may miss one of its backends or nodes by chance."""
+
+UNPROVOKED: Final = MISSING | {Remark.SLOW, Remark.IMAGE}
+"""Unlike a 401 or a 429, a client does not bring these upon itself at a page that was served."""
+
+LINGER_S: Final = 30.0
+"""For how long a change may spare some clients: on open connections, or at other nodes."""
+
+RETURN_S: Final = 300.0
+"""How long the usual clients may take to come back after a start."""
+
+PROOF_S: Final = 600.0
+"""For how long a proof counts; see `ClientCounts.proofs`."""
+
+THRONG: Final = 50
+"""This many clients from a crowd need not fail for long, if none was served since the start."""
+
+PARTIAL_S: Final = 20.0
+PARTIAL_STEPS_MAX: Final = 60
+"""Refusals among served clients are an outage after this time at the earliest. If they are none
+after this many steps, they have become usual."""
+
+LAG_S: Final = 3.0
+"""Counts and reloads are noticed up to this much later than they happen."""
+
+STEADY_STEPS: Final = 8
+STEADY_GAP_S: Final = 5.0
+"""Clients are steady if they were served in this many steps, lately with no longer gaps."""
+
+WAITING: Final = Reason.STILL_WAITING.label
+
+FORGET_S: Final = 3_900.0
+"""A scope without clients is forgotten after this long, which allows for hourly ones."""
+
+FADING: Final = 0.9
+"""The weight that the past keeps in each step with clients."""
+
+WIDESPREAD: Final = 4
+"""If this many services of a listener fail for one reason, the outage is the listener's."""
+
+ALIKE: Final = 0.75
+"""A wider scope is named if its share of failures is at least this part of a narrower one's."""
+
+SCOPES_MAX: Final = 100_000
+"""The most scopes that are watched, at some 300 bytes each; further ones are ignored."""
+
+HABITS_SAVED_MAX: Final = 2_000
+"""The most services and routes that are remembered through a restart."""
+
+PLACES_MAX: Final = 32
+"""The most places, and the most reasons, that an episode remembers; only few are ever shown."""
+
+
+class TrafficScope(NamedTuple):
+    """Where clients were served or failed; a name is empty if they did not get that far."""
+
+    node: str = ""
+    listener: str = ""
+    route: str = ""
+    pool: str = ""
+    backend: str = ""
+
+    @property
+    def service(self) -> "TrafficScope":
+        """The pool, or else the route or listener. A service has one outage at a time."""
+        return (
+            TrafficScope(pool=self.pool)
+            if self.pool
+            else TrafficScope("", self.listener, self.route)
+        )
+
+
+Scope = tuple[str, ...]
+"""The fields of a `TrafficScope`, of which the empty ones match everything."""
+
+EVERY_ROUTE: Final = "\0"
+"""The route of the scope that has all failures of a listener, including those of its pools."""
+
+
+class ClientCounts(NamedTuple):
+    """What has become of the clients of one place during one step."""
+
+    place: TrafficScope
+    served: int
+    failed: Mapping[str, int]
+    refused: Mapping[str, int]
+    """The clients that may be at fault themselves, by reason."""
+    proofs: int = 0
+    """The weight of the evidence that they are not at fault; `STEPS_MIN` in all settle that."""
+
+
+class Outage(NamedTuple):
+    """Clients of one service that fail."""
+
+    service: TrafficScope
+    scopes: tuple[TrafficScope, ...]
+    """The most telling scope, or several of one kind, such as two backends."""
+    places: tuple[TrafficScope, ...]
+    reasons: tuple[str, ...]
+    """The reasons, commonest first."""
+    failed: int
+    served: int
+    since: float
+    last: float
+    is_minor: bool = False
+    """Whether the usual clients may still get what they came for."""
+
+
+@dataclass(slots=True)
+class Episode:
+    """A run of failures in one scope."""
+
+    first: float
+    last: float
+    gap_s: float = 0.0
+    steps: int = 0
+    failed: int = 0
+    peak: int = 0
+    """The most failures in one step."""
+    served: int = 0
+    """The clients that were served between the first failure and the last."""
+    served_since: int = 0
+    share: float = 1.0
+    """The part of the clients that failed in the latest steps."""
+    is_outage: bool = False
+    reasons: dict[str, float] = field(default_factory=dict)
+    places: dict[TrafficScope, float] = field(default_factory=dict)
+
+    def add(
+        self, failures: Iterable[tuple[TrafficScope, str, int]], served: int, now: float
+    ) -> None:
+        """Add a step with failures."""
+        reasons, places = Counter[str](), Counter[TrafficScope]()
+        for place, reason, count in failures:
+            reasons[reason] += count
+            places[place] += count
+        self.reasons, self.places = _faded(self.reasons, reasons), _faded(self.places, places)
+        if self.steps:  # Those of the first step may have been served before it began.
+            served += self.served_since
+            self.served += served
+            share = reasons.total() / (reasons.total() + served)
+            self.share += (share - self.share) * max(1 / self.steps, 1 - FADING)
+        self.gap_s = max(self.gap_s * FADING, now - self.last)
+        self.failed += reasons.total()
+        self.peak = max(self.peak, reasons.total())
+        self.steps += 1
+        self.last, self.served_since = now, 0
+
+    @property
+    def is_sustained(self) -> bool:
+        """Whether this is more than a moment's trouble."""
+        return self.steps >= STEPS_MIN and self.last - self.first >= SPAN_MIN_S
+
+    @property
+    def is_frequent(self) -> bool:
+        """Whether too many clients have failed, even if the worst moment counts as one."""
+        return self.failed - self.peak >= min(self.served, STRAYS_MAX + SHARE_MIN * self.served)
+
+    def is_over(self, now: float, unvisited_s: float) -> bool:
+        """Return whether clients are served again, or have stopped coming."""
+        quiet_s = now - self.last
+        expected = max(RECOVERY_CLIENTS, RECOVERY_FAILURES * self.served / self.failed)
+        if not self.is_outage:
+            is_rare = self.failed < SHARE_MIN * (self.failed + self.served + self.served_since)
+            is_past = quiet_s >= SUSPICION_S and self.served_since >= max(expected, STRAYS_MAX)
+            return is_rare or is_past or quiet_s >= FORGET_S
+        is_partial = self.served > SHARE_MIN * self.failed
+        if self.served_since >= expected:
+            return quiet_s >= max(RECOVERY_S, GAPS * self.gap_s * is_partial)
+        if not self.served_since:
+            return quiet_s >= unvisited_s
+        return quiet_s >= (FORGET_S if is_partial else max(HOLD_S, GAPS * self.gap_s))
+
+
+def _faded(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, float]:
+    """Return the largest sums of `more` and the faded `past`, in descending order."""
+    sums = {key: FADING * past.get(key, 0) + more.get(key, 0) for key in {*past, *more}}
+    return dict(sorted(sums.items(), key=lambda each: (-each[1], each[0]))[:PLACES_MAX])
+
+
+def _common(weights: Mapping[Any, float]) -> tuple[Any, ...]:
+    least = SHARE_MIN * max(weights.values())
+    return tuple(key for key, weight in weights.items() if weight >= least)
+
+
+@dataclass(slots=True)
+class _Habit:
+    """How the clients of one scope are usually served."""
+
+    served_at: float
+    steps: int = 1
+    gap_s: float = 0.0
+    period_s: float = 0.0
+    refused: dict[str, float] = field(default_factory=dict)
+    """The refusals during `period_s`, while others were served; both fade alike."""
+
+    def add(self, refusals: Episode | None, now: float) -> None:
+        """Add a step with served clients, and the refusals since the previous one."""
+        if refusals is None or not refusals.is_outage:
+            self.gap_s = max(self.gap_s * FADING, now - self.served_at) if self.steps else 0.0
+            self.period_s = self.period_s * FADING + now - self.served_at
+            if refusals or self.refused:
+                self.refused = _faded(self.refused, _by_reason(refusals) if refusals else {})
+        elif refusals.failed < STEPS_MIN and WAITING in refusals.reasons:  # It was only slow.
+            self.refused = _faded(self.refused, refusals.reasons)
+        self.served_at = now
+        self.steps += 1
+
+    @property
+    def overdue_s(self) -> float:
+        """The time after which the next client should have been served."""
+        return max(SILENCE_S, GAPS * self.gap_s)
+
+    def alarming_reasons(
+        self, refusals: Episode, proven: Collection[str], *, reloaded_at: float, started_at: float
+    ) -> list[str]:
+        """Return the reasons for which new refusals have taken the place of served clients."""
+        overdue_s, silent_s = self.overdue_s, refusals.last - self.served_at
+        is_untried = not self.steps or self.served_at == started_at
+        is_throng = is_untried and proven and refusals.failed >= THRONG
+        if not is_throng and (not refusals.is_sustained or silent_s < overdue_s):
+            return []
+        return_s = max(overdue_s, RETURN_S * is_untried)
+        is_successor = (
+            self.steps > 0
+            and refusals.first - self.served_at <= return_s
+            and silent_s <= STEPS_MIN * return_s
+        )
+        changed_at = max(reloaded_at, started_at)
+        follows_reload = self.served_at - LAG_S <= changed_at <= refusals.first + LAG_S
+        is_regular = self.steps >= STEPS_MIN or follows_reload
+        never_served = () if reloaded_at >= self.served_at - LINGER_S else BY_SETTINGS
+        counts, periods = _by_reason(refusals), silent_s / (self.period_s or 1.0)
+        ended = refusals.failed - counts.get(WAITING, 0)
+        is_steady = refusals.steps >= STEADY_STEPS and refusals.gap_s <= SILENCE_S
+        telling = NEVER_ROUTINE
+        if is_untried and is_steady:
+            telling |= MISMATCHED.difference(BY_SETTINGS if self.steps else ())
+        return [
+            reason
+            for reason, count in counts.items()
+            if round(count) >= STEPS_MIN + 2 * periods * self.refused.get(reason, 0)
+            and (
+                (
+                    is_successor
+                    and reason not in never_served
+                    and (is_regular or reason in UNLIKE_SCANNERS)
+                )
+                or (reason in proven and (self.steps or count >= ALIKE * ended))
+                or (reason in telling and count >= ALIKE * ended)
+            )
+        ]
+
+    def has_lost_pages(self, refusals: Episode, proven: set[str]) -> bool:
+        """Return whether served pages were missing twice, and served clients are overdue.
+
+        A quiet site has shown few of its pages, so a third proof may be long in coming.
+        """
+        return (
+            refusals.steps == STEPS_MIN - 1
+            and refusals.reasons.keys() <= (proven & MISSING) - self.refused.keys()
+            and refusals.last - self.served_at >= self.overdue_s
+        )
+
+    def is_stuck(self, refusals: Episode, now: float) -> bool:
+        """Return whether steady clients, which have never had to wait, all wait now.
+
+        Clients that send one request after the other are counted only once when it hangs.
+        """
+        return (
+            refusals.reasons.keys() == {WAITING}
+            and WAITING not in self.refused
+            and self.steps >= STEADY_STEPS
+            and self.gap_s <= STEADY_GAP_S
+            and 0 < refusals.first - self.served_at <= SILENCE_S + LAG_S
+            and now - refusals.first >= SILENCE_S
+        )
+
+
+class _Mix(NamedTuple):
+    """The clients of a service in the `period_s` before `at`; all three fade alike."""
+
+    at: float
+    period_s: float = 0.0
+    served: float = 0.0
+    refused: float = 0.0
+
+    def plus(self, served: int, refused: int, now: float) -> "_Mix":
+        kept = 1 - 1 / PARTIAL_STEPS_MAX
+        period_s = kept * self.period_s + now - self.at
+        return _Mix(now, period_s, kept * self.served + served, kept * self.refused + refused)
+
+    def allows(self, served: int, refused: int, margin: float) -> bool:
+        """Return whether the share of these refusals is within `margin` of the usual one."""
+        usual = self.refused / (self.served + self.refused or 1)
+        return refused <= (usual + margin) * (served + refused)
+
+    def is_outdone_by(self, episode: Episode, *, is_proven: bool) -> bool:
+        """Return whether refusals have surely become more common, at the cost of served clients."""
+        span_s, clients = episode.last - episode.first, episode.failed + episode.served
+        if span_s < PARTIAL_S or min(episode.steps, episode.served, self.served) < STEPS_MIN:
+            return False
+        # A scanner adds to the clients, whereas an outage turns served ones into refused ones.
+        scale = span_s / (self.period_s or span_s)
+        missing, added = scale * self.served - episode.served, episode.failed - scale * self.refused
+        is_missed = missing >= max(2 * math.sqrt(scale * self.served), ALIKE * added)
+        return (
+            (is_proven or (is_missed and added >= ALIKE * missing))
+            and not self.allows(episode.served, episode.failed - episode.peak, REFUSED_MARGIN)
+            and exceeds((episode.failed, clients), (self.refused, self.served + self.refused), 0)
+        )
+
+
+def _by_reason(episode: Episode) -> dict[str, float]:
+    scale = episode.failed / sum(episode.reasons.values())
+    return {reason: weight * scale for reason, weight in episode.reasons.items()}
+
+
+def _scopes_of_failure(place: TrafficScope) -> set[Scope]:
+    """Return the scopes that a failure at `place` speaks against."""
+    node, listener, route, pool, backend = place
+    if not pool:
+        return {("", listener, route, "", ""), (node, listener, route, "", "")}
+    return {
+        ("", "", "", pool, ""),
+        ("", "", "", pool, backend),
+        ("", listener, route, pool, ""),
+        (node, "", "", pool, ""),
+    }
+
+
+def _scopes_of_success(place: TrafficScope) -> set[Scope]:
+    """Return the scopes that a served client has passed."""
+    node, listener, route, _, _ = place
+    return _scopes_of_failure(place) | {
+        ("", listener, route, "", ""),
+        (node, listener, route, "", ""),
+        ("", listener, "", "", ""),
+        (node, listener, "", "", ""),
+        ("", listener, EVERY_ROUTE, "", ""),
+    }
+
+
+Failures = dict[Scope, list[tuple[TrafficScope, str, int]]]
+
+
+class OutageDetector:
+    """Follows the counts of a cluster; a step costs nothing for places without clients."""
+
+    def __init__(self) -> None:
+        self._habits: dict[Scope, _Habit] = {}
+        self._failures: dict[Scope, Episode] = {}
+        self._refusals: dict[Scope, Episode] = {}
+        self._partial: dict[Scope, Episode] = {}
+        self._mixes: dict[Scope, _Mix] = {}
+        self._mixes_before: dict[Scope, _Mix] = {}
+        """The mix with which each episode in `_partial` has begun."""
+        self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
+        self._reloaded_at = self._started_at = -math.inf
+
+    def note_reload(self, now: float) -> None:
+        """Note a reload: refusals that begin with it are unlikely to be a scanner's."""
+        self._reloaded_at = now
+
+    def are_settings_tried(self) -> bool:
+        """Return whether each listener that had clients has served some since the last reload."""
+        return not self.outages() and all(
+            habit.served_at - LINGER_S > self._reloaded_at
+            for scope, habit in self._habits.items()
+            if scope[2] == EVERY_ROUTE
+        )
+
+    def step(self, counts: Iterable[ClientCounts], now: float) -> None:
+        """Add the counts since the previous step."""
+        served = Counter[Scope]()
+        failed: Failures = {}
+        refused: Failures = {}
+        proofs = Counter[tuple[TrafficScope, str]]()
+        for each in counts:
+            place = each.place
+            for scope in _scopes_of_success(place) if each.served else ():
+                served[scope] += each.served
+            for reason, count in each.failed.items():
+                whole = ("", place.listener, EVERY_ROUTE, "", "")
+                for scope in (*_scopes_of_failure(place), whole):
+                    failed.setdefault(scope, []).append((place, reason, count))
+            for reason, count in each.refused.items():
+                is_telling = each.proofs or reason in NEVER_ROUTINE
+                if not is_telling and self._was_never_open(place):
+                    continue
+                is_first = reason in MISMATCHED and not self._scopes_of_refusal(place)
+                needs_habit = is_telling or is_first or not any(place[2:])
+                if needs_habit and len(self._habits) < SCOPES_MAX:
+                    self._habits.setdefault(place.service, _Habit(now, steps=0))
+                proofs[place.service, reason] = max(proofs[place.service, reason], each.proofs)
+                for scope in self._scopes_of_refusal(place):
+                    refused.setdefault(scope, []).append((place, reason, count))
+        for key, weight in proofs.items():
+            if weight and key[0] in self._habits:
+                self._proofs[key] = [*self._proofs.get(key, ()), *[now] * weight][-STEPS_MIN:]
+        tables = self._failures, self._refusals, self._partial
+        before = [_total_outages(episodes) for episodes in tables]
+        for scope in served.keys() | refused.keys():
+            if not (scope[0] or scope[4] or (scope[1] and scope[3])) and scope in self._habits:
+                self._add_to_mix(scope, served[scope], refused.get(scope, ()), now)
+        self._add_refusals(served, refused, now)
+        self._add_failures(served, failed, now)
+        for episodes, total in zip(tables, before, strict=True):
+            self._end(episodes, total, now)
+
+    def _was_never_open(self, place: TrafficScope) -> bool:
+        """Return whether a route has served nobody, and has not just got the clients of another."""
+        listener = self._habits.get(("", place.listener, "", "", ""))
+        return (
+            listener is not None
+            and listener.steps > 0
+            and ("", place.listener, place.route, "", "") not in self._habits
+            and self._reloaded_at < listener.served_at - LINGER_S
+        )
+
+    def _proven(self, scope: Scope, episode: Episode, needed: int = STEPS_MIN) -> set[str]:
+        """Return the reasons of `episode` for which its clients are known not to be at fault."""
+        service, since = TrafficScope(*scope).service, max(episode.first, episode.last - PROOF_S)
+        return {
+            reason
+            for reason in episode.reasons
+            if sum(at >= since for at in self._proofs.get((service, reason), ())) >= needed
+        }
+
+    def _add_to_mix(
+        self,
+        service: Scope,
+        served: int,
+        refusals: Iterable[tuple[TrafficScope, str, int]],
+        now: float,
+    ) -> None:
+        """Compare a step with the past of a service, to which no outage is ever added."""
+        refusals = [each for each in refusals if each[1] != WAITING]  # Their ends count.
+        refused = sum(count for _, _, count in refusals)
+        mix = self._mixes.get(service) or _Mix(self._habits[service].served_at)
+        episode, total = self._partial.get(service), self._refusals.get(service)
+        before = self._mixes_before[service] if episode else mix
+        if total and total.is_outage and not (episode and episode.is_outage):
+            self._partial.pop(service, None)
+            self._mixes[service] = before._replace(at=now)
+            return
+        self._mixes[service] = mix.plus(served, refused, now)
+        if not before.allows(served, refused, REFUSED_MARGIN / 2):
+            episode = self._partial.setdefault(service, Episode(now, now))
+            self._mixes_before[service] = before
+            episode.add(refusals, served, now)
+            is_proven = next(iter(episode.reasons)) in self._proven(service, episode) & UNPROVOKED
+            episode.is_outage |= before.is_outdone_by(episode, is_proven=is_proven)
+        elif episode:
+            episode.served_since += served
+        if episode and episode.is_outage:
+            self._mixes[service] = before._replace(at=now)
+        elif episode and (episode.steps > PARTIAL_STEPS_MAX or before.served < STEPS_MIN):
+            del self._partial[service]
+
+    def _scopes_of_refusal(self, place: TrafficScope) -> set[Scope]:
+        """Return the scopes of `place`; for a new pool or route, those of its route or listener."""
+        for each in (place, TrafficScope(*place[:3]), TrafficScope(*place[:2])):
+            if each.service in self._habits:
+                return _scopes_of_failure(each)
+        return set()
+
+    def _add_refusals(self, served: Counter[Scope], refused: Failures, now: float) -> None:
+        for scope in served:
+            if (habit := self._habits.get(scope)) is not None:
+                habit.add(self._refusals.pop(scope, None), now)
+            elif len(self._habits) < SCOPES_MAX:
+                self._habits[scope] = _Habit(now)
+        for scope, refusals in refused.items():
+            if (habit := self._habits.get(scope)) is not None:
+                episode = self._refusals.setdefault(scope, Episode(now, now))
+                if episode.is_outage:  # The usual scanners neither explain nor prolong it.
+                    if alike := [each for each in refusals if each[1] in episode.reasons]:
+                        episode.add(alike, 0, now)
+                    continue
+                episode.add(refusals, 0, now)
+                if reasons := habit.alarming_reasons(
+                    episode,
+                    self._proven(scope, episode),
+                    reloaded_at=self._reloaded_at,
+                    started_at=self._started_at,
+                ):
+                    episode.is_outage = True
+                    episode.reasons = {reason: episode.reasons[reason] for reason in reasons}
+                elif scope == TrafficScope(*scope).service:
+                    proven = self._proven(scope, episode, STEPS_MIN - 1)
+                    episode.is_outage = habit.has_lost_pages(episode, proven)
+        for scope, episode in self._refusals.items():
+            if (habit := self._habits.get(scope)) is not None and habit.is_stuck(episode, now):
+                episode.is_outage |= scope == TrafficScope(*scope).service
+
+    def _add_failures(self, served: Counter[Scope], failed: Failures, now: float) -> None:
+        for scope, failures in failed.items():
+            # Half the share keeps an outage going, so that one near the threshold does not flap.
+            if sum(count for _, _, count in failures) < SHARE_MIN / 2 * served[scope]:
+                continue
+            if scope in self._failures or len(self._failures) < SCOPES_MAX:
+                episode = self._failures.setdefault(scope, Episode(now, now))
+                episode.add(failures, served.pop(scope, 0), now)
+                episode.is_outage |= episode.is_sustained and episode.is_frequent
+        for scope, episode in self._failures.items():
+            episode.served_since += served[scope]
+
+    def _end(self, episodes: dict[Scope, Episode], total: dict[Scope, Episode], now: float) -> None:
+        """Drop the episodes that are over; `total` are the total outages before this step."""
+        for scope, episode in list(episodes.items()):
+            unvisited_s = UNVISITED_S if scope == TrafficScope(*scope).service else FORGET_S
+            if episode.is_over(now, unvisited_s) or self._is_bypassed(episode, now):
+                del episodes[scope]
+        # When a whole service is back, do not wait for clients to try each node, route and backend.
+        ended = {scope: each for scope, each in total.items() if episodes.get(scope) is not each}
+        for scope, episode in list(episodes.items()) if ended else ():
+            whole = ended.get(TrafficScope(*scope).service)
+            if whole is not None and episode.last <= whole.last:
+                del episodes[scope]
+
+    def _is_bypassed(self, episode: Episode, now: float) -> bool:
+        """Return whether the clients of a failing scope are now served elsewhere on their route."""
+        # A canary gets its clients at random, so its gaps vary much more than an agent's.
+        overdue_s = max(SUSPICION_S, 2 * GAPS * episode.gap_s)
+        if not episode.is_outage or episode.served_since or now - episode.last < overdue_s:
+            return False
+        # A reload may have removed the route, so that only its listener can show a repair.
+        is_kept = self._reloaded_at < episode.last - LAG_S or now - episode.last < HOLD_S
+        routes = (("", at.listener, at.route * is_kept, "", "") for at in _common(episode.places))
+        return all(self._is_served_after(route, episode.last) for route in routes)
+
+    def _is_served_after(self, scope: Scope, time: float) -> bool:
+        habit = self._habits.get(scope)
+        return habit is not None and habit.steps > 0 and habit.served_at > time
+
+    def forget_idle(self, now: float) -> None:
+        """Forget the scopes that have had no clients for long."""
+        self._habits = {
+            scope: habit
+            for scope, habit in self._habits.items()
+            if now - habit.served_at < FORGET_S
+            or (scope in self._refusals and self._refusals[scope].is_outage)
+            or scope in self._partial
+        }
+        self._mixes = {scope: mix for scope, mix in self._mixes.items() if scope in self._habits}
+        self._mixes_before = {scope: self._mixes_before[scope] for scope in self._partial}
+        self._proofs = {key: at for key, at in self._proofs.items() if now - at[-1] < PROOF_S}
+
+    def suspects(self) -> set[TrafficScope]:
+        """Return the services whose verdict depends on prompt counts of served clients."""
+        return {TrafficScope(*scope).service for scope in (*self._failures, *self._refusals)}
+
+    def _is_minor(self, scope: Scope, episode: Episode) -> bool:
+        """Return whether the usual clients may still get what they came for, despite an outage."""
+        service, reasons = TrafficScope(*scope).service, set(_common(episode.reasons))
+        if reasons <= MISSING:
+            return episode.steps < STEPS_MIN and episode.failed < THRONG
+        habit, mix = self._habits.get(service), self._mixes.get(service)
+        if habit and reasons <= MISMATCHED:
+            is_late = episode.first - habit.served_at > max(RETURN_S, habit.overdue_s)
+            if not habit.steps or is_late:  # It may be one persistent scanner.
+                return not self._proven(scope, episode)
+        if not (habit and mix) or episode.last - habit.served_at >= habit.overdue_s:
+            return False
+        if reasons <= IGNORED and scope != service:
+            # One part refuses far more clients than the whole service has, so they are others.
+            usual = mix.served * (episode.last - episode.first) / (mix.period_s or 1.0)
+            return usual < min(LUCK_MAX, episode.failed / GAPS)
+        return reasons == {Remark.IMAGE}
+
+    def outages(self) -> list[Outage]:
+        """Return one outage for each service whose clients fail."""
+        by_service: dict[TrafficScope, list[tuple[TrafficScope, Episode]]] = {}
+        serious = set()
+        for episodes in (self._failures, self._refusals, self._partial):
+            for scope, episode in episodes.items():
+                if not episode.is_outage:
+                    continue
+                service = TrafficScope(*scope).service
+                by_service.setdefault(service, []).append((TrafficScope(*scope), episode))
+                if not self._is_minor(scope, episode):
+                    serious.add(service)
+                # One node or backend may only be the first to reach a threshold.
+                whole = episodes.get(service)
+                if whole is not None and whole.is_sustained and not whole.is_outage:
+                    by_service[service].append((service, replace(whole, reasons=episode.reasons)))
+        found = [
+            _most_telling(service, failing)._replace(is_minor=service not in serious)
+            for service, failing in sorted(by_service.items())
+        ]
+        return list(_joined_by_listener(found))
+
+    def pack(self) -> dict[str, Any]:
+        """Return the state as plain values, for another process with the same clock."""
+        tables: dict[str, Mapping[Scope, Any]] = {
+            "habits": self._habits,
+            "failures": self._failures,
+            "refusals": self._refusals,
+            "partial": self._partial,
+        }
+        return {
+            name: [[scope, *_packed(each)] for scope, each in table.items()]
+            for name, table in tables.items()
+        } | {"mixes": [[scope, *self._mixes_before[scope]] for scope in self._partial]}
+
+    def restore(self, packed: Mapping[str, Any]) -> None:
+        """Continue with what `pack` has returned. A new form of a table needs a new name."""
+        for scope, *plain, refused in packed.get("habits", ()):
+            habit = self._habits[tuple(scope)] = _Habit(*plain)
+            habit.refused = dict(refused)
+        self._mixes_before |= {tuple(scope): _Mix(*mix) for scope, *mix in packed.get("mixes", ())}
+        tables = {"failures": self._failures, "refusals": self._refusals, "partial": self._partial}
+        for name, table in tables.items():
+            for scope, *plain, reasons, places in packed.get(name, ()):
+                episode = table[tuple(scope)] = Episode(*plain)
+                episode.reasons = dict(reasons)
+                episode.places = {TrafficScope(*place): weight for place, weight in places}
+
+    def habits(self) -> list[Any]:
+        """Return how services and routes are usually served, for a process with another clock."""
+        wide = (each for each in self._habits.items() if each[0] == TrafficScope(*each[0]).service)
+        return [
+            [scope, *_packed(habit)[1:], *self._mixes.get(scope, _Mix(0))[1:]]
+            for scope, habit in islice(wide, HABITS_SAVED_MAX)
+        ]
+
+    def resume(self, habits: Iterable[Any], now: float, *, has_same_settings: bool = False) -> None:
+        """Expect the clients from before a start, which may have come with other settings."""
+        if is_restart := not self._habits:  # An upgrade hands over later ones.
+            self._started_at = now
+        for scope, steps, gap_s, period_s, refused, *mix in habits:
+            self._mixes.setdefault(tuple(scope), _Mix(now, *mix))
+            if is_restart:
+                self._habits[tuple(scope)] = _Habit(now, steps, gap_s, period_s, dict(refused))
+        if self._habits and not has_same_settings:
+            self.note_reload(now)
+
+
+def _total_outages(episodes: Mapping[Scope, Episode]) -> dict[Scope, Episode]:
+    return {
+        scope: episode
+        for scope, episode in episodes.items()
+        if episode.is_outage and episode.share >= ALIKE and scope == TrafficScope(*scope).service
+    }
+
+
+def _packed(record: Any) -> list[Any]:
+    values = (getattr(record, each.name) for each in fields(record))
+    return [list(value.items()) if isinstance(value, dict) else value for value in values]
+
+
+def _narrowness(scope: TrafficScope) -> tuple[bool, ...]:
+    return bool(scope.node), bool(scope.listener), bool(scope.backend)
+
+
+def _most_telling(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode]]) -> Outage:
+    """Return the outage of the widest scopes that fail about as badly as the worst one."""
+    worst = max(episode.share for _, episode in failing)
+    alike = {scope: episode for scope, episode in failing if episode.share >= ALIKE * worst}
+    widest = min(map(_narrowness, alike))
+    chosen = {scope: each for scope, each in alike.items() if _narrowness(scope) == widest}
+    reasons, places = Counter[str](), Counter[TrafficScope]()
+    for episode in chosen.values():
+        reasons.update(episode.reasons)
+        places.update(episode.places)
+    return Outage(
+        service=service,
+        scopes=tuple(sorted(chosen)),
+        places=_common(places),
+        reasons=_common(dict(reasons.most_common())),
+        failed=sum(episode.failed for episode in chosen.values()),
+        served=sum(episode.served for episode in chosen.values()),
+        since=min(episode.first for _, episode in failing),
+        last=max(episode.last for _, episode in failing),
+    )
+
+
+def _joined_by_listener(found: Sequence[Outage]) -> Iterator[Outage]:
+    """Yield a listener's outage in place of its services' if most of its clients fail alike."""
+    joined = set()
+    for each in found:
+        is_widespread = len({place.service for place in each.places}) >= WIDESPREAD
+        if is_widespread and each.failed > each.served and not each.is_minor:
+            joined.add((each.service.listener, each.reasons[0]))
+            yield each
+    for each in found:
+        is_joined = all((place.listener, each.reasons[0]) in joined for place in each.places)
+        if each.service.route != EVERY_ROUTE and not is_joined:
+            yield each

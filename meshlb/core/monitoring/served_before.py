@@ -1,0 +1,359 @@
+"""Remembers how a node has served each page, and says what that means for its latest clients.
+
+A 404 is news only if the page existed, and a redirect or a wait only if the page had none. The
+connections of a TCP port or a WebSocket route count as one page. Must not know how many clients
+make an outage; see `outages`.
+
+A page is a method, a host, a path and the names of its parameters. A 404 shows that it is lost only
+if it was served with the same parameter values. Each process samples up to 16 clients a second at
+each listener, and the file `served` in `data_dir` carries the result through a restart.
+
+* A client counts as nothing if it is refused at a page that was never served, or fails there and
+  calls itself a bot; or if it alone fails a handshake or login, from an address that is new.
+* A single address that fails at unknown pages, or at one page if the address is new, counts as one
+  moment's trouble, however long it goes on.
+* A client counts as refused if it gets an unusual redirect, waits five times as long as usual and
+  more than 0.75 s, or is disconnected within 0.5 s where connections used to last.
+"""
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import field
+from itertools import islice
+from typing import Any, Final
+from zlib import crc32
+
+from meshlb.core.monitoring.comparison import is_slow
+from meshlb.core.monitoring.outages import FADING, MISSING, TrafficScope
+from meshlb.outcomes import PROVOKABLE, Blame, ClientSample, Reason, Remark, labels
+from meshlb.records import dataclass
+
+REMEMBERED_MAX: Final = 4_096
+"""The size of each table; the entry that has been unused for longest makes room."""
+
+DROPPED_AT_ONCE: Final = 256
+"""How many pages make room together, because choosing them means sorting all."""
+
+FAMILY_MIN: Final = 8
+"""Once this many pages were served that differ only in an id, all such pages are taken to exist."""
+
+NEW_PAGES_MIN: Final = 10
+"""After this many served pages in a row that were all new, asking for a new page is usual."""
+
+ROUTINE_SHARE: Final = 0.15
+"""A page may redirect or be slow if it began to after this share of its good responses."""
+
+GOOD_MAX: Final = 200
+"""The counts of a page are halved here, so that its distant past fades."""
+
+SETTLED_S: Final = 3_600.0
+SETTLED_IN_OUTAGE_S: Final = 7 * 86_400.0
+"""After this long, a page that has not recovered is taken to have been changed on purpose."""
+
+CROWD_MIN: Final = 8
+CERTIFICATE_CROWD_MIN: Final = 3
+CROWD_S: Final = 900.0
+"""This many addresses that fail alike within this time are more than strangers."""
+
+LOOP_MIN: Final = 5
+"""A client that gets only redirects in a step, and this many from one URL, goes in circles."""
+
+CARRY_S: Final = 5.0
+"""For how long samples stand for later clients of their service that have none."""
+
+SERVED: Final = Reason.SERVED.label
+REFUSALS: Final = labels(*(each for each in Reason if each.blame is Blame.DOUBTFUL))
+LOGINS: Final = labels(Reason.STATUS_401, Reason.LOGIN_REFUSED)
+ABOUT_CERTIFICATES: Final = labels(
+    *(Reason.OWN_CERT_EXPIRED, Reason.OWN_CERT_REJECTED, Reason.REVOCATION_LIST_MISSING),
+    *(Reason.CLIENT_CERT_EXPIRED, Reason.CLIENT_CERT_REVOKED, Reason.CLIENT_CERT_UNTRUSTED),
+)
+
+RowKey = tuple[str, str, str, str, str]
+"""A listener, a route, a pool, a backend and an outcome."""
+
+Remarks = tuple[Remark, ...]
+
+
+@dataclass(slots=True)
+class _Page:
+    """How one page has been served."""
+
+    good: int = 0
+    usual_s: float = 0.0
+    lapses: dict[str, int] = field(default_factory=dict)
+    """How often each symptom has begun."""
+    pool: str = ""
+    worse_since: float | None = None
+
+    def add_good(self, took_s: float = 0.0, times: int = 1) -> None:
+        self.good, self.worse_since = self.good + times, None
+        self.usual_s += (took_s - self.usual_s) * max(1 / self.good, 1 - FADING)
+        while self.good > GOOD_MAX:
+            self.good //= 2
+            self.lapses = {symptom: count // 2 for symptom, count in self.lapses.items()}
+
+    def add_lapse(self, symptom: Remark, now: float, *, learns: bool, times: int = 1) -> bool:
+        """Add a response with a symptom, and return whether that is unusual for this page."""
+        if learns and (self.worse_since is None or not self.good):
+            self.lapses[symptom] = min(GOOD_MAX, self.lapses.get(symptom, 0) + times)
+        if self.worse_since is None:
+            self.worse_since = now
+        return self.lapses.get(symptom, 1) - 1 < ROUTINE_SHARE * self.good
+
+
+@dataclass(slots=True)
+class _Streak:
+    """The only address that has had some trouble at a service since a time."""
+
+    address: int
+    since: float
+    page: int = 0
+    """The page that it has asked for among those that were served before, if any."""
+
+
+def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
+    """Return the pools and addresses whose redirects lead to nothing but the same redirects."""
+    turns, arrived = Counter[tuple[str, int, int, int]](), set()
+    for each in samples:
+        if each.redirects:
+            turns[each.pool, each.address, each.page, each.query] += 1
+        else:
+            arrived.add((each.pool, each.address))
+    return {key[:2] for key, count in turns.items() if count >= LOOP_MIN} - arrived
+
+
+def _used(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
+    """Return the entry for `key`, which is added if need be, and becomes the last to be dropped."""
+    value = table.setdefault(key, default)
+    table.move_to_end(key)
+    if len(table) > REMEMBERED_MAX:
+        table.popitem(last=False)
+    return value
+
+
+class ServedBefore:
+    """What the listeners of one node have served, and to whom."""
+
+    def __init__(self) -> None:
+        # Both are by listener and checksum; the checksum 0 says that the listener has any.
+        # The `good` of that page counts the new pages that were served in a row.
+        self._pages = OrderedDict[tuple[str, int], _Page]()
+        self._addresses = OrderedDict[tuple[str, int], None]()
+        self._queries = OrderedDict[tuple[int, int], None]()
+        self._crowds = OrderedDict[tuple[str, str, int], dict[int, float]]()
+        self._symptoms = OrderedDict[TrafficScope, set[Remark]]()
+        self._users = OrderedDict[TrafficScope, set[int]]()
+        """Up to two addresses that each service has served."""
+        self._streaks = OrderedDict[tuple[TrafficScope, str], _Streak]()
+        self._latest: dict[tuple[TrafficScope, str], tuple[float, list[Remarks]]] = {}
+        self._in_outage: Collection[TrafficScope] = ()
+        self._now = 0.0
+
+    def remarked(
+        self,
+        counts: Mapping[RowKey, int],
+        samples: Collection[tuple[str, ClientSample]],
+        now: float,
+        *,
+        in_outage: Collection[TrafficScope] = (),
+        false_claims: Collection[str] = (),
+    ) -> Counter[RowKey]:
+        """Return the `counts` of one step, with remarks added to their outcomes.
+
+        Args:
+            counts: a row with the outcome `Remark.BRIEF` counts some of the served clients again.
+            samples: some of these clients, each with its listener; they stand for the others.
+            in_outage: the services whose present state must not become their usual one.
+            false_claims: the outcomes in which clients claim what the node knows to be false.
+        """
+        self._now, self._in_outage = now, in_outage
+        by_row, by_service = defaultdict(list), defaultdict(list)
+        looping = _looping(sample for _, sample in samples)
+        for listener, sample in samples:
+            place = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
+            if sample.outcome == SERVED:
+                loops = (sample.pool, sample.address) in looping
+                remarks = self._of_served(place, sample, loops=loops)
+            elif sample.outcome in REFUSALS:
+                remarks = self._of_refused(place, sample, is_false=sample.outcome in false_claims)
+                if Remark.STRANGER not in remarks and self._is_alone(place, sample, sample.outcome):
+                    remarks = (Remark.STRANGER,)
+                elif sample.wants_image and sample.outcome in MISSING:
+                    remarks += (Remark.IMAGE,)
+            elif sample.outcome in PROVOKABLE:
+                remarks = (Remark.STRANGER,) * self._is_alone(place, sample, sample.outcome)
+            else:
+                continue
+            by_row[place, sample.outcome].append(remarks)
+            by_service[place.service, sample.outcome].append(remarks)
+        self._latest = {key: it for key, it in self._latest.items() if now - it[0] < CARRY_S}
+        self._latest |= {key: (now, each) for key, each in by_service.items()}
+        found = Counter[RowKey]()
+        for key, count in counts.items():
+            place, outcome, rest = TrafficScope("", *key[:4]), key[4], count
+            if outcome == Remark.BRIEF:
+                continue
+            _, of_service = self._latest.get((place.service, outcome), (now, []))
+            votes = by_row.get((place, outcome), of_service)
+            if outcome == SERVED:
+                _used(self._addresses, (place.listener, 0), None)
+                brief = min(count, counts.get((*key[:4], Remark.BRIEF), 0))
+                if (brief or not votes) and self._are_cut_short(place, count - brief, brief):
+                    found[*key[:4], f"{SERVED}:{Remark.BRIEF}"], rest = brief, count - brief
+            votes = votes or [(Remark.STRANGER,) * (outcome in false_claims)]
+            for turn, remarks in enumerate(votes):
+                found[*key[:4], ":".join((outcome, *remarks))] += (rest + turn) // len(votes)
+        return +found
+
+    def _known(self, place: TrafficScope, checksum: int) -> _Page | None:
+        """Return a page, unless it was never served, or has been worse for long."""
+        page = self._pages.get((place.listener, checksum))
+        settled_s = SETTLED_IN_OUTAGE_S if place.service in self._in_outage else SETTLED_S
+        if page and page.worse_since is not None and self._now - page.worse_since > settled_s:
+            del self._pages[place.listener, checksum]
+            self._symptoms.pop(place.service, None)
+            return None
+        return page and self._page(place, checksum)
+
+    def _page(self, place: TrafficScope, checksum: int) -> _Page:
+        page = self._pages.setdefault((place.listener, checksum), _Page(pool=place.pool))
+        self._pages.move_to_end((place.listener, checksum))
+        if len(self._pages) > REMEMBERED_MAX:
+            self._drop_pages()
+        return page
+
+    def _drop_pages(self) -> None:
+        """Drop the oldest pages of the pools that have most, so that quiet pools keep theirs."""
+        sizes, ranks = Counter[str](), {}
+        for key, page in reversed(self._pages.items()):
+            sizes[page.pool] += 1
+            ranks[key] = sizes[page.pool]
+        for key in sorted(ranks, key=ranks.__getitem__)[-DROPPED_AT_ONCE:]:
+            del self._pages[key]
+
+    def _family(self, place: TrafficScope, sample: ClientSample) -> _Page | None:
+        family = self._known(place, sample.family)
+        return family if family and family.good >= FAMILY_MIN else None
+
+    def _are_cut_short(self, place: TrafficScope, lasting: int, brief: int) -> bool:
+        checksum = crc32(f"{place.pool}/{place.route}".encode())
+        page = self._known(place, checksum) or self._page(place, checksum)
+        if lasting:
+            page.add_good(times=lasting)
+        learns, times = place.service not in self._in_outage, max(1, min(lasting, brief))
+        return brief > 0 and page.add_lapse(Remark.BRIEF, self._now, learns=learns, times=times)
+
+    def _is_alone(self, place: TrafficScope, sample: ClientSample, trouble: str) -> bool:
+        """Return whether a stranger repeats a trouble that nobody else has; it counts only once.
+
+        An address may be many clients. So it is not a stranger if no other one was served, if it
+        has lost what it may have had before, or if it fails at several pages that were served.
+        A crawler has many addresses, and does not count at all at pages that were never served.
+        """
+        if not sample.page:
+            return False
+        page = self._known(place, sample.page) or self._family(place, sample)
+        known = sample.page if page and page.good else 0
+        novelty = self._pages.get((place.listener, 0))
+        is_usual = known or (novelty and novelty.good >= NEW_PAGES_MIN)
+        if sample.is_crawler and not is_usual and place.service in self._users:
+            return True
+        key, fresh = (place.service, trouble), _Streak(sample.address, self._now, known)
+        streak: _Streak = _used(self._streaks, key, fresh)
+        streak.page = streak.page or known
+        if streak.address != sample.address or known not in (0, streak.page):
+            streak = self._streaks[key] = fresh
+        return (
+            streak.since < self._now
+            and any(each != sample.address for each in self._users.get(place.service, ()))
+            and not (is_usual and (place.listener, sample.address) in self._addresses)
+        )
+
+    def _of_served(self, place: TrafficScope, sample: ClientSample, *, loops: bool) -> Remarks:
+        own, took_s = self._known(place, sample.page), sample.took_ms / 1000
+        page = own or self._family(place, sample)
+        symptoms = _used(self._symptoms, place.service, set())
+        symptom = Remark.REDIRECTED if sample.redirects else None
+        # A new page has no past, so it is judged like the latest page that has one.
+        has_past = page.good if page else Remark.SLOW in symptoms
+        if has_past and not symptom and is_slow(took_s, page.usual_s if page else 0.0):
+            symptom = Remark.SLOW
+        self._page(place, 0).add_good()
+        if page and page.good:
+            self._page(place, 0).good = 0
+        if symptom is None:
+            symptoms.clear()
+            self._page(place, sample.page).add_good(took_s)
+            if own is None:
+                self._page(place, sample.family).add_good(took_s)
+            _used(self._addresses, (place.listener, sample.address), None)
+            if len(users := _used(self._users, place.service, set())) <= 1:
+                users.add(sample.address)
+            if sample.query:
+                _used(self._queries, (sample.page, sample.query), None)
+            return ()
+        is_new = not page or (not page.good and page.lapses.get(symptom, 0) < LOOP_MIN)
+        if loops and is_new and place.pool and place.service in self._users:
+            symptoms.add(symptom)
+        if page or symptom not in symptoms:
+            page = page or self._page(place, sample.page)
+            if page.add_lapse(symptom, self._now, learns=place.service not in self._in_outage):
+                symptoms.add(symptom)
+        if symptom not in symptoms:
+            return ()
+        if self._is_alone(place, sample, symptom):
+            return (Remark.STRANGER,)
+        if symptom is Remark.SLOW:
+            return symptom, Remark.LOST
+        if self._crowd(place, sample) >= CROWD_MIN:
+            return symptom, Remark.CROWD
+        is_lost = (
+            loops or (page and page.good) or (place.listener, sample.address) in self._addresses
+        )
+        return (symptom, Remark.LOST) if is_lost else (symptom,)
+
+    def _of_refused(self, place: TrafficScope, sample: ClientSample, *, is_false: bool) -> Remarks:
+        outcome, has_pages = sample.outcome, (place.listener, 0) in self._pages
+        page = self._known(place, sample.page) if sample.page else None
+        if sample.page and has_pages and not (page or self._family(place, sample)):
+            # A backend has to answer even if it does not have the page.
+            is_unanswered = outcome == Reason.GAVE_UP.label
+            are_all_new = self._page(place, 0).good >= NEW_PAGES_MIN and outcome not in MISSING
+            return () if is_unanswered or are_all_new else (Remark.STRANGER,)
+        if outcome in MISSING and sample.query and (sample.page, sample.query) not in self._queries:
+            page = None  # Like an id in the path, a value may name something that never existed.
+        if page and page.worse_since is None:
+            page.worse_since = self._now
+        crowd, has_served = self._crowd(place, sample), (place.listener, 0) in self._addresses
+        if outcome in ABOUT_CERTIFICATES and crowd >= CERTIFICATE_CROWD_MIN:
+            return (Remark.CROWD,)
+        if crowd >= CROWD_MIN and (page or not has_served):
+            return (Remark.CROWD,)
+        is_regular = (place.listener, sample.address) in self._addresses
+        is_at_door = not sample.page or outcome == Reason.LOGIN_REFUSED.label
+        # Only requests show which addresses are served.
+        if is_false or (is_at_door and has_pages and has_served and crowd == 1 and not is_regular):
+            return (Remark.STRANGER,)
+        is_lost = page and (outcome in MISSING or (is_regular and outcome not in LOGINS))
+        return (Remark.LOST,) if is_lost else ()
+
+    def _crowd(self, place: TrafficScope, sample: ClientSample) -> int:
+        """Add a client, and return how many addresses have lately fared like it."""
+        crowd = _used(self._crowds, (place.listener, sample.outcome, sample.page), {})
+        crowd[sample.address] = self._now
+        if len(crowd) > CROWD_MIN:
+            del crowd[min(crowd, key=crowd.get)]
+        return sum(self._now - at < CROWD_S for at in crowd.values())
+
+    def pack(self) -> list[Any]:
+        """Return the pages as plain values, for the node's next start; addresses are left out."""
+        return [
+            [*key, page.good, round(page.usual_s, 3), dict(page.lapses), page.pool]
+            for key, page in self._pages.items()
+        ]
+
+    def restore(self, packed: Sequence[Any]) -> None:
+        """Continue with what `pack` has returned."""
+        for listener, checksum, good, usual_s, lapses, pool in islice(packed, REMEMBERED_MAX):
+            self._pages[listener, checksum] = _Page(int(good), float(usual_s), dict(lapses), pool)

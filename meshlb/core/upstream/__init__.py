@@ -1,0 +1,1 @@
+"""Picks backends for new sessions, and judges their health and warmth."""
