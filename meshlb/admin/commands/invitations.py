@@ -193,13 +193,12 @@ def _identities(content: bytes) -> Iterator[bytes]:
     """Yield a file's content, and the public half of each private key in it, in any format."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-    from meshlb.config.certificates.formats import key_in  # It is slow to import.
+    from meshlb.config.certificates.formats import keys_in  # It is slow to import.
 
     yield content
-    for block in re.split(b"(?=-----BEGIN )", content):
-        with suppress(ValueError):  # Anybody can ask for an invitation, and validating is slow.
-            public = key_in(Path("key"), block, validate=False).parsed.public_key()
-            yield bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
+    for key in keys_in(Path("key"), content):
+        public = key.parsed.public_key()
+        yield bytes(public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
 
 
 def _ca_of_commands(folder: Path) -> list[str]:

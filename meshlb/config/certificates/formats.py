@@ -138,6 +138,14 @@ def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
     return FoundKey(parsed, block.pem)
 
 
+def keys_in(path: Path, content: bytes) -> Iterator[FoundKey]:
+    """Yield all readable private keys in `content`, without the slow validation."""
+    with suppress(ValueError):
+        for block in _blocks(path, content):
+            with suppress(ValueError):
+                yield key_in(path, block.pem, validate=False)
+
+
 def _certificates(block: _Block) -> list[FoundCertificate]:
     """Return the certificates in a block; none if it is of another kind."""
     if block.label in (_CERTIFICATE, "X509 CERTIFICATE", "PKCS7", "PKCS #7 SIGNED DATA"):

@@ -271,5 +271,7 @@ def test_a_shared_redis_key_travels_unless_it_is_also_the_members_own(tmp_path: 
     assert "redis.key" not in _member_files(files, "10.0.0.2", new, is_first=False)
     (tmp_path / "redis.key").write_text((tmp_path / "own.key").read_text(), newline="\r\n")
     assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}
-    (tmp_path / "redis.key").write_bytes(new_authority().key + (tmp_path / "own.key").read_bytes())
-    assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}
+    both = new_authority().key.decode() + (tmp_path / "own.key").read_text()
+    for encoding in ("ascii", "utf-16"):
+        (tmp_path / "redis.key").write_text(both, encoding)
+        assert {*files_beside(config, "10.0.0.1").content} == {"node.toml"}
