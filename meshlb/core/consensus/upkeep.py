@@ -1,7 +1,7 @@
 """Background work on values: expiry, removal of tombstones, and repair after a partition.
 
-A key that no client uses again still needs work. Suppose a value expires while voter C is down. It
-is replaced by a *deletion* (a tombstone). Keeping that for ever would fill the disk, but dropping
+A key that no client uses again still needs work. Suppose a client deletes a value while voter C is
+down. That leaves a *deletion* (a tombstone). Keeping it for ever would fill the disk, but dropping
 it too early would let C bring its old record back. This module decides when a key is processed, and
 by which member:
 
