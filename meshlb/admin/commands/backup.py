@@ -13,7 +13,6 @@ from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import KeySource, NodeName, SessionKey
-from meshlb.net import own_time
 from meshlb.net.callbacks import answers_of
 from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedCluster, SavedPin
 
@@ -24,8 +23,8 @@ if TYPE_CHECKING:
 CLAIMS_AT_A_TIME: Final = 128
 """The claims of clients wait behind at most so many."""
 
-COMPARISON_S_MAX: Final = 15.0
-"""How long a backup waits for the comparison with one member; a stalled one ends sooner."""
+COMPARISONS_S_MAX: Final = 100.0
+"""How long the first page of pins waits for all comparisons: less than the command does."""
 
 POLL_S: Final = 0.01
 
@@ -36,20 +35,30 @@ async def fetch_missed_pins(node: "Node") -> list[NodeName]:
     A node that was cut off or suspended counts as in sync while it catches up. Two members have
     each agreed pin, so one of several may be out of reach.
     """
-    mesh, began_at = node.mesh, node.mesh.clock.now()
-    repair, late = mesh.pins.repair, list[NodeName]()
-    peers = [it for it in mesh.proxies()[1:] if it.is_live and it.synced and not it.has_resigned]
-    for peer in (it.name for it in peers):
-        with own_time.move_on_after(COMPARISON_S_MAX):
-            while repair.is_linked(peer) and not repair.has_just_compared(peer, since=began_at):
-                repair.compare(peer, mesh.clock.now())
-                mesh.pins.wake()
-                await trio.sleep(POLL_S)
-        if not repair.has_just_compared(peer, since=began_at):
-            late.append(peer)
-        if len(late) == min(2, len(peers)):
-            return late
-    return []
+    peers = [it.name for it in node.mesh.proxies()[1:] if it.is_live and it.synced]
+    late = peers.copy()
+    with trio.move_on_after(COMPARISONS_S_MAX):
+        for peer in peers:
+            if await _compare_pins(node, peer):
+                late.remove(peer)
+    return late if len(late) > 1 or late == peers else []
+
+
+async def _compare_pins(node: "Node", peer: NodeName) -> bool:
+    """Fetch all that `peer` has now; return False if its stream is lost or stalls."""
+    pins, now = node.mesh.pins, node.mesh.clock.now
+    began_at, repair = now(), pins.repair
+    # A comparison does not show lifetimes, so a gap in the peer's log has to be filled first.
+    while repair.is_linked(peer):
+        if peer not in pins.replication.gaps and repair.compare(peer, now()):
+            pins.wake()
+            break
+        await trio.sleep(POLL_S)
+    while not repair.has_just_compared(peer, since=began_at):
+        if not (repair.is_asking and repair.is_linked(peer)):
+            return False
+        await trio.sleep(POLL_S)
+    return True
 
 
 def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:

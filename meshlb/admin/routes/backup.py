@@ -31,7 +31,7 @@ from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.cluster.backends.overrides import OverrideLimitError, is_reset
-from meshlb.core.consensus.value import KEY_BYTES_MAX
+from meshlb.core.consensus.value import KEY_BYTES_MAX, ValueRange
 from meshlb.errors import AdminError, StoreFullError, ValuesError, WireError, too_old
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
@@ -119,11 +119,17 @@ async def _list_pins(call: Call) -> Records:
 async def _read_range(call: Call) -> Records:
     """Return a page of Redis keys with their values, after the key in the body."""
     after = await call.content(KEY_BYTES_MAX)
+
+    async def read_range(after: bytes) -> ValueRange:
+        assert call.node.values is not None
+        found = await call.node.values.shared.read_range(after)
+        _check_node(call)  # A minority answers without asking anybody.
+        return found
+
     with _keyspace(call) as keyspace:
         from meshlb.redis.keys.saved_values import values_after
 
-        assert call.node.values is not None
-        values = tuple(await values_after(keyspace, call.node.values.shared.read_range, after))
+        values = tuple(await values_after(keyspace, read_range, after))
     return _page(call, backup.VALUES.pack(backup.ValuePage(values, keyspace.clock_ms())))
 
 

@@ -281,12 +281,14 @@ class RepairSchedule:
         self._awaited.pop(peer, None)
         self.on_met(peer)
 
-    def compare(self, peer: NodeName, now: float) -> None:
-        """Start a comparison with `peer`, unless a table or a comparison is under way."""
+    def compare(self, peer: NodeName, now: float) -> bool:
+        """Start a comparison with `peer`; return False if a table or a comparison is under way."""
         if self._replication.is_receiving:
-            return
-        if self._client.begin(peer, self._claimed.get(peer), self._vector.of(peer), now):
+            return False
+        has_begun = self._client.begin(peer, self._claimed.get(peer), self._vector.of(peer), now)
+        if has_begun:
             self._work_at = now
+        return has_begun
 
     def _compare_where_missed(self, now: float) -> None:
         peer = min(self._missed_from, default=None) or self._vector.ahead(

@@ -422,7 +422,7 @@ class ReplicatedValues(Machine[Effect]):
         """
         upto, machine = await self.sync_keys(after, RANGE_KEYS_MAX), self.machine
         if machine.abstains or machine.is_alone or not (machine.has_all and self.is_lasting):
-            keys = [key for key in self.keys(after, RANGE_KEYS_MAX) if upto is None or key <= upto]
+            keys = self.keys(after, RANGE_KEYS_MAX, upto)
             upto = keys[-1] if len(keys) == RANGE_KEYS_MAX else upto
             return ValueRange([(key, None) for key in keys], upto)
         found: list[tuple[bytes, Value | None]] = []
