@@ -12,7 +12,7 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -75,22 +75,33 @@ class HeapSwing:
         return has_swung and busy_fraction < QUIET_FRACTION
 
 
+class _CpuReading(NamedTuple):
+    at: float
+    cpu_s: float
+
+    def busy_since(self, earlier: "_CpuReading") -> float:
+        """Return the part of a core that the process has used since the `earlier` reading."""
+        return (self.cpu_s - earlier.cpu_s) / max(self.at - earlier.at, TIDY_AGAIN_S)
+
+
 async def keep_memory(processes: int) -> None:
     """Look after the memory of one of a node's `processes`, until cancelled."""
     swing = HeapSwing(sys.getallocatedblocks())
-    checked_at, cpu_s = trio.current_time(), time.process_time()
+    at_check = at_step = _CpuReading(trio.current_time(), time.process_time())
 
     def step() -> float:
-        nonlocal swing, checked_at, cpu_s
+        nonlocal swing, at_check, at_step
         now = trio.current_time()
         if budget.tidy(now):
             return TIDY_AGAIN_S
-        if now >= checked_at + RELEASE_EVERY_S:
-            busy_fraction = (time.process_time() - cpu_s) / (now - checked_at)
-            if swing.is_due(sys.getallocatedblocks(), busy_fraction=busy_fraction):
+        before, at_step = at_step, _CpuReading(now, time.process_time())
+        if now >= at_check.at + RELEASE_EVERY_S:
+            if swing.is_due(sys.getallocatedblocks(), busy_fraction=at_step.busy_since(at_check)):
+                if at_step.busy_since(before) >= QUIET_FRACTION:
+                    return TIDY_EVERY_S  # The average hides a crowd that has just begun to arrive.
                 give_back()
                 swing = HeapSwing(sys.getallocatedblocks())
-            checked_at, cpu_s = now, time.process_time()
+            at_check = _CpuReading(now, time.process_time())
         return TIDY_EVERY_S
 
     budget.bytes_max = min(CACHES_BYTES_MAX, CACHES_FRACTION * usable_memory_bytes() / processes)

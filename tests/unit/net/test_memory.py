@@ -1,11 +1,15 @@
 """When a process tidies its caches and collects its garbage, and how much memory it has."""
 
+import gc
+import sys
+import time
+
 import pytest
 import trio
 
 from meshlb.bounded import BRIEF_S, BriefCache
 from meshlb.cache_budget import budget
-from meshlb.net.memory import CACHES_BYTES_MAX, HeapSwing, keep_memory, usable_memory_bytes
+from meshlb.net.memory import CACHES_BYTES_MAX, RELEASE_EVERY_S, HeapSwing, keep_memory, usable_memory_bytes
 
 
 @pytest.mark.parametrize(
@@ -33,3 +37,19 @@ async def test_a_process_limits_and_tidies_its_caches(autojump_clock, nursery):
     await trio.sleep(2 * BRIEF_S)
     assert not cache
     assert budget.bytes_max <= CACHES_BYTES_MAX
+
+
+async def test_no_collection_pauses_a_process_that_has_just_become_busy(
+    autojump_clock, nursery, monkeypatch
+):
+    cpu_s, objects, collections = 0.0, 1_000, []
+    monkeypatch.setattr(time, "process_time", lambda: cpu_s)
+    monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)
+    monkeypatch.setattr(gc, "collect", lambda: collections.append(trio.current_time()))
+    nursery.start_soon(keep_memory, 1)
+    await trio.sleep(RELEASE_EVERY_S - 0.5)
+    cpu_s, objects = 0.4, 2_000
+    await trio.sleep(1)
+    assert not collections
+    await trio.sleep(RELEASE_EVERY_S)
+    assert len(collections) == 1
