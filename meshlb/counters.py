@@ -10,7 +10,7 @@ import math
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import field, fields
 from functools import partial
@@ -46,9 +46,10 @@ class Histogram:
         self.counts[first:] = map((1).__add__, self.counts[first:])
         self.sum_us += round(1e6 * duration_s)
 
-    def add_quick(self, count: int, sum_s: float) -> None:
-        """Add `count` durations within the first of `BUCKETS_S`, which together are `sum_s`."""
-        self.counts[:] = [known + count for known in self.counts]
+    def add_counted(self, by_bucket: Mapping[int, int], sum_s: float) -> None:
+        """Add durations that are counted by their index in `BUCKETS_S`, and total `sum_s`."""
+        for first, count in by_bucket.items():
+            self.counts[first:] = [known + count for known in self.counts[first:]]
         self.sum_us += round(1e6 * sum_s)
 
 

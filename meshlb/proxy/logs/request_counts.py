@@ -5,6 +5,7 @@ once. These are only added up. The others leave a tuple each, and are summed up 
 backend, and always before the counters are read.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import field
@@ -12,7 +13,7 @@ from operator import sub
 from typing import Final, TypeVar
 
 from meshlb.core.affinity.address_pins import FORWARD
-from meshlb.counters import ListenerCounters, RequestCounters
+from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
 from meshlb.model import BackendName, PoolName
 from meshlb.native import c_struct
 from meshlb.outcomes import REDIRECTS, Reason
@@ -35,10 +36,7 @@ Ended = tuple[int, float, float, float, int, int]
 """A finished request: the first six fields of its `VisitOutcome`."""
 
 
-QUICK_S: Final = 0.005
-"""The upper bound of the first bucket in `counters.BUCKETS_S`."""
-
-QUICK_STATUS: Final = 200
+USUAL_STATUS: Final = 200
 
 
 @c_struct
@@ -48,9 +46,9 @@ class Latest:
 
     Attributes:
         name: the name of the counters; see `name_of`.
-        quick, quick_s, quick_bytes: the number of requests without a body whose complete response
-            had `QUICK_STATUS` and was sent within `QUICK_S`, their total time, and the total size
-            of the responses.
+        usual: the number of requests without a body whose response had `USUAL_STATUS` and was
+            sent in one piece, by the index of their time in `BUCKETS_S`.
+        usual_s, usual_bytes: their total time, and the total size of their responses.
         ended: the other requests, up to `ENDED_MAX`.
         served: the number of all requests that were served, by the name of their route.
         errors: the number of error responses that the C code has forwarded, by route and status.
@@ -58,9 +56,9 @@ class Latest:
     """
 
     name: str
-    quick: int = 0
-    quick_s: float = 0.0
-    quick_bytes: int = 0
+    usual: dict[int, int] = field(default_factory=lambda: defaultdict(int))
+    usual_s: float = 0.0
+    usual_bytes: int = 0
     ended: list[Ended] = field(default_factory=list)
     served: dict[str, int] = field(default_factory=lambda: defaultdict(int))
     errors: dict[tuple[str, int], int] = field(default_factory=dict)
@@ -104,10 +102,10 @@ class RequestCounts:
         if served_on is not None:
             latest.served[served_on] += 1
         took_s = over_at - asked_at
-        if status == QUICK_STATUS and took_s <= QUICK_S and answered_at == over_at and not up_bytes:
-            latest.quick += 1
-            latest.quick_s += took_s
-            latest.quick_bytes += down_bytes
+        if status == USUAL_STATUS and answered_at == over_at and not up_bytes:
+            latest.usual[bisect_left(BUCKETS_S, took_s)] += 1
+            latest.usual_s += took_s
+            latest.usual_bytes += down_bytes
         else:
             latest.ended.append(outcome[:6])
             if len(latest.ended) == ENDED_MAX:
@@ -143,7 +141,7 @@ class RequestCounts:
         counters.answered[status // 100] += times
         self._listener_counters.answered[status // 100] += times
         for histogram in (counters.first_byte, counters.duration):
-            histogram.add_quick(times, 0.0)
+            histogram.add_counted({0: times}, 0.0)
 
     def sum_up(self) -> None:
         """Bring the counters up to date."""
@@ -178,7 +176,7 @@ class RequestCounts:
 
     def take(self, latest: Latest) -> None:
         """Move the requests of `latest` into their counters."""
-        if not (latest.quick or latest.ended):
+        if not (latest.usual or latest.ended):
             return
         counters = self._counters(latest.name)
         for route, times in latest.served.items():
@@ -188,14 +186,14 @@ class RequestCounts:
             self._listener_counters.count(reason, f"{latest.name}/{route}", times)
         latest.served.clear()
         latest.errors.clear()
-        if latest.quick:
-            counters.answered[2] += latest.quick
-            self._listener_counters.answered[2] += latest.quick
+        if usual := sum(latest.usual.values()):
+            counters.answered[2] += usual
+            self._listener_counters.answered[2] += usual
             for histogram in (counters.first_byte, counters.duration):
-                histogram.add_quick(latest.quick, latest.quick_s)
-            counters.down_bytes += latest.quick_bytes
-            latest.quick = latest.quick_bytes = 0
-            latest.quick_s = 0.0
+                histogram.add_counted(latest.usual, latest.usual_s)
+            counters.down_bytes += latest.usual_bytes
+            latest.usual.clear()
+            latest.usual_s, latest.usual_bytes = 0.0, 0
         if latest.ended:
             statuses, asked_at, answered_at, over_at, up, down = zip(*latest.ended, strict=True)
             latest.ended.clear()

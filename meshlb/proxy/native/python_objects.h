@@ -28,8 +28,7 @@
     LIMIT(long, TICKET_NAME_BYTES, "core.protocols.tls.names_and_tickets") \
     LIMIT(long, CANDIDATES_MAX, "proxy.logs.request_counts") \
     LIMIT(long, ENDED_MAX, "proxy.logs.request_counts") \
-    LIMIT(double, QUICK_S, "proxy.logs.request_counts") \
-    LIMIT(long, QUICK_STATUS, "proxy.logs.request_counts") \
+    LIMIT(long, USUAL_STATUS, "proxy.logs.request_counts") \
     LIMIT(long, ERRORS_FROM, "proxy.logs.reasons") \
     LIMIT(long, OWED_BYTES_MAX, "proxy.http1.connection") \
     LIMIT(long, PEEKED_BYTES, "proxy.listeners.handshakes") \
@@ -148,6 +147,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(ROOM, "upstream.queueing") \
     OBJECT(end_failed, "net.deadlines") \
     OBJECT(VisitOutcome, "upstream.outcome") \
+    OBJECT(BUCKETS_S, "counters") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \
     OBJECT(renew_in_flight, "proxy.exchange.timeouts") \
     OBJECT(count_silence, "proxy.exchange.timeouts") \

@@ -9,7 +9,13 @@ import trio
 
 from meshlb.bounded import BRIEF_S, BriefCache
 from meshlb.cache_budget import budget
-from meshlb.net.memory import CACHES_BYTES_MAX, RELEASE_EVERY_S, HeapSwing, keep_memory, usable_memory_bytes
+from meshlb.net.memory import (
+    CACHES_BYTES_MAX,
+    RELEASE_EVERY_S,
+    HeapSwing,
+    keep_memory,
+    usable_memory_bytes,
+)
 
 
 @pytest.mark.parametrize(

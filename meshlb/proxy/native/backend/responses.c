@@ -75,6 +75,20 @@ note_piece(FastPath *self, Exchange *exchange, const Piece *piece, size_t body_b
     SET(stream, progress_at, exchange->upstream, self->now);
 }
 
+/* Adds one to the count of `key`, whose reference this steals; -1 with an exception. */
+static int
+count_under(PyObject *by_key, PyObject *key)
+{
+    if (key == NULL)
+        return -1;
+    PyObject *before = PyDict_GetItem(by_key, key);
+    PyObject *after = PyLong_FromSsize_t(before == NULL ? 1 : PyLong_AsSsize_t(before) + 1);
+    int result = after == NULL ? -1 : PyDict_SetItem(by_key, key, after);
+    Py_XDECREF(after);
+    Py_DECREF(key);
+    return result;
+}
+
 /* Counts the outcome of a complete response, as `RequestState.finish` does; -1 with an exception.
  */
 static int
@@ -85,14 +99,7 @@ count_outcome(const Exchange *exchange, PyObject *counts)
     PyObject *by_key =
         status < ERRORS_FROM ? AS(Latest, counts)->served : AS(Latest, counts)->errors;
     PyObject *key = status < ERRORS_FROM ? Py_NewRef(route) : Py_BuildValue("Oi", route, status);
-    if (key == NULL)
-        return -1;
-    PyObject *before = PyDict_GetItem(by_key, key);
-    PyObject *after = PyLong_FromSsize_t(before == NULL ? 1 : PyLong_AsSsize_t(before) + 1);
-    int result = after == NULL ? -1 : PyDict_SetItem(by_key, key, after);
-    Py_XDECREF(after);
-    Py_DECREF(key);
-    return result;
+    return count_under(by_key, key);
 }
 
 /* Does as `RequestState._offer_sample`; -1 with an exception. */
@@ -114,18 +121,27 @@ offer_sample(const Exchange *exchange, PyObject *counts)
     return result;
 }
 
+/* Returns the index of the first bound in `BUCKETS_S` that `took_s` does not exceed. */
+static Py_ssize_t
+bucket_of(double took_s)
+{
+    Py_ssize_t index = 0, last = PyTuple_GET_SIZE(BUCKETS_S_OBJECT) - 1;
+    while (index < last && took_s > PyFloat_AsDouble(PyTuple_GET_ITEM(BUCKETS_S_OBJECT, index)))
+        index++;
+    return index;
+}
+
 int
 count_exchange(FastPath *self, const Exchange *exchange, PyObject *counts)
 {
     const Response *response = &exchange->response;
     double took_s = self->now_s - exchange->asked_at;
-    if (response->status == QUICK_STATUS && took_s <= QUICK_S && !exchange->body_bytes &&
+    if (response->status == USUAL_STATUS && !exchange->body_bytes &&
         exchange->answered_at == self->now_s) {
         Latest *latest = AS(Latest, counts);
-        latest->quick++;
-        latest->quick_s += took_s;
-        latest->quick_bytes += (long long)response->body_bytes;
-        return 0;
+        latest->usual_s += took_s;
+        latest->usual_bytes += (long long)response->body_bytes;
+        return count_under(latest->usual, PyLong_FromSsize_t(bucket_of(took_s)));
     }
     PyObject *all = AS(Latest, counts)->ended;
     PyObject *ended = Py_BuildValue(

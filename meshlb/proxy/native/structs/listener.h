@@ -51,9 +51,9 @@ STRUCT(RequestRecorder);
 STRUCT(RequestCounts);
 
 #define Latest_FIELDS(F) \
-    F(int, quick) \
-    F(float, quick_s) \
-    F(int, quick_bytes) \
+    F(dict, usual) \
+    F(float, usual_s) \
+    F(int, usual_bytes) \
     F(list, ended) \
     F(dict, served) \
     F(dict, errors) \

@@ -1,9 +1,11 @@
 """What is counted of each request, and for whom: the listener, the pool, the backend."""
 
+import math
+
 import pytest
 
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
-from meshlb.proxy.logs.request_counts import ENDED_MAX, QUICK_S, RequestCounts
+from meshlb.proxy.logs.request_counts import ENDED_MAX, RequestCounts
 from tests.runtime.proxy.listeners.test_forward_proxy import Names, forwarding, port_of
 from tests.runtime.proxy.listeners.test_reload import Scene
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
@@ -111,7 +113,7 @@ async def test_a_backend_that_is_gone_counts_no_more_and_its_listener_keeps_the_
 @pytest.mark.plain
 async def test_more_requests_than_are_summed_up_at_a_time_all_count(rig: Rig, monkeypatch):
     monkeypatch.setattr("meshlb.proxy.logs.request_counts.ENDED_MAX", 2)
-    monkeypatch.setattr("meshlb.proxy.logs.request_counts.QUICK_S", -1)
+    monkeypatch.setattr("meshlb.proxy.logs.request_counts.USUAL_STATUS", -1)
     client, backend = await rig.asked()
     for _ in range(4):
         await backend.answer(client)
@@ -135,8 +137,21 @@ async def test_a_forward_proxy_counts_no_destination_by_its_name(tmp_path):
         assert [*rig.plane.stream_listeners[0].context.recorder.requests.latest] == ["/"]
 
 
-def test_quick_requests_are_those_of_the_first_bucket():
-    assert BUCKETS_S[0] == QUICK_S
+async def test_each_request_counts_in_the_buckets_of_its_time(tmp_path, unhurried):
+    times_s = 0.0, 0.2, 0.2, 0.375, 0.007, 11.0
+    async with scripted(tmp_path) as rig:
+        still_s, unhurried.autojump_threshold = unhurried.autojump_threshold, math.inf
+        client, backend = await rig.asked()
+        for took_s in times_s:
+            unhurried.jump(took_s)
+            await backend.answer(client)
+            await client.say(get())
+            await backend.message()
+        unhurried.autojump_threshold = still_s
+        expected = [sum(took_s <= bound for took_s in times_s) for bound in BUCKETS_S]
+        for histogram in (at_s1(rig).first_byte, at_s1(rig).duration):
+            assert histogram.counts == expected
+            assert histogram.sum_us == round(1e6 * sum(times_s))
 
 
 def test_requests_do_not_pile_up_while_nobody_reads_the_counters():
