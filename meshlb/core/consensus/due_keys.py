@@ -15,7 +15,7 @@ from meshlb.core.consensus.value import Record
 EXPIRIES_MAX: Final = 262_144
 """The most values whose expiry is remembered; a walk through the records finds the others."""
 
-DISTANT_EXPIRIES_MAX: Final = 32_768
+DISTANT_EXPIRIES_MAX: Final = EXPIRIES_MAX // 2
 """Beyond so many, only expiries that come soon are remembered. Otherwise distant ones would take
 all the room, and values that are due would wait for a walk."""
 

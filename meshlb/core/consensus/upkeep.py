@@ -49,8 +49,11 @@ TURN_MS: Final = 2_000
 WALK_AGAIN_S: Final = 300.0
 """How often a walk through all records begins, if the notes had no room for all keys."""
 
-SOON_MS: Final = (WALK_AGAIN_S + 60) * 1_000
-"""How far ahead expiries are noted in a large store: until the next walk reaches the same key."""
+WALK_MARGIN: Final = 1.2
+"""Gives a longer walk a pause of a fifth of its time, and lets the next one be as much later."""
+
+WALK_S_MAX: Final = 1_800.0
+"""The most time that a walk counts as; one that took longer was probably interrupted."""
 
 FORGET_AFTER_S: Final = 6.0
 """How long a deletion is remembered at least.
@@ -91,7 +94,8 @@ class Upkeep:
         self._start = start
         self.due_at = 0.0
         """When to call `run`."""
-        self._walk_at = 0.0
+        self._walk_at = self._walk_began_at = 0.0
+        self._walk_every_s = WALK_AGAIN_S
         self._is_walking = False
         self._walked: bytes | None = None
         """The last key that the walk through all records has reached."""
@@ -132,7 +136,7 @@ class Upkeep:
             self._has_spared = self._is_walking = self._notes.is_complete = False
             self._notes.has_all_stale = False
             self._walked, self._walk_at = None, now
-        self._notes.soon_ms = self._clock.wall_ms(now) + SOON_MS
+        self._notes.soon_ms = self._clock.wall_ms(now + WALK_MARGIN * self._walk_every_s)
         if self._is_walking or (self._notes.needs_walk and now >= self._walk_at):
             self._walk(now)
         if not is_alone and not self._read_repairs:
@@ -176,12 +180,13 @@ class Upkeep:
             self._is_walking = self._notes.is_complete = True  # unless there is no room again
             self._notes.has_all_stale = True
             self._notes.distant_ms, self._unlisted_bytes = math.inf, 0
-            self._walk_at = now + WALK_AGAIN_S
+            self._walk_began_at = now
         wall_ms, examined = self._clock.wall_ms(now), 0
         for key, at_ms in self._records.scan_expiries(self._walked, LOOKS_PER_STEP):
-            self._walked = key
+            before, self._walked = self._walked, key
             if at_ms is None or 0 < at_ms <= wall_ms:
-                self._examine(key, now)
+                for found in self._records.scan(before, 1):  # `get` would fill the cache.
+                    self._examine(*found, now)
                 if (examined := examined + 1) == KEYS_PER_STEP:
                     break
             elif at_ms:
@@ -190,12 +195,12 @@ class Upkeep:
         if not self._is_walking or self._unlisted_bytes > self._notes.unlisted_bytes:
             self._notes.unlisted_bytes = self._unlisted_bytes
         if not self._is_walking:
-            self._walked = None
+            took_s = min(now - self._walk_began_at, WALK_S_MAX)
+            self._walk_every_s = max(WALK_AGAIN_S, WALK_MARGIN * took_s)
+            self._walked, self._walk_at = None, self._walk_began_at + self._walk_every_s
 
-    def _examine(self, key: bytes, now: float) -> None:
+    def _examine(self, key: bytes, record: Record, now: float) -> None:
         """Note a key that needs attention now, or attend to it if the notes may have no room."""
-        if (record := self._records.get(key)) is None:
-            return
         self._notes.put(key, record)
         if not self._notes.is_complete:
             self._end(key, record, now)

@@ -781,6 +781,7 @@ class LmdbPins:
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
+            self._batch_pins = batch_pins(len(self), self.room.records_max)
             is_first, self._journal_at = self._journal_at == math.inf, -math.inf
             if is_first and self.wants_journal and self.prepare_journal():
                 self.begin_journal()

@@ -15,9 +15,9 @@ from meshlb.core.pins.digest import live_hash
 from meshlb.errors import StoreError, UnusableStoreError
 from meshlb.model import SessionKey
 from meshlb.store import LmdbPins
-from meshlb.store.journal import BRIDGE, file_of
+from meshlb.store.journal import BRIDGE, JOURNAL, file_of
 from meshlb.store.pins.lmdb_pins import IDLE_CONTACT_S, UNUSED_NAMES_MAX
-from meshlb.store.pins.pin_journal import BATCH_PINS_MIN
+from meshlb.store.pins.pin_journal import BATCH_PINS_MIN, ROOM_BYTES_PER_PIN
 from tests.fakes.pin_journal import begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.peers.harness.history import RELEASES, extract
@@ -46,6 +46,15 @@ def pins_in(folder: Path) -> int:
         records = store.scan(None, 100_000)
         assert (len(store), store.buckets.total) == (len(records), live_hash(records, 0.0))
         return len(records)
+
+
+def test_the_first_journal_after_a_start_is_sized_for_the_table(tmp_path: Path) -> None:
+    with closing(LmdbPins(tmp_path)) as store:
+        for number in range(BATCH_PINS_MIN):
+            store.put(a_key(number), a_pin("s1"))
+    with closing(LmdbPins(tmp_path)) as store:
+        store.allow_journal()
+        assert (tmp_path / JOURNAL).stat().st_size >= 2 * BATCH_PINS_MIN * ROOM_BYTES_PER_PIN
 
 
 def test_the_tables_get_pins_only_in_batches(store: LmdbPins, tmp_path: Path) -> None:
