@@ -81,7 +81,8 @@ class _CpuReading(NamedTuple):
 
     def busy_since(self, earlier: "_CpuReading") -> float:
         """Return the part of a core that the process has used since the `earlier` reading."""
-        return (self.cpu_s - earlier.cpu_s) / max(self.at - earlier.at, TIDY_AGAIN_S)
+        passed_s = max(self.at - earlier.at, TIDY_AGAIN_S)  # A late step can abut the next tick.
+        return (self.cpu_s - earlier.cpu_s) / passed_s
 
 
 async def keep_memory(processes: int) -> None:

@@ -1,7 +1,7 @@
 """Counts the requests of one listener by pool and backend: statuses, times, bytes, retries.
 
-Every request is counted here, and most are alike: a complete response with status 200 was sent at
-once. These are only added up. The others leave a tuple each, and are summed up in batches for each
+Every request is counted here, and most are alike: a response with status 200 was sent in one
+piece. These are only added up. The others leave a tuple each, and are summed up in batches for each
 backend, and always before the counters are read.
 """
 
