@@ -7,7 +7,8 @@ backup, whose sessions have to be those of that file. Meanwhile, clients write a
 all nodes and send requests; afterwards a sample of the sessions is read as a client would.
 
 `command` is the peak resident memory of the command; `node` is the largest heap of any node.
-`CPU` is that of all nodes together.
+`CPU` is that of all nodes together. A click is a new pin, a write and a read. `scale` compares the
+costs with those of Redis and etcd.
 """
 
 import base64
@@ -35,7 +36,8 @@ from tests.peers.harness.mesh import HEADER, Mesh, Node
 from tests.peers.harness.ports import free_port
 
 KEY, HASH_KEY, APP = b"k" * 32, HashKey(b"h" * 32), PoolName("app")
-PAUSE_S = 0.05
+PAUSE_S = 0.2
+"""With more clicks, they would take more CPU than a backup."""
 NEEDS_INSTALLED_RIVALS = True
 COLUMNS = counts("s", "CPU s", "command MiB", "node MiB", "clicks", "failed", "worst ms")
 

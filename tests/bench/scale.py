@@ -15,6 +15,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -134,14 +135,36 @@ def restart(tier: FilledTier, *, is_empty: bool = False) -> None:
     wait_until(lambda: time.sleep(0.2) or tier.is_ready(2), "it has all", timeout_s=PATIENCE_S)
 
 
+def restore(clients: Clients, count: int) -> list[Cost]:
+    """Load a backup into empty nodes, while a client writes a key of its own."""
+    costs = [Cost(tier.size) for tier in clients.tiers]
+    for tier, cost in zip(clients.tiers, costs, strict=True):
+        tier.back_up()
+        tier.lose_all()
+        redis = tier.mesh.redis(tier.nodes[0], answer_s_max=PATIENCE_S)
+        with cost.adding(tier), ThreadPoolExecutor() as threads:
+            loading = threads.submit(tier.load_backup)
+            while not wait([loading], timeout=0.1).done:
+                began = time.monotonic()
+                redis.set("own", began)
+                cost.delay_ms = max(cost.delay_ms, 1_000 * (time.monotonic() - began))
+        loading.result()
+        dbsize(tier)
+    clients.open("readKnown", keys={tier.name: tier.size for tier in clients.tiers})
+    clients.run(min(count, TURN))
+    return costs
+
+
 WORK: dict[str, Work] = {
     "read": partial(operations, "readKnown"),
     "write": partial(operations, "writeKnown"),
     "uniform read": partial(operations, "readKnown", is_uniform=True),
     "uniform write": partial(operations, "writeKnown", is_uniform=True),
     "DBSIZE": partial(once, dbsize),
+    "backup": partial(once, FilledTier.back_up),
     "restart": partial(once, restart),
     "new node": partial(once, partial(restart, is_empty=True)),
+    "restore": restore,
     "new pin": partial(operations, "header"),
 }
-ONLY_MESHLB = {"DBSIZE", "new node", "new pin"}
+ONLY_MESHLB = {"restore", "DBSIZE", "new node", "new pin"}

@@ -3,17 +3,19 @@
 import base64
 import json
 import os
+import resource
+import shutil
 import subprocess
 import urllib.request
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.bench.filled import TTL_S, cache_by_pages, filled_mesh, key_of, value_of
+from tests.bench.filled import SECRET, TTL_S, cache_by_pages, filled_mesh, key_of, value_of
 from tests.bench.frame import ending
 from tests.bench.session_tiers import RIVALS, Tier
 from tests.bench.usage import running_s, written_bytes
 from tests.peers.harness.backends import Backend, accepts, require
-from tests.peers.harness.child import Child, wait_until
+from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.kubernetes import PROGRAMS
 from tests.peers.harness.ports import free_port
 
@@ -77,6 +79,40 @@ class FilledTier(Tier):
         self._ended_bytes += written_bytes(node.pid) / len(self.nodes)
         node.kill()
         return node
+
+    def back_up(self) -> None:
+        """Save all sessions in a file."""
+        store = self.ports[0]["store"]
+        if self.product == "meshlb":
+            self._copy("backup")
+        elif self.product == "etcd":
+            endpoint = f"--endpoints=http://127.0.0.1:{store}"
+            self._command("etcdctl", endpoint, "snapshot", "save", self.folder / "backup")
+        else:
+            self._command("redis-cli", "-p", store, "SAVE")  # BGSAVE does the same in a child.
+
+    def lose_all(self) -> None:
+        """Start the nodes of meshlb again with empty disks."""
+        for node in self.nodes:
+            node.kill()
+            shutil.rmtree(node.folder / "state")
+        self.mesh.start()
+        self.mesh.wait_for_votes()
+
+    def load_backup(self) -> None:
+        """Restore the last backup of meshlb."""
+        self._copy("restore")
+
+    def _copy(self, way: str) -> None:
+        (key := self.folder / "key").write_text(SECRET)
+        options = f"--key-file={key}", f"--admin=127.0.0.1:{self.nodes[0].admin_port}"
+        self._command(PYTHON, "-m", "meshlb", way, self.folder / "backup", *options)
+
+    def _command(self, *argv: object) -> None:
+        """Run a command whose CPU counts as that of the tier."""
+        self._ended_s -= sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        _run(*argv)
+        self._ended_s += sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
 
     def cpu_s(self) -> float:
         return super().cpu_s() + self._ended_s
