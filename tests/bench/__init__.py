@@ -44,6 +44,7 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
 
     make bench BENCH=http BENCH_ARGS="--browsers --rounds 3 --seconds 2"
     make bench BENCH=deployed                 # and with --sessions 100000, and with --workers 2
+    make bench BENCH=visits BENCH_ARGS="--curve P-384"
     make bench BENCH=rooms                    # and with --proxies meshlb --workers 2
     make bench BENCH=https BENCH_ARGS="--rounds 3 --seconds 0.7"
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"

@@ -18,6 +18,7 @@ from pathlib import Path
 from cryptography import x509
 
 from meshlb.config.certificates.loading import server_names
+from tests.bench import curves
 from tests.bench.frame import Column, counts, mesh_of_three, print_table
 from tests.peers.harness.authority import Pebble, shown
 from tests.peers.harness.child import wait_until
@@ -36,6 +37,7 @@ COLUMNS = [
 
 
 def bench(root: Path, certificates: int = 50) -> None:
+    curves.announce()
     pebble = Pebble(root / "pebble", ADDRESSES)
     times_s: dict[str, list[float]] = {"all live": [], "the one that orders is killed": []}
     orders = {kind: [0, 0] for kind in times_s}

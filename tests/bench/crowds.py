@@ -19,6 +19,7 @@ from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any
 
+from tests.bench import curves
 from tests.bench.frame import LOAD_CORE, chosen, counts, in_turn, print_table
 from tests.bench.proxies import PROXIES, side_by_side
 from tests.fakes.certificates import Authority
@@ -102,6 +103,8 @@ def bench(
     kinds: str = "",
     tls: bool = False,
 ) -> None:
+    if tls:
+        curves.announce()
     files = Authority(root).sign("bench", names=("app.test",)) if tls else None
     moves = {"shake hands": shake_hands} if tls else chosen(kinds, KINDS)
     started = side_by_side(root, chosen(proxies, PROXIES), files=files)

@@ -27,7 +27,7 @@ from unittest.mock import patch
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import debian_root
+from tests.bench import curves, debian_root
 from tests.bench.application import BROWSERS, PAGES, Application
 from tests.bench.frame import LOAD_CORE, chosen, ending, in_turn, rows_named
 from tests.bench.https_load import ANY_SIZE, Clients, Load, clients_of
@@ -284,6 +284,7 @@ def bench(
     rounds: int = 3,
     seconds: float = 0.7,
 ) -> None:
+    curves.announce(curves.OF_BROWSERS, others="to backends")
     wanted = rows_named(rows or (WITH_MANY_SESSIONS if sessions else ""), ROWS)
     kinds = chosen(proxies, PROXIES)
     if not workers:

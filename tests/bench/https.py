@@ -23,7 +23,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import debian_root, https_load
+from tests.bench import curves, debian_root, https_load
 from tests.bench.frame import LOAD_CORE, chosen, ending, in_turn, rows_named
 from tests.bench.https_load import CALL, FILE, HOST, MESSAGE, UPLOAD, Clients, Load, clients_of
 from tests.bench.proxies import PROXIES, Start, samples, side_by_side
@@ -67,18 +67,23 @@ class Row:
 
 ROWS = {
     "h2-1": Row("HTTP/2 over TLS, 1 at a time on 64 connections", Load(http2=True)),
-    "h2-6": Row("the same, 6 at a time", Load(http2=True, streams=6)),
+    "h2-trip": Row("its round trip alone, µs", Load(connections=1, http2=True), "round_trip_us"),
+    "h2-6": Row("HTTP/2 over TLS, 6 at a time", Load(http2=True, streams=6)),
     "h2-100": Row("the same, 100 at a time on 8", Load(http2=True, streams=100, connections=8)),
     "h1-tls": Row("HTTP/1.1 over TLS", Load()),
     "h1-plain": Row("plain HTTP/1.1", Load(tls=False)),
     "new-tls": Row("a new TLS connection with one request", Load(closes=True)),
     "new-resumed": Row("a resumed one", Load(closes=True, resumes=True)),
     "new-plain": Row("a new plain one", Load(closes=True, tls=False)),
+    "ws-plain": Row("a WebSocket message without TLS", Load(MESSAGE, tls=False)),
     "wss-h1": Row("a WebSocket message over TLS", Load(MESSAGE)),
     "wss-h1-trip": Row("its round trip alone, µs", Load(MESSAGE, 1), "round_trip_us"),
     "wss-h2": Row("a WebSocket message over HTTP/2", Load(MESSAGE, http2=True)),
     "wss-h2-trip": Row("its round trip alone, µs", Load(MESSAGE, 1, http2=True), "round_trip_us"),
     "wss-idle": Row("an idle WebSocket over TLS, bytes", Load(MESSAGE, 1_000), "idle_bytes"),
+    "h2-idle": Row(
+        "an idle HTTP/2 client, bytes", Load(connections=1_000, http2=True), "idle_bytes"
+    ),
     "nocookie-plain": Row("no cookies, plain HTTP/1.1", Load(tls=False, keeps_cookies=False)),
     "nocookie-tls": Row("no cookies, HTTP/1.1 over TLS", Load(keeps_cookies=False)),
     "nocookie-h2": Row("no cookies, HTTP/2 over TLS", Load(http2=True, keeps_cookies=False)),
@@ -101,6 +106,7 @@ def bench(
     rounds: int = 3,
     seconds: float = 2.0,
 ) -> None:
+    curves.announce(curves.OF_BROWSERS)
     wanted = rows_named(rows, ROWS)
     kinds = chosen(f"{proxies},{PLAIN_PYTHON}" if plain_python else proxies, PROXIES)
     os.sched_setaffinity(0, {LOAD_CORE})
@@ -195,7 +201,7 @@ def measure(proxy: Backend, clients: Clients, *, load: Load, seconds: float) -> 
 
 
 def idle(proxy: Backend, load: Load, root: Path) -> Figures:
-    """Return by how much the proxy grows for each WebSocket that has talked and is silent now."""
+    """Return by how much the proxy grows for each client that has talked and is silent now."""
     with clients_of(proxy, Load(MESSAGE, 1), root) as first:
         first.run(0)
     with clients_of(proxy, load, root) as clients:

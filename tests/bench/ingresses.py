@@ -44,6 +44,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
+from tests.bench import curves
 from tests.bench.frame import chosen
 from tests.bench.heavy_objects import addresses_of, heavy_objects, own_site, served_by
 from tests.peers.harness import gateways
@@ -554,6 +555,7 @@ def bench(
     trials: int = 7,
     workers: int = 0,
 ) -> None:
+    curves.announce()
     wanted = chosen(parts, dict.fromkeys(PARTS))
     makers = chosen(proxies, {"meshlb": meshlb, "traefik": traefik})
     try:

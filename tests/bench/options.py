@@ -22,6 +22,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
+from tests.bench import curves
 from tests.bench.application import ECHO, SECOND_ADDRESS, SOCKET, Application
 from tests.bench.frame import LOAD_CORE, PROXY_CORE, rows_named
 from tests.bench.https_load import clients_of, response_head
@@ -117,6 +118,7 @@ class Result:
 
 
 def bench(root: Path, rows: str = "", rounds: int = 3, seconds: float = 0.2) -> None:
+    curves.announce(curves.OF_BROWSERS, others="to backends")
     wanted = rows_named(rows, ROWS)
     os.sched_setaffinity(0, {LOAD_CORE})
     nodes = start_nodes(Application.start(root))

@@ -28,6 +28,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from tests.bench import curves
 from tests.bench.crowds import trusting
 from tests.bench.frame import LOAD_CORE, PROXY_CORE, chosen, counts, ending, origins, print_table
 from tests.bench.usage import CpuTime
@@ -128,6 +129,7 @@ class Crowd:
 def bench(
     root: Path, seconds: int = 60, times: str = "3,10", variants: str = "", bits: int = 6144
 ) -> None:
+    curves.announce()
     key = rsa.generate_private_key(public_exponent=65537, key_size=bits)
     files = Authority(root).sign("bench", private_key=key)
     backends, rows = origins(root), {}

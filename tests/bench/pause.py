@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
+from tests.bench import curves
 from tests.bench.frame import origins
 from tests.fakes.certificates import Authority
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
@@ -107,6 +108,7 @@ def measure(node: Node, secure: int, redis: int, context: ssl.SSLContext) -> lis
 
 
 def bench(root: Path, nodes: int = 3, rounds: int = 5) -> None:
+    curves.announce()
     authority, (app,) = Authority(root), origins(root, 1, core=None)
     files, context = authority.sign("localhost"), ssl.create_default_context(cafile=authority.ca)
     print("longest wait in ms, the median and the maximum of the rounds")

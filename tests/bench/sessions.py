@@ -27,6 +27,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tests.bench import curves
 from tests.bench.frame import LOAD_CORE, PROXY_CORE, ending, in_turn, rows_named
 from tests.bench.load import pinned
 from tests.bench.proxies import PEERS_MEET_S
@@ -96,6 +97,7 @@ def bench(
     disk_s: float = 60.0,
     beside: str = "",
 ) -> None:
+    curves.announce()
     wanted = rows_named(rows, dict.fromkeys([*NEW_SESSIONS, *WITH_TLS, *STORED, *NODE_ROWS])).keys()
     require("node", *["redis-server", "etcd"] * bool(wanted & {*STORED, VALUE_MEMORY}))
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

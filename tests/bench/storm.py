@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.bench import https_load, proxies
+from tests.bench import curves, https_load, proxies
 from tests.bench.frame import (
     LOAD_CORE,
     PROXY_CORE,
@@ -98,6 +98,7 @@ def bench(
     proxies: str = "haproxy,nginx,meshlb",
     rounds: int = 1,
 ) -> None:
+    curves.announce("X25519")
     kinds = chosen(proxies, CLUSTERS)
     stage = set_up(root)
     for name, resumes in chosen(handshakes, {"resumed": True, "full": False}).items():

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from redis import RedisError
 
+from tests.bench import curves
 from tests.bench.frame import chosen
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, tool
@@ -262,6 +263,7 @@ def bench(
     program: str = "",
     memory: int = 0,
 ) -> None:
+    curves.announce()
     site = Site(root / "site", has_grpc=not memory)
     if memory:
         with meshlb(site, root, nodes=1, workers=workers, program=program) as mesh:

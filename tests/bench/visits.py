@@ -1,6 +1,6 @@
 """The CPU of three nodes for whole visits, next to the proxy that people use for each kind.
 
-    --rows "poll,UDP" --rounds N --seconds N --workers N
+    --rows "poll,UDP" --rounds N --seconds N --workers N --curve P-384
 
 Clients (`visits.js`) arrive at random, far below the capacity, each at a random node. HTTP is over
 TLS and has an access log, and its backends take 2 to 32 ms. HAProxy shares its table by `peers`.
@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.bench import curves
 from tests.bench.frame import (
     LOAD_CORE,
     PROXY_CORE,
@@ -44,6 +45,7 @@ NEEDS_INSTALLED_RIVALS = True
 SETTLE_S = 12.0
 """By then peers have met, and a node has loaded the modules that it does not need to start."""
 
+CURVE = "X25519"
 IDLE_S = 2.0
 NODE_PATH = str(socketio.FOLDER / "node_modules")
 NGINX_STREAM = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
@@ -119,13 +121,14 @@ class Site:
     files: Files
     nodes: int
     workers: int
+    curve: str
 
     @classmethod
-    def set_up(cls, root: Path, *, nodes: int = 3, workers: int = 0) -> "Site":
+    def set_up(cls, root: Path, *, nodes: int = 3, workers: int = 0, curve: str = CURVE) -> "Site":
         """Make a certificate, and start the backends."""
         socketio.install()
         origins = [Origin(f"s{number}", free_port(), free_port()) for number in (1, 2, 3)]
-        site = cls(root, origins, Authority(root).sign("visits"), nodes, workers)
+        site = cls(root, origins, Authority(root).sign("visits"), nodes, workers, curve)
         process = Backend("backends", site.script(role="backend"), root, origins[-1].web)
         process.set_environment(NODE_PATH=NODE_PATH)
         backends.start([process])
@@ -133,6 +136,7 @@ class Site:
 
     def script(self, **job: object) -> list[str]:
         """Return the command line of `visits.js`."""
+        job["curve"] = self.curve
         job["backends"] = [origin._asdict() for origin in self.origins]
         return pinned(LOAD_CORE, ["node", str(Path(__file__).with_suffix(".js")), json.dumps(job)])
 
@@ -146,10 +150,16 @@ class Site:
 
 
 def bench(
-    root: Path, rows: str = "", rounds: int = 3, seconds: float = 4.0, workers: int = 0
+    root: Path,
+    rows: str = "",
+    rounds: int = 3,
+    seconds: float = 4.0,
+    workers: int = 0,
+    curve: str = CURVE,
 ) -> None:
+    curves.announce(curve)
     visits = rows_named(rows, VISITS)
-    site = Site.set_up(root, workers=workers)
+    site = Site.set_up(root, workers=workers, curve=curve)
     for title, visit in visits.items():
         rivals, nodes = start_rivals(site, visit), start_meshlb(site, visit)
         with ending([*rivals, *nodes]):
