@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # What `make bench` measures: http, https, deployed, options, bytecode, bodies, kinds, crowds, workers,
 # growth, websocket, idle_tunnels, rooms, room_costs, race, sessions, visibility, join, restart, crash,
 # replacement, upgrades, stored, backup, losses, express, latency, sites, addresses, acme, limits,
-# limited, ingresses, memory, overload, pause, functions or start.
+# limited, ingresses, memory, scale, overload, pause, functions or start.
 BENCH      ?= http
 BENCH_ARGS ?=
 # `https` and `deployed` run in a root of Debian 13 where the machine has another release:

@@ -6,9 +6,11 @@ import os
 import resource
 import shutil
 import subprocess
+import time
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from tests.bench.filled import SECRET, TTL_S, cache_by_pages, filled_mesh, key_of, value_of
 from tests.bench.frame import ending
@@ -18,7 +20,9 @@ from tests.peers.harness.backends import Backend, accepts, require
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.kubernetes import PROGRAMS
 from tests.peers.harness.ports import free_port
+from tests.peers.harness.writers import redis_client
 
+PATIENCE_S = 1_800
 BATCH = 128
 """The most operations in a transaction of etcd."""
 
@@ -49,8 +53,30 @@ class FilledTier(Tier):
             node.start()
         if product == "Redis":
             self.wait_ready()
-            sets = "".join(f"SET {key_of(n)} {value_of(n)} EX {TTL_S}\r\n" for n in range(size))
-            _run("redis-cli", "-p", self.ports[0]["store"], "--pipe", given=sets + "WAIT 2 0\r\n")
+            self.add(range(size), int(time.time()) + TTL_S)
+
+    def add(self, numbers: range, until: int) -> None:
+        """Store more values through the first node, which all expire at the same time."""
+        port = self.mesh.plan.redis_port if self.product == "meshlb" else self.ports[0]["store"]
+        if self.product == "etcd":
+            lease = _ask_etcd(port, "lease/grant", TTL=until - int(time.time()))["ID"]
+            _fill_etcd(port, numbers, lease=lease)
+            return
+        with redis_client("127.0.0.1", port, answer_s_max=PATIENCE_S) as redis:
+            for first in range(0, len(numbers), BATCH):
+                pipeline = redis.pipeline(transaction=False)
+                for number in numbers[first : first + BATCH]:
+                    pipeline.set(key_of(number), value_of(number), exat=until)
+                pipeline.execute()
+
+    def has_deleted_added(self) -> bool:
+        """Return whether the first node has deleted the values of `add`, not just hidden them."""
+        if self.product == "meshlb":
+            return self.nodes[0].status()["values"]["keys"] == self.size
+        return "leases" not in _ask_etcd(self.ports[0]["store"], "lease/leases")
+
+    def wait_ready(self) -> None:
+        wait_calmly(lambda: all(map(self.is_ready, (2, 1, 0))), f"{self.name} has all sessions")
 
     def _restore(self, snapshot: Path) -> None:
         peers = {f"n{it['mesh']}": f"http://127.0.0.1:{it['mesh']}" for it in self.ports}
@@ -121,6 +147,11 @@ class FilledTier(Tier):
         return super().written_bytes() + self._ended_bytes
 
 
+def wait_calmly(condition: Callable[[], bool], what: str) -> None:
+    """Wait, and ask so rarely that the answers add little to the CPU time."""
+    wait_until(lambda: time.sleep(0.3) or condition(), what, timeout_s=PATIENCE_S)
+
+
 def etcd_snapshot(size: int, stores: Path, folder: Path) -> Path:
     """Return a snapshot with the sessions; if `stores` lacks it, fill a single member."""
     os.environ["PATH"] += f"{os.pathsep}{PROGRAMS}"
@@ -135,25 +166,30 @@ def etcd_snapshot(size: int, stores: Path, folder: Path) -> Path:
     with ending([etcd := Child("etcd", argv, folder / "log")]):
         etcd.start()
         wait_until(lambda: accepts(port), "etcd accepts")
-        for transaction in _transactions(size):
-            urllib.request.urlopen(f"{url}/v3/kv/txn", transaction).close()
+        _fill_etcd(port, range(size))
         stores.mkdir(parents=True, exist_ok=True)
         _run("etcdctl", f"--endpoints={url}", "snapshot", "save", snapshot)
     return snapshot
 
 
-def _transactions(size: int) -> Iterator[bytes]:
-    for first in range(0, size, BATCH):
+def _fill_etcd(port: int, numbers: range, **more: str) -> None:
+    for first in range(0, len(numbers), BATCH):
         puts = [
-            {"requestPut": {"key": _base64(key_of(n)), "value": _base64(value_of(n))}}
-            for n in range(first, min(size, first + BATCH))
+            {"requestPut": {"key": _base64(key_of(n)), "value": _base64(value_of(n)), **more}}
+            for n in numbers[first : first + BATCH]
         ]
-        yield json.dumps({"success": puts}).encode()
+        _ask_etcd(port, "kv/txn", success=puts)
+
+
+def _ask_etcd(port: int, path: str, **request: object) -> Any:
+    url = f"http://127.0.0.1:{port}/v3/{path}"
+    with urllib.request.urlopen(url, json.dumps(request).encode()) as answer:
+        return json.load(answer)
 
 
 def _base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def _run(*argv: object, given: str = "") -> None:
-    subprocess.run([*map(str, argv)], input=given.encode(), capture_output=True, check=True)
+def _run(*argv: object) -> None:
+    subprocess.run([*map(str, argv)], capture_output=True, check=True)
