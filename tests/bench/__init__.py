@@ -27,6 +27,8 @@ run, unless another peer is named. `frame` says what a bench is.
 - A node starts with half of the CPU time of release eaee650. An empty one joins with a million pins
   in 1 s. A pin takes 120 bytes, and the event loop never lags by more than 20 ms.
 - A million visitors who have left keep 15 MB of the heap (`memory`).
+- A million sessions (`scale`), against 10,000: CPU of a read, a write and a new pin 1.3; bytes to
+  disk 3; a heap of 300 MB beyond the caches' budget.
 - Redis clients (`sessions`): CPU of a read, touch or write 1.0 of etcd, of a new key 1.3; of a
   publication 5 of Redis. The time of an Express request with its session 1.3 of Redis.
 
@@ -38,6 +40,7 @@ backends, and in some runs compression and `ingress`; in `options`, mapped URLs 
 requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; in `sessions`, most
 goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
 under half of the load, the waits in `slow_clients`, and the rate with two workers.
+On a busy machine, so is the CPU of a write in `scale`.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
