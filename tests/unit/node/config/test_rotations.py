@@ -22,6 +22,7 @@ from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import NodeName
+from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.rules.reloads import of_changes
 from meshlb.node.config.pushed_files import brought, missed, with_present_credentials
 from meshlb.node.config.rotations import (
@@ -305,9 +306,7 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding_and_an_older_member_s
     assert rotator.overdue() == ()
     node.clock_ms = lambda: OVERDUE_MS + 2
     shown = {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
-    node.status, node.has_stolen_secrets = {"config": shown, "upgrade": {"failed_at": None}}, False
-    node.refused_credentials, node.lacks_new_secret = (), False
-    *_, forgotten, failed = of_changes(node)
+    *_, forgotten, failed = of_changes(evidence_from({"config": shown}, ()))
     assert forgotten.text == "`meshlb keys rotate ca` is not finished"
     assert "token is read-only" in failed.detail
     with pytest.raises(AdminError) as refusal:
