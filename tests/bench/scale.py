@@ -196,6 +196,8 @@ def restore(clients: Clients, count: int) -> list[Cost]:
                 redis.set("own", began)
                 cost.delay_ms = max(cost.delay_ms, 1_000 * (time.monotonic() - began))
         loading.result()
+        redis.delete("own")
+        assert tier.nodes[0].status()["pins"] >= tier.size, "the restore has lost pins"
         dbsize(tier)
     clients.open("readKnown", keys={tier.name: tier.size for tier in clients.tiers})
     clients.run(min(count, TURN))

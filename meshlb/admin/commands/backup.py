@@ -35,7 +35,10 @@ async def fetch_missed_pins(node: "Node") -> list[NodeName]:
     A node that was cut off or suspended counts as in sync while it catches up. Two members have
     each agreed pin, so one of several may be out of reach.
     """
-    peers = [it.name for it in node.mesh.proxies()[1:] if it.is_live and it.synced]
+    gaps = node.mesh.pins.replication.gaps
+    # A sick member comes last, since it may use up the time.
+    others = sorted(node.mesh.proxies()[1:], key=lambda it: (it.has_resigned, it.name in gaps))
+    peers = [it.name for it in others if it.is_live and it.synced]
     late = peers.copy()
     with trio.move_on_after(COMPARISONS_S_MAX):
         for peer in peers:

@@ -612,6 +612,7 @@ class ComparisonServer:
         for peer, served in self._served.items():
             if not served.is_told and read < SCAN_PINS and self._streams.takes_more(peer):
                 read += self._send_hashes(peer, served, now)
+                served.heard_at = now  # The peer need not answer hashes that equal its own.
 
     def _send_hashes(self, peer: NodeName, served: _PeerComparison, now: float) -> int:
         """Send the hashes of the next buckets; return how many records were read."""

@@ -98,3 +98,15 @@ def test_ranges_without_an_answer_are_bounded() -> None:
     world.run(until=lambda: bool(world.sent(BucketKeys)))
     world.run(1.0)
     assert len(world.sent(BucketKeys)) == RANGES_OPEN_MAX
+
+
+def test_a_slow_member_does_not_give_up_on_a_peer_that_waits_for_its_hashes() -> None:
+    world = counted()
+    server, now = world["b"].turns.repair._server, world.now
+    server.begin(NodeName("a"), BucketHashes(1, (Hash64(1),) * BUCKETS), now)
+    for _ in range(4):
+        server.advance(now := now + COMPARE_STALL_S / 2)
+        server.give_up_stalled(now)
+    assert server.has_work
+    server.give_up_stalled(now + COMPARE_STALL_S + 1)
+    assert not server.has_work
