@@ -294,7 +294,10 @@ async def test_a_backend_that_stalls_in_the_handshake_costs_a_504(tmp_path, site
 
 async def test_a_tunnel_of_tls_on_both_sides_half_closes(tmp_path, site):
     async with farm(tmp_path, site, listener=site.listener, protocol="tcp") as (rig, backends):
-        client = await site.client(rig)
+        # Both sides end without close_notify, which only some releases of Python accept by default.
+        for context in (trust := site.trust(), backends.context):
+            context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
+        client = await site.client(rig, context=trust)
         await client.say(b"ping")
         backend = await backends.accept()
         await backend.hear(b"ping")
