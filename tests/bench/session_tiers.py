@@ -1,7 +1,7 @@
 """The tiers that `sessions` compares: three nodes each of meshlb, HAProxy, Redis and etcd.
 
 HAProxy shares its tables by `peers`; it neither waits for them nor writes to a disk. Redis has two
-replicas and `appendfsync always`. Only etcd promises what meshlb does.
+replicas and `appendfsync always`. Only etcd, like meshlb, confirms a write by a majority.
 """
 
 import re
