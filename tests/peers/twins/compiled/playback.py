@@ -130,6 +130,11 @@ class Playback:
         for pool, table in self._document["pool"].items():
             for each in table["backend"]:
                 each["address"] = f"{self._backend(pool, each['name']).host}:{port('backend')}"
+            if (old := table.get("old_proxy", {})).get("hash") == "nginx-consistent":
+                # The default ring depends on the backends' addresses, in which the twins differ.
+                old["server"] = old.get("server") or [{"name": b["name"]} for b in table["backend"]]
+                for each in old["server"]:
+                    each.setdefault("address", each["name"])
         return as_toml(self._document).replace(PREFIX, self.prefix)
 
     def _backend(self, pool: str, name: str) -> Backend:
