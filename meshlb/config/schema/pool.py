@@ -124,7 +124,7 @@ class StickySettings(Table):
     begins new sessions. Only for `by = "source-ip"`."""
 
     ipv6_prefix: Annotated[int, whole(1, 128)] = 128
-    """The same for IPv6. With 64, a device keeps its backend when its temporary address changes."""
+    """The prefix length for IPv6. With 64, a new temporary address keeps its backend."""
 
     ttl_s: Annotated[float, duration("1s", "7d")] = Field(default=1_200.0, alias="ttl")
     """How long a pin is kept after its last use. Choose at least the application's own timeout for
