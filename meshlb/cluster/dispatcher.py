@@ -20,7 +20,7 @@ import structlog
 
 from meshlb.cluster.backends.override_gossip import OverrideGossip
 from meshlb.cluster.backends.overrides import Overrides
-from meshlb.cluster.fitness import Carrier, Fitness
+from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import Machine, MemberLoop
 from meshlb.cluster.membership.ended_members import EndedMembers
 from meshlb.cluster.membership.member_changes import MemberChanges, why_minority
@@ -174,8 +174,8 @@ class Dispatcher:
         self._is_leaving = False
 
     def _new_fitness(self, now: Callable[[], float]) -> Fitness:
-        carrier = Carrier(self._send, self._port.send, lambda peer: self.links.to(peer) is not None)
-        fitness = Fitness(self._membership, now, carrier)
+        transport = Transport(self._send, self._port.send, lambda to: self.links.to(to) is not None)
+        fitness = Fitness(self._membership, now, transport)
         self.broadcasts.handle(FITNESS, fitness.receive)
         return fitness
 
@@ -490,7 +490,7 @@ class Dispatcher:
     def leave(self) -> None:
         """Tell all members that this node leaves permanently; it takes no part from then on."""
         self._is_leaving = True
-        self.fitness.rest()
+        self.fitness.freeze_for_upgrade()
         self._perform(self._membership.leave(self._now()))
 
 

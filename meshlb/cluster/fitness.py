@@ -1,8 +1,8 @@
 """What each member is fit for, as the rest of a node sees it.
 
 `Fitness` reads the sensors, lets `meshlb.core.fitness` judge, and tells its watchers and the log
-when a duty moves. `ReportExchange` gets the reports to all members, also past a bad line. Nothing
-here waits, so the simulator runs it too.
+when a duty moves. `ReportExchange` gets the reports to all members, even if a network link is bad.
+Nothing here waits, so the simulator runs it too.
 
 Fitness is a hint: members may disagree for a moment, and no promise depends on it. Must not know
 how a duty is carried out.
@@ -29,7 +29,7 @@ from meshlb.core.fitness.checks import (
 from meshlb.core.fitness.judge import Judge
 from meshlb.core.fitness.lines import FIRST_TEST_PING, LineSensor, UsualLine, Way
 from meshlb.core.fitness.load import LoadMeter
-from meshlb.core.fitness.reports import FITNESS, Load, Posting, Report, bounded
+from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bounded
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.model import Address, NodeName
@@ -65,7 +65,7 @@ NO_REPORT: Final = Report()
 Sensor = Callable[[], Iterable[Reading]]
 
 
-class Carrier(NamedTuple):
+class Transport(NamedTuple):
     """The ways to other members; by default there are none."""
 
     stream: Callable[[NodeName, tuple[Message, ...]], None] = lambda peer, messages: None
@@ -82,13 +82,15 @@ class Fitness:
         moves: how often this process has given up each duty, or has taken it back.
     """
 
-    def __init__(self, membership: Membership, now: Callable[[], float], carrier: Carrier) -> None:
-        self._membership, self._now, self._carrier = membership, now, carrier
+    def __init__(
+        self, membership: Membership, now: Callable[[], float], transport: Transport
+    ) -> None:
+        self._membership, self._now, self._transport = membership, now, transport
         self._name = name = membership.me.name
         self._live = {name: membership.me}
         self._judge, self._meter = Judge(name), LoadMeter()
         self._lines = LineSensor(name, membership.timings, self._is_far)
-        self._exchange = ReportExchange(membership.me, carrier)
+        self._exchange = ReportExchange(membership.me, transport)
         self._sensors: list[Sensor] = [self._lines.readings, self._cpu_readings]
         self._offers: dict[Duty, Callable[[], bool]] = {MEMBER_DUTIES: lambda: membership.me.synced}
         self._watchers: list[Callable[[], object]] = []
@@ -118,7 +120,7 @@ class Fitness:
         return self._given_up.get(member, NO_DUTY)
 
     def doubted(self, check: Check) -> Collection[str]:
-        """Return the subjects for which other members fail `check`; passing ones need a reading."""
+        """Return the subjects that fail `check` elsewhere; sensors report these even if healthy."""
         return {each.subject for each in self._failing_elsewhere() if each.check is check}
 
     def diagnoses(self) -> list[Diagnosis]:
@@ -234,15 +236,15 @@ class Fitness:
         """Do what is due; call it at least twice a second."""
         if (now := self._now()) < self._round_at or self._is_resting:
             return
-        self._round_at, carrier = now + ROUND_S, self._carrier
+        self._round_at, transport = now + ROUND_S, self._transport
         self._meter.note_lag(self._lag_s, now)
         self._lag_s = 0.0
-        for member, way, seq in self._lines.next_round(carrier.is_linked, now):
+        for member, way, seq in self._lines.next_round(transport.is_linked, now):
             ping = Ping(seq, member.name)
             if way is Way.STREAM:
-                carrier.stream(member.name, (ping,))
+                transport.stream(member.name, (ping,))
             else:
-                carrier.datagram(member.address, (ping, PADDING) if way is Way.LARGE else (ping,))
+                transport.datagram(member.address, (ping, PADDING) if way is Way.LARGE else (ping,))
         if now >= self._review_at:
             self.review()
 
@@ -281,7 +283,7 @@ class Fitness:
         if len(messages) > 1 or not isinstance(first, Ping | Ack) or first.seq < FIRST_TEST_PING:
             return False
         if isinstance(first, Ping) and first.target == self._name:
-            self._carrier.datagram(source, (Ack(first.seq),))
+            self._transport.datagram(source, (Ack(first.seq),))
         return True
 
     def view_changed(self) -> None:
@@ -301,7 +303,7 @@ class Fitness:
         if peer in self._live:
             self._exchange.greet(self._live[peer])
 
-    def receive(self, _sender: NodeName, posting: Posting) -> None:
+    def receive(self, _sender: NodeName, posting: WireReport) -> None:
         """Keep a report, which its author or a relay has sent."""
         if self._exchange.keep(posting):
             self._review_at = -math.inf
@@ -309,7 +311,7 @@ class Fitness:
 
     # Upgrades ----------------------------------------------------------------------------
 
-    def rest(self) -> None:
+    def freeze_for_upgrade(self) -> None:
         """Keep the report as it is: this node pauses only until another process takes over."""
         self._is_resting = True
 
@@ -352,11 +354,11 @@ class ReportExchange:
     Unlike those of `meshlb.cluster.reports`, they have to arrive when streams do not work.
     """
 
-    def __init__(self, me: Member, carrier: Carrier) -> None:
-        self._carrier, self._sent_at = carrier, -math.inf
+    def __init__(self, me: Member, transport: Transport) -> None:
+        self._transport, self._sent_at = transport, -math.inf
         self._authors: dict[NodeName, Member] = {}
-        self._postings: dict[NodeName, Posting] = {}
-        self.own = Posting(me.name, me.boot_id, 0, *NO_REPORT)
+        self._postings: dict[NodeName, WireReport] = {}
+        self.own = WireReport(me.name, me.boot_id, 0, *NO_REPORT)
         self.reports = {me.name: NO_REPORT}
 
     def keep_only(self, members: tuple[Member, ...]) -> None:
@@ -365,7 +367,7 @@ class ReportExchange:
         for name in self._postings.keys() - self._authors.keys():
             del self._postings[name], self.reports[name]
 
-    def keep(self, posting: Posting) -> bool:
+    def keep(self, posting: WireReport) -> bool:
         """Keep `posting` if it is news from its author's present process; return whether it is."""
         author, known = self._authors.get(posting.author), self._postings.get(posting.author)
         if author is None or author.boot_id != posting.boot_id:
@@ -379,20 +381,20 @@ class ReportExchange:
         """Send this node's report to all members if it has changed enough."""
         me, sent = self.own.author, self.reports[self.own.author]
         if report == sent or (
-            report.outline() == sent.outline()
+            report.urgent_parts() == sent.urgent_parts()
             and (now < self._sent_at + DRIFT_S or not report.has_drifted_from(sent))
         ):
             return
-        self.own = Posting(me, self.own.boot_id, self.own.serial + 1, *report)
+        self.own = WireReport(me, self.own.boot_id, self.own.serial + 1, *report)
         self.reports[me], self._sent_at, messages = report, now, _posted(self.own)
         for name in self._authors:
             if name in live:
-                self._carrier.stream(name, messages)
+                self._transport.stream(name, messages)
 
     def greet(self, member: Member) -> None:
         """Send this node's report to a member that may not have it."""
         if member.name in self._authors:
-            self._carrier.stream(member.name, _posted(self.own))
+            self._transport.stream(member.name, _posted(self.own))
 
     def bypass(self, live: Collection[NodeName], doubted: Collection[NodeName], now: float) -> None:
         """Repeat this node's report by datagram where streams may fail, and relay around cuts."""
@@ -402,13 +404,13 @@ class ReportExchange:
         for name in peers:
             readings = self.reports.get(name, NO_REPORT).readings
             is_doubted = name in doubted or any(each.member == me for each in readings)
-            if is_for_all or is_doubted or not self._carrier.is_linked(name):
-                self._carrier.datagram(self._authors[name].address, short)
+            if is_for_all or is_doubted or not self._transport.is_linked(name):
+                self._transport.datagram(self._authors[name].address, short)
             cut = {each.member for each in readings if each.check is Check.LINE_CUT}
             if cut and me in sorted({me, *peers} - cut - {name})[:RELAYS_MAX]:
                 for other in sorted(cut.intersection(peers) - {name}):
-                    self._carrier.stream(other, _posted(self._postings[name]))
+                    self._transport.stream(other, _posted(self._postings[name]))
 
 
-def _posted(posting: Posting) -> tuple[Message, ...]:
+def _posted(posting: WireReport) -> tuple[Message, ...]:
     return (Broadcast(POSTED, FITNESS.name, FITNESS.pack(posting)),)

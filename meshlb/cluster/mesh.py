@@ -27,7 +27,7 @@ import trio
 
 from meshlb.cluster.backends.overrides import OverrideLimitError, Overrides, Setting, ages_file
 from meshlb.cluster.dispatcher import Dispatcher
-from meshlb.cluster.fitness import Carrier, Fitness
+from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.membership.known_members import KnownMembers
 from meshlb.cluster.membership.retirements import Retirements
@@ -203,7 +203,7 @@ class Mesh:
         self.membership.set_synced(now)
         self.broadcasts = Broadcasts(lambda peer, message: None, lambda: ())
         self.best_effort = BestEffortBroadcasts(lambda: ())
-        self.fitness = Fitness(self.membership, self.loop.now, Carrier())
+        self.fitness = Fitness(self.membership, self.loop.now, Transport())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take part until cancelled; `started` once claims are answered, whether in sync or not."""
@@ -373,9 +373,9 @@ class Mesh:
                 nursery.start_soon(tell, override)
         if names := sorted(member.name for member in self.proxies() if member.name in full):
             raise OverrideLimitError(
-                f"the table of overrides is full at {', '.join(names)}, so this order may be in"
+                f"the table of overrides is full at {', '.join(names)}, so this override may be in"
                 " force only at the other nodes. Upgrade releases up to 0.4.1, or else"
-                " undo other orders; then repeat this one"
+                " undo other overrides; then repeat this one"
             )
         return merged(receipts)
 

@@ -51,7 +51,7 @@ _SYNTAX: Final = (
 )
 """An option of a route, an expression that finds a mistake in its value, and the advice."""
 
-_NO_WILDCARD: Final = "a `*` within a name matches only itself; list each header field"
+_NO_WILDCARD: Final = "a `*` within a name matches only itself; list each header"
 
 
 def warnings(settings: Settings) -> Iterator[str]:
@@ -159,7 +159,7 @@ def _of_headers(headers: HeaderSettings) -> Mistakes:
 
 
 def _of_names(option: str, names: tuple[str, ...], *, has_any: bool = False) -> Mistakes:
-    """Find patterns among names of header fields; `has_any`: a `*` on its own stands for all."""
+    """Find patterns among names of headers; `has_any`: a `*` on its own stands for all."""
     for index, name in enumerate(names):
         if "*" in name and not (has_any and name == "*"):
             yield (option, index), _NO_WILDCARD
@@ -213,7 +213,7 @@ def _of_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
     if cors.credentials and "null" in cors.origins:
         yield ("origins",), '"null" lets any site read with cookies, from a sandbox; remove it'
     if cors.credentials and "*" in cors.expose:
-        yield ("expose",), 'browsers ignore "*" in requests with cookies; list the header fields'
+        yield ("expose",), 'browsers ignore "*" in requests with cookies; list the headers'
     if "set-cookie" in map(str.lower, cors.expose):
         yield ("expose",), "browsers never let a page read Set-Cookie; remove it"
     for index, origin in enumerate(cors.origins):
@@ -224,7 +224,7 @@ def _of_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
         _needs_credentials(each) for each in listener.routes if each.cors
     ):
         advice = 'add a route with `method = ["OPTIONS"]` and the same `cors`'
-        yield (), f"preflights lack the header fields or cookies that this route matches; {advice}"
+        yield (), f"preflights lack the headers or cookies that this route matches; {advice}"
 
 
 def _needs_credentials(route: RouteSettings) -> bool:

@@ -11,7 +11,7 @@ NOT_REPEATED: Final = (
     "after an error or a time-out"
 )
 UNDERSCORES: Final = (
-    "applications now get fields with `_` in their names, which nginx dropped: list in "
+    "applications now get headers with `_` in their names, which nginx dropped: list in "
     "`remove_request` those that they trust"
 )
 LOGS: Final = "set `access_log` of the listener to log each request"
@@ -26,11 +26,11 @@ OF_NGINX: Final = {
     "client_max_body_size 1m": "larger bodies are accepted: set `max_body` of the routes",
     "proxy_next_upstream error timeout": NOT_REPEATED,
     "underscores_in_headers off": UNDERSCORES,
-    "proxy_hide_header Server": "clients see the `Server` and `X-Accel-*` fields of applications: "
+    "proxy_hide_header Server": "clients see the `Server` and `X-Accel-*` headers of applications: "
     "list them in `remove_response`",
     "keepalive_timeout 75s": "idle clients are closed after 60 s: behind a load balancer, set "
     "`timeouts.idle` above its own",
-    "client_header_timeout 60s": "clients have 10 s for the head of a request: see `timeouts.head`",
+    "client_header_timeout 60s": "clients have 10 s to send request headers: see `timeouts.head`",
     "proxy_connect_timeout 60s": "backends have 5 s to accept: see `connect_timeout`",
     "access_log on": LOGS,
 }
@@ -46,7 +46,7 @@ OF_INGRESS_NGINX: Final = {
 OF_HAPROXY_FRONTENDS: Final = {
     "timeout client": "silent clients are closed after a minute, tunnels after an hour: see "
     "`timeouts`",
-    "timeout http-request": "clients have 10 s for the head of a request: see `timeouts.head`",
+    "timeout http-request": "clients have 10 s to send request headers: see `timeouts.head`",
     "option abortonclose": HALF_CLOSE,
 }
 """The advice for each line that an HTTP frontend lacks."""

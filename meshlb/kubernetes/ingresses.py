@@ -536,7 +536,7 @@ class IngressTranslator:
             for each, note in gateway_sites.https_notes(key, routes, tables.shared, secure):
                 notes.setdefault(each, []).insert(0, note)  # A status is cut at its end.
         elif name and (unapplied := gateway_sites.guard_of_all(self._translator.config)):
-            note = f"`{unapplied}` in the controller's ConfigMap does not guard {scope.gateway}"
+            note = f"`{unapplied}` in the controller's ConfigMap does not protect {scope.gateway}"
             notes = {each: [note] for each in routes}
         if notes:
             self._route_notes[key] = notes
@@ -574,8 +574,8 @@ class IngressTranslator:
                 is_own = name.namespace == route.name.namespace
                 if is_own or (is_first and not self._why_reserved(host, name)):
                     return (
-                        f"it would bypass the guard of the Ingress {name}, which covers {host} by"
-                        " a wildcard or an alias; use another host or Gateway"
+                        f"it would bypass the access rule of the Ingress {name}, which covers"
+                        f" {host} by a wildcard or an alias; use another host or Gateway"
                     )
         return ""
 

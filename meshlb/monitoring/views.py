@@ -209,7 +209,7 @@ class MemberUpgradeView:
     faults: tuple[str, ...] = ()
     """After a check, what is in the way. Otherwise, why its last upgrade has failed."""
     warnings: tuple[str, ...] = ()
-    """After a check for a release, what clients would lose by going back to it now."""
+    """After a check for a release, what clients would lose by downgrading to it now."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -833,7 +833,7 @@ class RouteView:
     passed: tuple[PassedView, ...] = ()
     """The earlier routes that might have taken the request."""
     compiled: bool = False
-    """Whether the compiled part carries such a request."""
+    """Whether such a request uses the fast path."""
     obstacle: str = ""
     """The option that prevents this; empty if the node has no such part, or responds itself."""
     needs_certificate: bool = False

@@ -70,7 +70,7 @@ from meshlb.node.shared_keys import SharedKeys
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.handoff import NodeState
-from meshlb.node.upgrade.obstacles import losses
+from meshlb.node.upgrade.obstacles import downgrade_warnings
 from meshlb.node.upgrade.on_request import UPGRADING, RequestedUpgrades
 from meshlb.node.upgrade.upgrading import ANSWER_S, REDIS_S_MAX, NodeHandoff, Successor, Upgrader
 from meshlb.node.upkeep import (
@@ -488,7 +488,7 @@ class Node:
             self.parts.config.path.absolute(),
             upgrade=self.upgrade,
             why_not_ready=why_not_ready,
-            losses=lambda release: losses(
+            losses=lambda release: downgrade_warnings(
                 release,
                 self.mesh.keys,
                 self.serving.cookie_rules,
@@ -802,7 +802,7 @@ class Node:
 
     async def _pause(self, successor: Successor) -> None:
         """Start nothing new, and share everything that this node knows with the cluster."""
-        self.mesh.fitness.rest()
+        self.mesh.fitness.freeze_for_upgrade()
         self.addresses.rest()
         self.names.rest()
         parts, abilities = self.parts, successor.redis_abilities

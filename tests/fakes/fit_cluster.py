@@ -3,7 +3,7 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-from meshlb.cluster.fitness import Carrier, Fitness
+from meshlb.cluster.fitness import Fitness, Transport
 from meshlb.core.fitness.checks import ENTRY_DUTIES, Check, Duty, Reading
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership.timings import LAN
@@ -39,8 +39,8 @@ class FitCluster:
             timings=LAN,
             members=lambda: (me, *(m for m in self.members.values() if m.name != name)),
         )
-        carrier = Carrier(self._send, is_linked=lambda peer: True)
-        node = self.nodes[name] = Fitness(view, lambda: self.world.now, carrier)
+        transport = Transport(self._send, is_linked=lambda peer: True)
+        node = self.nodes[name] = Fitness(view, lambda: self.world.now, transport)
         node.add_sensor(lambda: self.readings[name])
         node.offer(CLIENT_DUTIES, lambda: name not in self.drained)
         node.restore(packed)

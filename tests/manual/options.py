@@ -23,7 +23,7 @@ TYPES = {
     "boolean": "true or false",
     "destination": "a host and a port, such as",
     "error pages": "a table of statuses and files",
-    "header fields": "a table of header names and values, such as",
+    "headers": "a table of header names and values, such as",
     "log": 'a path, absolute or relative to this file; "stdout"',
     "name": "1 to 63 characters",
     "network": "a network or an address",

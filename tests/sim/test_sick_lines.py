@@ -176,7 +176,7 @@ def test_a_tunnel_that_never_carried_large_datagrams_is_not_sick() -> None:
 def test_a_slow_node_of_an_older_release_is_named_and_nobody_yields() -> None:
     site = Site()
     site.mesh.hosts[site.sick].versions = replace(OURS, features=OURS.features & ~Feature.FITNESS)
-    site.start().mesh.processes()[0].dispatcher.fitness.rest()
+    site.start().mesh.processes()[0].dispatcher.fitness.freeze_for_upgrade()
     site.delay(0.15)
     site.world.pass_time(NOTICED_S)
     assert (site.given_up(), site.diagnoses()) == ({}, [((site.sick,), Check.LINE_SLOW)])

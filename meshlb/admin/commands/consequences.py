@@ -96,7 +96,7 @@ def hidden_effects(plane: DataPlane, order: Mapping[str, Any]) -> Iterator[str]:
 
 def overruled(plane: DataPlane, known: Overrides, order: Mapping[str, Any]) -> Iterator[str]:
     """Yield a sentence for each state or weight that is not as `order` has just set it."""
-    advice = "another order has a later time; repeat this command to replace it"
+    advice = "another override has a later time; repeat this command to replace it"
     for pool, backend in _backends_in(plane, order):
         name, latest = f"{backend.name} of pool {pool.name}", known.latest(pool.name, backend.name)
         if latest is not None and order.get("state", latest.state) != latest.state:

@@ -1,6 +1,6 @@
 // How clients get to a pool: listeners, routes, splits and certificates.
 
-const ROUTE_COLUMNS = [["Route"], ["Leads to"], ["Options"]];
+const ROUTE_COLUMNS = [["Route"], ["Target"], ["Options"]];
 const EXPIRING_S = 14 * 86400; // as for the node's own warning
 
 function routeRow(route) {

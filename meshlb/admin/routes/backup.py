@@ -79,7 +79,7 @@ class RestoredOrders(TypedDict):
 
 @_route("/v1/backup", confirm=READS, body=())
 async def _begin_backup(call: Call) -> Records:
-    """Begin a backup with the hash key and the orders.
+    """Begin a backup with the hash key and the overrides.
 
     The MessagePack records of backups and restores are defined in meshlb/wire/backup.py.
     """
@@ -161,16 +161,16 @@ async def _read_values(call: Call) -> Records:
     errors={409: f"{REFUSALS} node_too_old too_many"},
 )
 async def _begin_restore(call: Call) -> RestoredOrders:
-    """Begin a restore with the hash key and the orders."""
+    """Begin a restore with the hash key and the overrides."""
     saved, mesh = await _body(call, backup.CLUSTER), call.node.mesh
     _check_node(call)
     try:
         orders = [each for each in decode(saved.orders) if isinstance(each, Override)]
     except WireError as error:
-        raise bad_request(f"the orders are malformed: {error}") from None
+        raise bad_request(f"the overrides are malformed: {error}") from None
     has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in orders)
     if has_settings and (older := mesh.lacking(Feature.SETTINGS)):
-        raise too_old(older, "the orders in this backup")
+        raise too_old(older, "the overrides in this backup")
     refusal = adopt_hash_key(call.node, saved, is_new=call.flag("new"))
     try:
         copied = await mesh.restore_overrides(orders)

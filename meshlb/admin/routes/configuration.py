@@ -123,7 +123,7 @@ def _no_cluster() -> AdminError:
         Parameter(
             "credential", str, "`token`, `token NAME`, `redis-password` or `ca`.", is_required=True
         ),
-        Parameter("finish", bool, "End the old credential, instead of making a new one."),
+        Parameter("finish", bool, "Revoke the old credential, instead of making a new one."),
     ],
     errors={
         404: "unknown_credential",

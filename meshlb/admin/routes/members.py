@@ -78,7 +78,7 @@ async def _heals(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionV
     "/v1/invitation",
     role=None,
     query=[
-        Parameter("until", int, "The end of the token, in seconds since 1970.", is_required=True),
+        Parameter("until", int, "The token's expiry, in seconds since 1970.", is_required=True),
         Parameter("proof", str, "A proof of the token, for the log."),
     ],
     errors={409: "no_cluster", 410: "expired", 500: "unreadable"},

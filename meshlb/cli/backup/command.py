@@ -101,7 +101,7 @@ def backup(
 ) -> None:
     """Save the cluster's sessions in a file, or copy them to Redis.
 
-    FILE gets the values, the pins and the orders of operators, encrypted; - is stdout. A URL,
+    FILE gets the Redis data, the pins and the overrides, encrypted; - is stdout. A URL,
     redis://[USER@]HOST[:PORT][/DATABASE] or rediss://, gets the values. No node has to stop.
 
     On the node's own machine, FILE also gets its configuration and shared credentials. If these

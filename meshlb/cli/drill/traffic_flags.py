@@ -205,7 +205,7 @@ FLAGS: Final = (
         metavar="'NAME: VALUE'",
         multiple=True,
         callback=_fields,
-        help="A header field to send; repeat it for more.",
+        help="A header to send; repeat it for more.",
     ),
     click.option(
         "--socket-io",

@@ -333,17 +333,17 @@ def routes(listed: Sequence[Fields]) -> None:
 
 
 def _carrier(route: Fields) -> str:
-    """Say whether a request runs compiled, and if not, why."""
+    """Say whether a request uses the fast path, and if not, why."""
     reason = route.get("python_reason")
     if route["compiled"]:
-        return "runs compiled, unless there is such a file" if reason else "runs compiled"
+        return "uses the fast path, unless there is such a file" if reason else "uses the fast path"
     if route["obstacle"]:
         return f"runs in Python, at several times the CPU, because of `{route['obstacle']}`"
     if (route["pool"] or "").startswith("@"):
         return "runs in Python, because the node responds itself"
     if reason and reason != "not_compiled":
         return f"runs in Python; meshlb_python_requests_total counts it as `{reason}`"
-    return "runs in Python, because the node has no compiled part; see `meshlb doctor`"
+    return "runs in Python, because the node has no fast path; see `meshlb doctor`"
 
 
 def pins(listed: Sequence[Fields]) -> None:

@@ -135,7 +135,7 @@ def reload(client: AdminClient, as_json: bool) -> None:
 @click.option(
     "--check-for",
     metavar="VERSION",
-    help="Only list the options, on all nodes, that you must remove to go back to VERSION. If"
+    help="Only list the options, on all nodes, that you must remove to downgrade to VERSION. If"
     " there are none, warn of what clients would lose.",
 )
 @admin_options

@@ -17,7 +17,7 @@ ROTATE_S_MAX: Final = 100.0
 """The node waits for all members twice: they try the step out, and then they apply it."""
 
 finish_option = click.option(
-    "--finish", is_flag=True, help="End the old one, once all clients have the new one."
+    "--finish", is_flag=True, help="Revoke the old one, once all clients have the new one."
 )
 
 

@@ -44,12 +44,12 @@ _SIGN_IN: Final = host_text(
 class AuthSettings(Table):
     """An authentication service, such as oauth2-proxy, Authelia or one of your own.
 
-    For each request, the service gets a request without a body, with the client's header fields
+    For each request, the service gets a request without a body, with the client's headers
     and cookies. If it responds with 2xx, the request proceeds. Any other response, such as 401, 403
     or a redirect to a login page, is passed to the client. Cookies that the service sets reach the
     client either way. While the service is down, clients get 503 and the log says why.
 
-    These fields describe the original request: `X-Forwarded-Method`, `-Proto`, `-Host`, `-Uri` and
+    These headers describe the original request: `X-Forwarded-Method`, `-Proto`, `-Host`, `-Uri` and
     `-For`, `X-Original-URL`, `-URI` and `-Method`, and `X-Real-IP`. They contain the path as the
     backend will get it and the client's real address, whatever the client sent in them.
 
@@ -70,13 +70,13 @@ class AuthSettings(Table):
     """The method of the request to the service, which never has a body."""
 
     fields: tuple[Annotated[str, _FIELD], ...] = ()
-    """Header fields to copy from the service's response into the request to the backend, such as
+    """Headers to copy from the service's response into the request to the backend, such as
     `["Remote-User", "Remote-Groups"]`. `"X-User=Remote-User"` copies `Remote-User` as `X-User`.
-    Fields that the client sent under these or similar names are always dropped, and so are the
-    service's other fields."""
+    Headers that the client sent under these or similar names are always dropped, and so are the
+    service's other headers."""
 
     host: Annotated[str, _SITE] | None = unset("the host that the client asks for")
-    """The `Host` field to send to the service. Set it if the service hosts several sites."""
+    """The `Host` header to send to the service. Set it if the service hosts several sites."""
 
     sign_in: Annotated[str, _SIGN_IN] | None = unset("the client gets the 401")
     """Where to redirect a client, with 302, when the service responds with 401. Set it for a

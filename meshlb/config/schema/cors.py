@@ -24,10 +24,10 @@ class CorsSettings(Table):
 
     The node answers each preflight from these origins with 204, before the route's limit and login,
     because browsers send it without credentials. A preflight is an `OPTIONS` request with
-    `Access-Control-Request-Method`. It also matches a route's `method` by that field, if this table
-    allows all that it asks for. All other responses to these origins, including errors, get the
-    same fields in place of the backend's. Requests from other origins are served as if there were
-    no such table, unless it is `exclusive`.
+    `Access-Control-Request-Method`. It also matches a route's `method` by that header, if this
+    table allows all that it asks for. All other responses to these origins, including errors, get
+    the same headers in place of the backend's. Requests from other origins are served as if there
+    were no such table, unless it is `exclusive`.
     """
 
     origins: tuple[Annotated[str, _ORIGIN], ...]
@@ -40,11 +40,11 @@ class CorsSettings(Table):
     """The methods that pages may use in addition to GET, HEAD and POST. `"*"` allows all."""
 
     headers: tuple[Annotated[str, _HEADER], ...] = ()
-    """The header fields that pages may send, such as `["Authorization", "Content-Type"]`.
+    """The headers that pages may send, such as `["Authorization", "Content-Type"]`.
     `"*"` allows all."""
 
     expose: tuple[Annotated[str, _HEADER], ...] = ()
-    """The fields of responses that pages may read, in addition to those that browsers allow."""
+    """The headers of responses that pages may read, in addition to those that browsers allow."""
 
     credentials: Annotated[bool, FLAG] = False
     """Let pages send cookies. Browsers ignore this if `origins` has `"*"`. With `false`, a
@@ -53,7 +53,7 @@ class CorsSettings(Table):
 
     exclusive: Annotated[bool, FLAG] = False
     """Let backends allow nothing more: the node also answers the preflights of other origins, and
-    removes the backend's CORS fields from all responses."""
+    removes the backend's CORS headers from all responses."""
 
     max_age_s: Annotated[float, duration("0s", "365d")] | None = Field(
         default=None, alias="max_age", json_schema_extra={"shown": "the browser's, 5s"}

@@ -83,7 +83,7 @@ class AccessSettings(AccessConditions):
     """Further conditions; a request has to meet all of them."""
 
     private: Annotated[bool, FLAG] = False
-    """Let the names and the `*` in `allow` also lead to private networks: 10.0.0.0/8,
+    """Let the names and the `*` in `allow` also resolve to private networks: 10.0.0.0/8,
     172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10 and fc00::/7. Loopback and link-local addresses
     always have to be listed, and so do the well-known metadata services of clouds."""
 

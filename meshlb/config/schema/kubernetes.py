@@ -67,7 +67,7 @@ class KubernetesSettings(Table):
     default. Requires `node.data_dir`.
 
     Unlike ingress-nginx, meshlb chooses objects by the name of their class, ignores topology hints,
-    and passes on fields with `_` in their names. It applies the guard of an
+    and passes on headers with `_` in their names. It applies the access rule of an
     `ImplementationSpecific` path `/admin` to `/admin.php` too, reads a `*` without `use-regex` as
     any characters, and redirects no host without a certificate to HTTPS. Its redirects keep a final
     `/`, name no default port, leave a path relative, and escape the whole address for a login page.
@@ -89,9 +89,9 @@ class KubernetesSettings(Table):
     Ingress: a snippet can send requests to any address."""
 
     config_map: Annotated[str, _CONFIG_MAP] | None = unset("the defaults of ingress-nginx")
-    """The ConfigMap of ingress-nginx, whose defaults and guards then apply to all objects. If it
-    is deleted, a node keeps its last version; one that has never seen it rejects all objects. The
-    role must allow `list` and `watch` for it."""
+    """The ConfigMap of ingress-nginx, whose defaults and access rules then apply to all objects. If
+    it is deleted, a node keeps its last version; one that has never seen it rejects all objects.
+    The role must allow `list` and `watch` for it."""
 
     shared_hosts: Annotated[bool, FLAG] = True
     """Let objects of any namespace add paths to a host, as ingress-nginx does. With `false`, a host
@@ -118,7 +118,7 @@ class KubernetesSettings(Table):
     `addresses`, `infrastructure`, `allowedListeners`, a Gateway's `tls` and a listener's
     `tls.options`.
 
-    A rule is refused if it changes header fields for framing or connections, sets or adds `Cookie`,
+    A rule is refused if it changes headers for framing or connections, sets or adds `Cookie`,
     or sets `Set-Cookie`. So is one with a header value that has braces like `{host}` or is not
     printable ASCII, a new path with `?` or `#`, a `backoff` above a minute, `exposeHeaders: ["*"]`
     with `allowCredentials`, or an unknown field. Within `backendRefs`, only header filters work,

@@ -51,7 +51,7 @@ class TimeoutSettings(Table):
     """How long a listener waits for its clients."""
 
     head_s: Annotated[float, duration("100ms", "10m")] = Field(default=10.0, alias="head")
-    """How long a client may take to send a request head, from its first byte. After that it gets
+    """How long a client may take to send request headers, from their first byte. After that it gets
     408. Keep this short to limit slowloris attacks."""
 
     idle_s: Annotated[float, duration("100ms", "1d")] = Field(default=60.0, alias="idle")
@@ -183,9 +183,9 @@ class ListenerSettings(DeclaredTable):
         HTTP,
         default_factory=HeaderSettings,
         elsewhere=Elsewhere.WARNING,
-        not_forward="it passes header fields on unchanged",
+        not_forward="it passes headers on unchanged",
     )
-    """Changes to the header fields of all requests and responses of this listener."""
+    """Changes to the headers of all requests and responses of this listener."""
 
     http2: Annotated[bool, FLAG] = option_for(
         HTTP, default=False, elsewhere=Elsewhere.WARNING, not_forward="its clients speak HTTP/1.1"
@@ -279,13 +279,13 @@ class ListenerSettings(DeclaredTable):
     trusted_proxies: NetworkList = option_for(
         HTTP, default=(), elsewhere=Elsewhere.WARNING, not_forward="it ignores `X-Forwarded-For`"
     )
-    """The proxies whose `X-Forwarded-*` and `Forwarded` fields are trusted, both for the client's
-    address and for the scheme (`X-Forwarded-Proto: https`). These fields are dropped if they come
+    """The proxies whose `X-Forwarded-*` and `Forwarded` headers are trusted, both for the client's
+    address and for the scheme (`X-Forwarded-Proto: https`). These headers are dropped if they come
     from any other address. List the proxies in front of this node, never a whole network of
     clients.
 
     A proxy that writes only one of `X-Forwarded-For` and `Forwarded` may pass on the other one
-    unchecked. If the two name different clients, meshlb uses the field that it has seen this proxy
+    unchecked. If the two name different clients, meshlb uses the header that it has seen this proxy
     send alone.
     """
 
@@ -322,7 +322,7 @@ class ListenerSettings(DeclaredTable):
     `route` (its host and path; empty if it matches all), `status`, `ms` (from the request to the
     first byte of the response), `total_ms` (to its end), `bytes` (of the response body), `backend`
     (null if the node itself responded), `key` (the session key, for `meshlb explain`), `host`,
-    `pool` and `request_id` (the `{request_id}` of header fields and error pages).
+    `pool` and `request_id` (the `{request_id}` of headers and error pages).
 
     Some lines also have `user` (if one logged in with a password), `failed_backend` (the last
     backend that was unreachable, timed out or broke off) and `reason` (why the request failed). A
@@ -358,7 +358,7 @@ class ListenerSettings(DeclaredTable):
     """Custom pages for the errors that the node itself generates; errors from backends pass
     unchanged. A key is a status such as `"404"`, or `"4xx"` or `"5xx"` for the remaining statuses
     of that class. The page for `"maintenance"` replaces the one for 503 while all backends of the
-    pool are in maintenance. If a key has several files, the client's `Accept` field selects one,
+    pool are in maintenance. If a key has several files, the client's `Accept` header selects one,
     and the first is the default. `{status}`, `{reason}` (such as `Not Found`) and `{request_id}`
     are filled in. The files are read with the configuration, so run `meshlb reload` after changing
     one."""
@@ -369,8 +369,8 @@ class ListenerSettings(DeclaredTable):
     max_head_bytes: Annotated[int, size("1KiB", "1MiB")] = option_for(
         HTTP + FORWARD, default=32 << 10, alias="max_head", elsewhere=Elsewhere.IGNORED
     )
-    """The size limit for a request head. A larger head gets 431, and so does one with more than 100
-    fields."""
+    """The size limit for the request line and all headers together. A request that exceeds it, or
+    has more than 100 headers, gets 431."""
 
     max_connections: Annotated[int, whole(1, CONNECTIONS_MAX)] = option_for(
         ALL_PROTOCOLS, default=10_000

@@ -166,7 +166,7 @@ class AdminTokenSettings(Table):
     """A further token of the admin API, with [a name and a role](admin-api.md#tokens-and-roles)."""
 
     name: Annotated[str, LABEL]
-    """The name under which events list the orders that were given with this token."""
+    """The name under which events list the changes that were made with this token."""
 
     role: Annotated[AdminRole, choice(AdminRole, AdminRole)]
     """The rights of the token."""

@@ -78,14 +78,14 @@ class StickySettings(Table):
 
     source: StickyBy = Field(alias="by")
     """Where the session key comes from: meshlb's own encrypted cookie (`cookie`), a cookie of the
-    application (`app-cookie`), the client's address (`source-ip`), a header field (`header`), a
+    application (`app-cookie`), the client's address (`source-ip`), a header (`header`), a
     query parameter (`query`), the requested path without the query (`url-path`), a path parameter
     (`path`), an element in the SOAP Header of the body (`soap`), or the SHA-256 fingerprint of the
     client's certificate (`certificate`), which also works at TCP listeners with `tls`.
 
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
-    response's header field for `header`, and from its SOAP Header for `soap`.
+    response's header for `header`, and from its SOAP Header for `soap`.
 
     Of several cookies with one name, the first that has a pin decides. A `cookie` rule also follows
     [ids that servers issue](stickiness.md#session-ids-that-servers-issue), but cannot find them in
@@ -97,7 +97,7 @@ class StickySettings(Table):
     """
 
     name: Annotated[str, _STICKY_NAME] | None = unset("`MESHLB` for `cookie`, else none")
-    """The name of the cookie, header field or parameter (`jsessionid` for `;jsessionid=`). For
+    """The name of the cookie, header or parameter (`jsessionid` for `;jsessionid=`). For
     `soap` it is the element's name, as `{namespace}local`. It is optional for `cookie`, not allowed
     for `source-ip`, `url-path` and `certificate`, and required otherwise.
 
@@ -109,7 +109,7 @@ class StickySettings(Table):
     """
 
     regex: Annotated[str, expression(check_expression, "^/rooms/([^/]+)")] | None = None
-    """Use only a part of the path, header field or parameter as the key: the first group of this
+    """Use only a part of the path, header or parameter as the key: the first group of this
     expression, or the whole match if it has no group. Without a match in the first 4,096 bytes, the
     next rule is tried. `shared` rules search the decoded text. Only for `url-path`, `header`
     and `query`."""
@@ -159,8 +159,8 @@ class StickySettings(Table):
 
     secure: Annotated[bool, FLAG] = False
     """Set the cookie's `Secure` attribute even if the request has come by plain HTTP. Use it if a
-    load balancer in front ends TLS without saying so. Clients that do use plain HTTP then have no
-    sessions. Only for `by = "cookie"`."""
+    load balancer in front terminates TLS without saying so. Clients that do use plain HTTP then
+    have no sessions. Only for `by = "cookie"`."""
 
     partitioned: Annotated[bool, FLAG] = False
     """Set the cookie's `Partitioned` attribute. Browsers that block third-party cookies then keep
@@ -218,7 +218,7 @@ class OldServerSettings(Table):
     """A server in the old proxy's file. If none is listed, these are the pool's listed backends.
 
     List all of them, in the old order, if their cookies, weights or order differ from the backends.
-    Neither cookie nor hash then leads to any other backend.
+    Neither cookie nor hash then routes to any other backend.
     """
 
     name: Annotated[BackendName, LABEL]
@@ -301,7 +301,7 @@ class HealthSettings(Table):
     """The method of the request for `path`."""
 
     headers: Annotated[HeaderFields, PROBE_FIELDS] | None = None
-    """More header fields for the request, such as `Authorization`. Values are never shown."""
+    """More headers for the request, such as `Authorization`. Values are never shown."""
 
     body: Annotated[str, PROBE_TEXT] | None = None
     """The body of the request. Set its `Content-Type` in `headers`."""
@@ -346,7 +346,7 @@ class HealthSettings(Table):
     stay so, and are not counted. Do not set it where the check selects a database's primary."""
 
     host: Annotated[str, _SITE] | None = unset("the backend's address")
-    """The `Host` field of probes. Set it for backends that host several sites and respond with 404
+    """The `Host` header of probes. Set it for backends that host several sites and respond with 404
     to a request for their bare address."""
 
     scheme: Literal["http", "https"] | None = unset("the same as for requests")
@@ -517,8 +517,8 @@ class PoolSettings(DeclaredTable):
     response_timeout_s: Annotated[float, duration("10ms", "1h")] = option_for(
         HTTP, default=60.0, alias="response_timeout"
     )
-    """How long to wait for the head of the backend's response once the request is complete. After
-    that the client gets 504."""
+    """How long to wait for the headers of the backend's response once the request is complete.
+    After that the client gets 504."""
 
     stream_timeout_s: Annotated[float, duration("100ms", "7d")] | None = option_for(
         HTTP, shown="the listener's `timeouts`", alias="stream_timeout"

@@ -76,7 +76,7 @@ _REWRITE: Final = public_text(
     "group of `path_regex`",
 )
 REFUSALS: Final = (400, 403, 404, 410, 421, 429, 451, 500, 501, 502, 503, 504)
-"""Error statuses that need no extra header field, and are not about the connection or framing."""
+"""Error statuses that need no extra header, and are not about the connection or framing."""
 
 _METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in upper case, such as POST")
 _ANSWER: Final = text(r"(?s:.{0,65536})", "at most 65,536 characters")
@@ -107,22 +107,22 @@ TARGETS: Final = ("pool", "split", "files")
 
 
 class HeaderSettings(Table):
-    """Changes to the header fields of requests and responses.
+    """Changes to the headers of requests and responses.
 
     A listener's changes apply to all of its routes, and a route's changes are applied on top.
     """
 
     set_request: Annotated[HeaderFields, header_values(of_certificate=True)] = NO_HEADERS
-    """Fields to set in requests to backends. They replace the client's fields of the same name, and
-    those that applications may confuse with it: `X-User` also replaces `X_User` and `X.User`.
+    """Headers to set in requests to backends. They replace the client's headers of the same name,
+    and those that applications may confuse with it: `X-User` also replaces `X_User` and `X.User`.
 
     In a value, `{client}` is the client's address and `{host}` the requested host. `{request_id}`
     is the `X-Request-ID` from a trusted proxy, or else a new ID. `{user}` is the user who logged in
     through the route's `users_file`.
 
     These describe [the client's certificate](tls.md#client-certificates), or that of a proxy in
-    front. `{cert_verify}` is `SUCCESS` or `NONE`; fields with the others are not sent without a
-    certificate. All routes to the same pool remove such a field from what clients send.
+    front. `{cert_verify}` is `SUCCESS` or `NONE`; headers with the others are not sent without a
+    certificate. All routes to the same pool remove such a header from what clients send.
 
     `{cert_subject}` and `{cert_issuer}` are names by RFC 4514 (`CN=ann,O=Shop`), and
     `{cert_common_name}` is the last `CN`. In these, a byte that is not printable ASCII becomes a
@@ -133,31 +133,31 @@ class HeaderSettings(Table):
     """
 
     add_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields to add to requests. The client's fields of the same name are kept."""
+    """Headers to add to requests. The client's headers of the same name are kept."""
 
     default_request: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields to add to a request only if the client has sent none of that name."""
+    """Headers to add to a request only if the client has sent none of that name."""
 
     remove_request: tuple[Annotated[str, _HEADER], ...] = ()
-    """Fields to remove from requests. A `-` in a name also matches `_` and other punctuation,
+    """Headers to remove from requests. A `-` in a name also matches `_` and other punctuation,
     because many applications do not tell them apart. Any other punctuation matches only itself."""
 
     set_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields to set in responses, such as `{ "Strict-Transport-Security" = "max-age=31536000" }`.
-    They replace the backend's fields of the same name.
+    """Headers to set in responses, such as `{ "Strict-Transport-Security" = "max-age=31536000" }`.
+    They replace the backend's headers of the same name.
 
-    The node's own redirects and errors get them too, except for fields that describe content, such
-    as `Content-Type`. Fields that allow caching are not set on the node's own errors, such as the
+    The node's own redirects and errors get them too, except for headers that describe content, such
+    as `Content-Type`. Headers that allow caching are not set on the node's own errors, such as the
     404 for a missing file, nor on redirects to a login. They are set on a backend's errors; to
     avoid that, put them in `set_on_status` for `2xx`.
     """
 
     add_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields to add to responses, such as `{ "Vary" = "Origin" }`. The backend's fields of the same
-    name are kept."""
+    """Headers to add to responses, such as `{ "Vary" = "Origin" }`. The backend's headers of the
+    same name are kept."""
 
     default_response: Annotated[HeaderFields, _VALUES] = NO_HEADERS
-    """Fields to add to a response only if the backend has sent none of that name, such as `{
+    """Headers to add to a response only if the backend has sent none of that name, such as `{
     "X-Frame-Options" = "DENY" }`."""
 
     set_on_status: Annotated[StatusFields, by_status(_VALUES)] = NO_FIELDS
@@ -169,7 +169,7 @@ class HeaderSettings(Table):
     """Like `add_response`, but only for certain statuses."""
 
     remove_response: tuple[Annotated[str, _HEADER], ...] = ()
-    """Fields to remove from the backend's responses, such as `["Server", "X-Powered-By"]`."""
+    """Headers to remove from the backend's responses, such as `["Server", "X-Powered-By"]`."""
 
 
 class SplitHeaderSettings(HeaderSettings):
@@ -226,13 +226,13 @@ class LimitSettings(Table):
     by: Literal["client", "session", "header"] = "client"
     """What identifies a client. `"client"` is its address, as reported by `trusted_proxies` if
     there are any; for IPv6 it is the whole /64, which one customer usually has. `"session"` is a
-    session known to one of the pool's `sticky` rules. `"header"` is the value of the header field
+    session known to one of the pool's `sticky` rules. `"header"` is the value of the header
     `name`, such as an API key; clients can invent values, so the backend must validate them. A
-    client without a session or without the field is identified by its address, and so is one whose
+    client without a session or without the header is identified by its address, and so is one whose
     key is `shared` or from `url-path`."""
 
     name: Annotated[str, _HEADER] | None = unset("none")
-    """The name of the header field, for `by = "header"`."""
+    """The name of the header, for `by = "header"`."""
 
     group: Annotated[str, LABEL] | None = unset("each route counts on its own")
     """A name under which several routes with the same limit count a client's requests together."""
@@ -258,7 +258,7 @@ class UnlessSettings(Table):
     """The methods to match, written like the route's `method`."""
 
     header: Annotated[HeaderFields, HEADER_VALUES] = NO_HEADERS
-    """The header fields to match, written like the route's `header`."""
+    """The headers to match, written like the route's `header`."""
 
     cookie: Annotated[HeaderFields, NAMED_VALUES] = NO_HEADERS
     """The cookies to match, written like the route's `cookie`."""
@@ -337,7 +337,7 @@ class RouteSettings(DeclaredTable):
     """Match only requests with one of these methods, such as `["PUT", "DELETE"]`."""
 
     header: Annotated[HeaderFields, HEADER_VALUES] = condition(default=NO_HEADERS)
-    """Match only requests with these header fields, such as `{ "User-Agent" = "*bot*" }`. A `*`
+    """Match only requests with these headers, such as `{ "User-Agent" = "*bot*" }`. A `*`
     matches any characters, or none, and case is ignored."""
 
     cookie: Annotated[HeaderFields, NAMED_VALUES] = condition(default=NO_HEADERS)
@@ -369,7 +369,7 @@ class RouteSettings(DeclaredTable):
 
     header_regex: Annotated[HeaderFields, HEADER_EXPRESSIONS] = condition(default=NO_HEADERS)
     """Like `header`, but with regular expressions: `{ "User-Agent" = '(?i)bot|crawler' }`. They may
-    match anywhere in the value, and case matters. A request without the field does not match."""
+    match anywhere in the value, and case matters. A request without the header does not match."""
 
     cookie_regex: Annotated[HeaderFields, NAMED_EXPRESSIONS] = condition(default=NO_HEADERS)
     """Like `cookie`, but with regular expressions, as for `header_regex`."""
@@ -459,7 +459,7 @@ class RouteSettings(DeclaredTable):
     `X-Forwarded-Prefix`.
 
     If `/api` itself is an HTML page, browsers are redirected to `/api/`, so that its relative links
-    lead to the same backend. Clients whose `Accept` does not include `text/html` are not
+    reach the same backend. Clients whose `Accept` does not include `text/html` are not
     redirected.
     """
 
@@ -573,8 +573,8 @@ class RouteSettings(DeclaredTable):
     timeout_s: Annotated[float, duration("0s", "365d")] | None = filter_(
         alias="timeout", shown="the pool's `response_timeout`", requires=("pool", "split")
     )
-    """The time from the head of a request to the end of its response, including all retries. After
-    that the client gets 504, or a response that has begun is cut off. `"0s"` sets no limit.
+    """The time from the headers of a request to the end of its response, including all retries.
+    After that the client gets 504, or a response that has begun is cut off. `"0s"` sets no limit.
 
     It replaces the pool's `response_timeout`, and does not count against a backend's health. It
     does not end an open WebSocket, or the wait for a login, a buffered body or a place in a queue.
@@ -618,8 +618,8 @@ class RouteSettings(DeclaredTable):
     pass_password: Annotated[bool, FLAG] = filter_(
         default=False, is_detail=True, requires=("users_file",)
     )
-    """Pass the `Authorization` field of logged-in users, including the password, to the backend.
-    Set it for applications that read this field themselves."""
+    """Pass the `Authorization` header of logged-in users, including the password, to the backend.
+    Set it for applications that read this header themselves."""
 
     auth: AuthSettings | None = filter_(in_python=True)
     """An external service that authorizes each request."""
@@ -628,7 +628,7 @@ class RouteSettings(DeclaredTable):
     """Let the pages of other sites use this route."""
 
     headers: HeaderSettings = filter_(default_factory=HeaderSettings)
-    """Changes to the header fields of this route's requests and responses."""
+    """Changes to the headers of this route's requests and responses."""
 
     error_pages: Annotated[ErrorPages, ERROR_PAGES] = filter_(default=NO_PAGES)
     """Like the listener's `error_pages`, but only for this route. Errors without a page here use

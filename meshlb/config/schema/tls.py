@@ -306,8 +306,8 @@ class SniSettings(Table):
     """TLS passthrough: a pool for the clients that ask for certain server names.
 
     The listener reads the server name (SNI) and passes all bytes on unchanged, so the backend
-    terminates TLS, and neither routes nor `client_ca` apply. If the listener has `tls`, it ends TLS
-    for clients that send another name, or none; otherwise these go to its `pool`.
+    terminates TLS, and neither routes nor `client_ca` apply. If the listener has `tls`, it
+    terminates TLS for clients that send another name, or none; otherwise these go to its `pool`.
 
     A browser may reuse the connection to another host for one of these names. Such a request gets
     421, so that the browser connects again, unless a more specific route takes it.

@@ -33,7 +33,7 @@ class LogFilterSettings(Table):
 class TracingSettings(Table):
     """Exports an OpenTelemetry span for each sampled request: `tracing = { sample = "1%" }`.
 
-    Backends get a `traceparent` field with every request. Only for `protocol = "http"`. See
+    Backends get a `traceparent` header with every request. Only for `protocol = "http"`. See
     [following a request](monitoring/requests.md#traces).
 
     A malformed or repeated `traceparent` begins a new trace. Values of URL parameters are redacted,

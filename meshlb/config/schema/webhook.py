@@ -67,7 +67,7 @@ class WebhookSettings(Table):
     """
 
     authorization_file: Annotated[Path, COMMON_FILE] | None = None
-    """A file with the value of the `Authorization` field, beginning with `Bearer` or `Basic`."""
+    """A file with the value of the `Authorization` header, beginning with `Bearer` or `Basic`."""
 
     proxy: Annotated[str, SECRET_URL] | None = None
     """A parent proxy, such as `"http://user:password@proxy:3128"`. The environment is ignored."""

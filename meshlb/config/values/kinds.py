@@ -622,7 +622,7 @@ def header_values(*, of_certificate: bool = False) -> ValueKind:
             if not of_certificate and (found := names_certificate(value)):
                 raise _fault(
                     f"`{name}` has {found[0]}, which is only for `set_request`, where clients"
-                    " cannot send the field themselves; move it there"
+                    " cannot send the header themselves; move it there"
                 )
             if unknown := sorted(set(_placeholders(value)) - IN_FIELDS.values.keys()):
                 raise _fault(f"`{name}` has the unknown placeholder {unknown[0]}: expected {known}")

@@ -52,13 +52,14 @@ class Report(NamedTuple):
     load: Load | None = None
     """None unless some member has a trouble that load might explain."""
 
-    def outline(self) -> object:
+    def urgent_parts(self) -> object:
         """Return the parts whose changes are sent at once: all but numbers and details."""
-        readings, reasons = [r[:4] for r in self.readings], [r[:3] for r in self.reasons]
+        readings = [(r.member, r.check, r.subject, r.is_failing) for r in self.readings]
+        reasons = [(r.members, r.check, r.subject) for r in self.reasons]
         return self.offered, self.given_up, readings, reasons, self.load is None
 
     def has_drifted_from(self, sent: "Report") -> bool:
-        """Return whether a number or a detail differs much from a report with the same outline."""
+        """Return whether a number or a detail differs much from an otherwise equal report."""
         pairs = list(zip(self.readings, sent.readings, strict=True))
         numbers = [(new.amount, old.amount) for new, old in pairs]
         numbers += zip(self.load or (), sent.load or (), strict=True)
@@ -93,7 +94,7 @@ def _plain(detail: str) -> str:
     return "".join(filter(str.isprintable, detail[:DETAIL_CHARACTERS_MAX]))
 
 
-class Posting(NamedTuple):
+class WireReport(NamedTuple):
     """A report on the wire, where checks and duties may be those of a later release."""
 
     author: NodeName
@@ -121,14 +122,14 @@ class Posting(NamedTuple):
         offered, given_up = _duties(self.offered), _duties(self.given_up)
         return Report(offered, given_up, tuple(readings), tuple(reasons), self.load)
 
-    def shortened(self, bytes_max: int) -> "Posting":
+    def shortened(self, bytes_max: int) -> "WireReport":
         """Return a copy whose readings and reasons have at most `bytes_max` each."""
         return self._replace(
             readings=self.readings[: fitting(self.readings, bytes_max)],
             reasons=self.reasons[: fitting(self.reasons, bytes_max)],
         )
 
-    def replaces(self, known: "Posting") -> bool:
+    def replaces(self, known: "WireReport") -> bool:
         """Return whether this is newer than `known`, or the whole of which that is a part."""
         new, old = ((it.serial, len(it.readings) + len(it.reasons)) for it in (self, known))
         return self.boot_id != known.boot_id or new > old
@@ -138,4 +139,4 @@ def _duties(bits: int) -> Duty:
     return Duty(bits & int(ALL_DUTIES))
 
 
-FITNESS: Final = Topic("fitness", Posting, in_lockdown=True)
+FITNESS: Final = Topic("fitness", WireReport, in_lockdown=True)

@@ -29,14 +29,14 @@ _PROBES: Final = (
 )
 _OWN_LOG: Final = "only requests and connections go to an `access_log`; all else goes to stderr"
 _ENCODING: Final = "meshlb always answers malformed requests with 400"
-_NAMES: Final = "meshlb passes the names of header fields on unchanged"
+_NAMES: Final = "meshlb passes the names of headers on unchanged"
 _MARKS: Final = "meshlb does not mark packets"
 _BACKENDS: Final = "meshlb sends all requests to the backends of the pool"
 _BY_RELOAD: Final = (
     "routes do not change at run time: edit them in the configuration, and run `meshlb reload`"
 )
 _REQUESTS: Final = "a route can change the path of a request, but not its method or query"
-_WHOLE_FIELDS: Final = "a route can only set or remove whole fields: see its `headers`"
+_WHOLE_FIELDS: Final = "a route can only set or remove whole headers: see its `headers`"
 
 
 def _with_values(read: str, noted: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
@@ -66,9 +66,7 @@ PROXY: Final = table(
     {
         "log": _OWN_LOG,
         "unique-id-format": "the id of a request is 32 random hexadecimal digits",
-        "be-unpublished": (
-            "meshlb still sends requests to this backend: remove the route that leads there"
-        ),
+        "be-unpublished": "meshlb still sends requests to this backend: remove the route to it",
         "capture": "the access log has the same fields for every request",
         "crt": "set the certificate in `tls` of the listener",
         "dispatch": "list the addresses as backends of the pool",

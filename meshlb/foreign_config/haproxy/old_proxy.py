@@ -88,7 +88,7 @@ def _read_routes(
         if re.search(r"cook|urlp|url_param|var\(", line.text + condition) and not rules:
             notes.about(line, f"{KNOWN_BY}: give the pool a `sticky` rule")
         else:
-            notes.about(line, "give this server a pool of its own, and a route that leads there")
+            notes.about(line, "give this server a pool of its own, and a route to it")
     return routes
 
 

@@ -504,7 +504,7 @@ class ListenerRoutes:
             return
         else:
             advice = [each.value for each in unknown if each.option == "unknown"]
-            instead = [*advice, "set the field in `headers` of the routes that need it"][0]
+            instead = [*advice, "set the header in `headers` of the routes that need it"][0]
         is_open = instead == header_fields.FORGED and self.is_open
         self.draft.notes.about(line, instead, exposes=is_open)
 

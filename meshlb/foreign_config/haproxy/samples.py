@@ -49,7 +49,7 @@ _FORWARDED: Final = (
     "list the proxies in front in `trusted_proxies`: meshlb then uses the addresses of their "
     "clients"
 )
-_SCRIPT: Final = NOT_STICKY + "if a Lua script sets this field, write a rule for its source"
+_SCRIPT: Final = NOT_STICKY + "if a Lua script sets this header, write a rule for its source"
 _CHANGED: Final = NOT_STICKY + "rules read the request as the client sent it, before any change"
 
 

@@ -82,7 +82,7 @@ def parse_table(text: str) -> TableDump:
     if table.missing > 0 and follows_entry:  # Half of a server's name may be that of another.
         raise TableDumpError("the file ends in the middle of the table; save it again")
     if table.missing > 0 and not table.entries:
-        raise TableDumpError(f"expected the table's entries after its head; {_HOW}")
+        raise TableDumpError(f"expected the table's entries after its header; {_HOW}")
     return table
 
 

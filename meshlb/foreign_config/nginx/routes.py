@@ -471,9 +471,7 @@ class ServerRoutes:
             tls = self.http.tls_for(scope, module, match[2]) if has_tls else None
             pool = self.http.pool_for(passed.place, match[2], tls, http2=module == "grpc_")
         if match is None or pool is None:
-            instead = (
-                "write a route for each value of the variable: each leads to one pool; left out"
-            )
+            instead = "write a route for each value of the variable: each has one pool; left out"
             if "$" not in target:
                 instead = address_fault(target)
             self.http.notes.about(passed, instead)

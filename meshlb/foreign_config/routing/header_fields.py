@@ -15,8 +15,8 @@ TRUST: Final = (
 )
 _VALUES: Final = f"a value can only have text, `{CLIENT}`, `{HOST}` and `{REQUEST_ID}`; "
 LEFT_OUT: Final = f"{_VALUES}left out"
-FORGED: Final = "name each field in `remove_request`, or applications get what clients send there"
-_SOME_STAY: Final = "name each field in `remove_response`, or clients get them"
+FORGED: Final = "name each header in `remove_request`, or applications get what clients send there"
+_SOME_STAY: Final = "name each header in `remove_response`, or clients get them"
 GOOD: Final = "200 201 204 206 301 302 303 304 307 308"
 """Statuses for which nginx applies `expires`, and `add_header` without `always`."""
 
@@ -113,7 +113,7 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
         # nginx removes a field by setting it to an empty value.
         return edit(options, _SETTERS[action], name)
     if (action, name.lower()) == ("remove_request", "host"):
-        return False  # HTTP/1.1 requires the field.
+        return False  # HTTP/1.1 requires the header.
     raw: Any = {name: value} if is_set or is_added else name
     if not fits(f"listener.*.headers.{action}", raw):
         return False
@@ -137,19 +137,19 @@ def withhold(options: Options, name: str, value: str) -> str:
     if name.lower() in OWN:
         return TRUST
     if _OF_HTTP.fullmatch(name.lower()):
-        return f"{_VALUES}applications get the field as clients send it"
+        return f"{_VALUES}applications get the header as clients send it"
     value = value.replace("-", "_")
     if _CLIENT_BY_FRONT.fullmatch(value):
         edit(options, "set_request", name, CLIENT)
         return TRUST
     edit(options, "remove_request", name)
-    return TRUST if _BY_FRONT.search(value) else f"{_VALUES}applications do not get this field"
+    return TRUST if _BY_FRONT.search(value) else f"{_VALUES}applications do not get this header"
 
 
 def why_not(action: str, name: str) -> str:
     """Return the advice if `edit` cannot remove a field, usually because the name is a pattern."""
     if name.lower() == "host":
-        return "HTTP/1.1 requires the field, so applications get it as clients send it"
+        return "HTTP/1.1 requires the header, so applications get it as clients send it"
     return FORGED if action.endswith("_request") else _SOME_STAY
 
 

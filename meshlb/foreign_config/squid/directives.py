@@ -28,7 +28,7 @@ _ADVICE: Final = table(
         ),
         "forwarded_for via request_header_access reply_header_access request_header_replace "
         "request_header_add header_access header_replace": (
-            "meshlb passes header fields on unchanged, and adds only `Via`"
+            "meshlb passes headers on unchanged, and adds only `Via`"
         ),
         "tcp_outgoing_address": "meshlb connects from the machine's own address",
         "delay_pools delay_class delay_access delay_parameters": NO_RATE,

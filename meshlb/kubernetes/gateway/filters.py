@@ -205,7 +205,7 @@ def _add_cors(filters: Filters, raw: object, where: str) -> None:
         for each in map(str, cors["origins"])
     ]
     if credentials and "*" in cors["expose"]:
-        advice = "browsers ignore `*` together with allowCredentials; name the fields"
+        advice = "browsers ignore `*` together with allowCredentials; name the headers"
         raise UnsupportedError(f"{where}.exposeHeaders", advice)
     for key, option in lists.items():
         for each in cors[option]:

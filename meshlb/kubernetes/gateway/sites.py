@@ -236,7 +236,7 @@ def bypassed_guard(ingresses: Iterable[HostIngress], config: ControllerConfig) -
 def unserved_guards(rejected: Iterable[HostIngress]) -> dict[str, str]:
     """Return why the routes of some namespaces may not stand in for their Ingress objects."""
     return {
-        each.name.namespace: f"it would bypass the guard of the Ingress {each.name}, which is"
+        each.name.namespace: f"it would bypass the access rule of the Ingress {each.name}, which is"
         " rejected; use another host, or delete that Ingress"
         for each in filter(has_guard, rejected)
     }

@@ -156,7 +156,7 @@ _ROWS: Final = {
     canary-by-header-pattern canary-by-cookie affinity-canary-behavior""": _served(
         "[a split](kubernetes.md#canaries)"
     ),
-    "ssl-passthrough": _served("[TLS that ends at the pods](kubernetes.md#tls-passthrough)"),
+    "ssl-passthrough": _served("[TLS that the pods terminate](kubernetes.md#tls-passthrough)"),
     "configuration-snippet server-snippet": _served(
         "routes, if [allowed](configuration.md#kubernetesallow_snippets); otherwise rejected"
     ),
@@ -172,7 +172,7 @@ _ROWS: Final = {
     "preserve-trailing-slash": _noted("redirects to HTTPS keep the whole path", "true"),
     "relative-redirects": _noted("a redirect to a path has only that path in `Location`", "true"),
     "session-cookie-conditional-samesite-none": _noted("old browsers get `SameSite=None` too"),
-    "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key leads to one pod"),
+    "upstream-hash-by-subset upstream-hash-by-subset-size": _noted("each key is routed to one pod"),
     "default-backend": _noted("clients get 503 if the Service has no pod"),
     "custom-http-errors custom-headers proxy-cookie-domain proxy-cookie-path": _noted(_UNCHANGED),
     "proxy-redirect-from proxy-redirect-to": _noted(_UNCHANGED),
@@ -188,7 +188,7 @@ _ROWS: Final = {
     "enable-access-log": _noted("`access_log` of the listener applies to all requests", "true"),
     "opentelemetry-operation-name": _noted("spans are named after the method and the route"),
     "opentelemetry-trust-incoming-span": _noted("see `tracing.follow` of the listener", "true"),
-    "use-port-in-redirects": _noted("redirects to HTTPS lead to port 443"),
+    "use-port-in-redirects": _noted("redirects to HTTPS use port 443"),
     "auth-request-redirect": _noted("the login service gets the address that was requested"),
     "fastcgi-index fastcgi-params-configmap": _noted("meshlb does not speak FastCGI"),
     "stream-snippet": _noted('add a listener with `protocol = "tcp"`'),

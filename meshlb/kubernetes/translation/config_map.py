@@ -28,7 +28,7 @@ _EFFECTS: Final = {
         "exempt paths, and the status of redirects to HTTPS"
     ),
     """hsts hsts-max-age hsts-include-subdomains hsts-preload hide-headers
-    generate-request-id""": ("header fields"),
+    generate-request-id""": "headers",
 }
 APPLIED: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
 """The keys that are applied, with their effects for docs/annotations.md."""
@@ -95,7 +95,7 @@ class ControllerConfig:
     def of(cls, keys: Mapping[str, str] | None) -> "ControllerConfig":
         """Return the settings in the `data` of a ConfigMap; None: it does not exist."""
         if keys is None:
-            return cls(fault="it does not exist, and may have guards; create it, even if empty")
+            return cls(fault="it does not exist, and may restrict access; create it, even if empty")
         values = {key: keys[key].strip() for key in APPLIED if key in keys}
         findings = [found for each in keys.items() if (found := _finding_of(*each))]
         guard = next((str(each) for each in findings if each.is_guard), "")

@@ -130,7 +130,7 @@ def _granted(text: str) -> list[str]:
     names = [name for name in names if name.lower() != "set-cookie"]
     for name in names:
         if "=" in name or fault_of(RouteSettings, "auth.fields", name):
-            raise RejectedError("auth-response-headers", "meshlb cannot set this field", name)
+            raise RejectedError("auth-response-headers", "meshlb cannot set this header", name)
     return names
 
 

@@ -30,7 +30,7 @@ def add_passthrough(host: Host) -> None:
     if not (asking and root):
         return
     if obstacle := _obstacle_to_passthrough(host, root.owner.name.namespace):
-        advice = f"{obstacle}, so TLS ends at the nodes, which encrypt again"
+        advice = f"{obstacle}, so the nodes terminate TLS and encrypt again"
         for each in asking:
             each.asked.add(Finding("ssl-passthrough", advice))
         _encrypt_again(host, root.owner)
@@ -47,7 +47,7 @@ def _note_passthrough(host: Host, root: Location) -> None:
         if each.target != root.target and not host.is_exempt(each, "no-tls-redirect-locations"):
             each.owner.asked.add(Finding(f"path {each.path.text}", advice))
     if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool:
-        advice = "limits, header fields and sticky sessions apply only to plain HTTP"
+        advice = "limits, headers and sticky sessions apply only to plain HTTP"
         root.owner.asked.add(Finding("ssl-passthrough", advice))
 
 
@@ -60,7 +60,7 @@ def _obstacle_to_passthrough(host: Host, namespace: str) -> str:
     own = (each for each in host.objects if each.name.namespace == namespace)
     guards = (each for each in own if each.guards or each.guards_host)
     guard = next((each for each in guards if not is_solver(host.name, each.ingress)), None)
-    return "" if guard is None else f"clients could bypass the guard of {guard.name}"
+    return "" if guard is None else f"clients could bypass the access rule of {guard.name}"
 
 
 def _encrypt_again(host: Host, owner: HostObject) -> None:

@@ -169,7 +169,7 @@ def _widen_guards(host: Host) -> None:
         if "pool" in broader.target and broader.owner.name.namespace == owner.name.namespace:
             wider = Location(owner, location.path, {"path": f"{text}*"}, broader.target)
             host.locations.insert(index + 1, wider)
-            advice = f"its guard also applies to {text}…; `pathType: Prefix` ends it at a slash"
+            advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
             owner.asked.add(Finding(f"path {text}", advice))
 
 

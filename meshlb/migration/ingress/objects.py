@@ -389,7 +389,7 @@ class _Reader:
                 self._add_note(name, each)
             forces = _annotation(self.objects[name], "force-ssl-redirect")
             if forces.text.lower() == "true" and not made.has_tls:
-                instead = "set `trusted_proxies` to the proxy that ends TLS, or redirects never end"
+                instead = "set `trusted_proxies` to the TLS-terminating proxy, or redirects loop"
                 self.notes.add(forces.place, f"force-ssl-redirect of {host}", instead)
         for name, each in made.rejected.items():
             closed = f"{each.advice}; so everybody gets 503" if name in made.findings else ""

@@ -103,10 +103,10 @@ class OutageWatch:
             node.parts.outages.note_reload(now)
         proxy = node.serving.counters().proxy
         totals = None if self._may_jump() else self._totals(proxy)
-        self.clients.step(totals, now, partial(self._remarked, proxy, now))
+        self.clients.step(totals, now, partial(self._reclassified, proxy, now))
         return self._busy_s - self._saved_busy_s > min(self._saved_busy_s / 3, SAVE_S_MAX)
 
-    def _remarked(
+    def _reclassified(
         self, proxy: ProxyCounters, now: float, grown: Mapping[RowKey, int]
     ) -> Mapping[RowKey, int]:
         keys = [(name, key) for name, each in proxy.listeners.items() for key in each.samples]

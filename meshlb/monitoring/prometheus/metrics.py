@@ -54,10 +54,10 @@ gauge meshlb_upgrade_successful: 0 if the last upgrade failed, so that the old p
 counter meshlb_http_requests{listener, pool, backend, status}: Requests answered, by status class.
   The node's own responses have no backend label, and may have no pool. If a backend fails to
   respond, the 502 or 504 is counted for that backend.
-histogram meshlb_http_first_byte_seconds{listener, pool, backend}: Time from the request head to the
-  first byte of the response.
-histogram meshlb_http_duration_seconds{listener, pool, backend}: Time from the request head to the
-  end of the response.
+histogram meshlb_http_first_byte_seconds{listener, pool, backend}: Time from the request headers to
+  the first byte of the response.
+histogram meshlb_http_duration_seconds{listener, pool, backend}: Time from the request headers to
+  the end of the response.
 counter meshlb_http_retries{listener, pool, backend}: Requests that a backend did not accept, or
   answered with a status of `retry_on`, and that were sent again to it or to another one.
 counter meshlb_http_bytes{listener, pool, backend, direction}: Bytes of request bodies (`upstream`)
@@ -68,7 +68,7 @@ counter meshlb_requests_unrouted{listener}: Requests that got 404 because no rou
 counter meshlb_requests_beyond_limits{listener, route, limit}: Requests that a route rejected for
   exceeding its `limit` (`rate`, status 429) or its `max_body` (`body`, status 413).
 counter meshlb_python_requests{listener, reason}: Requests that Python carried instead of the
-  compiled part, at several times the CPU. The manual's page on performance explains the reasons.
+  fast path, at several times the CPU. The manual's page on performance explains the reasons.
 counter meshlb_http2_floods: HTTP/2 connections closed for sending thousands of cancelled requests
   or useless frames.
 counter meshlb_udp_dropped{reason}: Datagrams that UDP listeners dropped, and flows evicted for new

@@ -35,7 +35,7 @@ INHERITED: Final = Trouble(
     "{pool}/{backend} {order}",
     text="Backend {backend} of pool {pool} may be a new machine, but has the {order} that an"
     " operator set earlier",
-    detail="repeat that order, or run `meshlb {undo} {pool}/{backend}`",
+    detail="repeat that override, or run `meshlb {undo} {pool}/{backend}`",
 )
 UNWATCHED: Final = Trouble(
     "left_behind",
@@ -47,7 +47,7 @@ UNWATCHED: Final = Trouble(
 
 
 class LeftBehind:
-    """Compares the records of commands with the orders in force."""
+    """Compares the records of commands with the overrides in force."""
 
     def __init__(self, overrides: Overrides, pools: Callable[[], Mapping[PoolName, Pool]]) -> None:
         self._overrides, self._pools = overrides, pools

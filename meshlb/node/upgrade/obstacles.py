@@ -29,7 +29,7 @@ PROGRAM_S_MAX: Final = 60.0
 """How long the installed program may take to print its version and to check the files."""
 
 
-class Prospect(NamedTuple):
+class UpgradeCheck(NamedTuple):
     """What an upgrade would do; the fields are those of `UpgradeReport`."""
 
     installed: str = ""
@@ -43,13 +43,13 @@ def obstacles(old: Settings, new: Settings, found: Iterable[Difference]) -> Iter
     yield from unusable_new_ports(old, new)
 
 
-async def of_installed(path: Path, settings: Settings) -> Prospect:
+async def check_installed(path: Path, settings: Settings) -> UpgradeCheck:
     """Ask the installed program about the file at `path`, for a node that runs with `settings`."""
 
-    def compare() -> Prospect:
+    def compare() -> UpgradeCheck:
         new = load(path)
         late = [each for each in differences(settings, new) if each.needs_restart]
-        return Prospect(installed, bool(late), [*obstacles(settings, new, late)])
+        return UpgradeCheck(installed, bool(late), [*obstacles(settings, new, late)])
 
     installed = ""
     try:
@@ -59,28 +59,29 @@ async def of_installed(path: Path, settings: Settings) -> Prospect:
                 await _output("check", str(path))
     except ConfigError as error:
         whose = f"meshlb {installed} refuses" if installed else "the installed program fails:"
-        return Prospect(installed, faults=[f"{whose} {fault}" for fault in error.faults])
+        return UpgradeCheck(installed, faults=[f"{whose} {fault}" for fault in error.faults])
     except (OSError, trio.TooSlowError) as error:
         reason = str(error) or f"no result within {PROGRAM_S_MAX:g} s"
-        return Prospect(faults=[f"the installed program does not run: {reason}"])
+        return UpgradeCheck(faults=[f"the installed program does not run: {reason}"])
     try:
         return await in_own_thread(compare)
     except ConfigError as error:  # Another release has accepted it, and may know more options.
-        return Prospect(installed, faults=_in_file(path, error) if installed == __version__ else ())
+        faults = _in_file(path, error) if installed == __version__ else ()
+        return UpgradeCheck(installed, faults=faults)
 
 
-async def of_release(path: Path, release: str) -> Prospect:
+async def check_release(path: Path, release: str) -> UpgradeCheck:
     """Check the file at `path` for an earlier `release`, which need not be installed."""
     if release not in UNKNOWN_TO:
-        return Prospect(faults=[f"meshlb {__version__} does not know the options of {release}"])
+        return UpgradeCheck(faults=[f"meshlb {__version__} does not know the options of {release}"])
     try:
         await in_own_thread(partial(load, path, also=partial(unknown_options, release)))
     except ConfigError as error:
-        return Prospect(faults=_in_file(path, error))
-    return Prospect()
+        return UpgradeCheck(faults=_in_file(path, error))
+    return UpgradeCheck()
 
 
-def losses(
+def downgrade_warnings(
     release: str, keys: ClusterKeys | None, cookies: Iterable[KeyRule], unfinished: Iterable[str]
 ) -> Iterator[str]:
     """Yield what going back to `release` now would cost, with these `unfinished` rotations."""

@@ -90,13 +90,13 @@ class RequestedUpgrades:
         if (question.member, question.pid) == (self._mesh.name, os.getpid()):
             self._ordered.set()
         state = self._state()
-        found = obstacles.Prospect(faults=self._refusals or upgrader.faults)
+        found = obstacles.UpgradeCheck(faults=self._refusals or upgrader.faults)
         if question.checks:
             async with self._one_check:
                 if question.release:
-                    found = await obstacles.of_release(self._path, question.release)
+                    found = await obstacles.check_release(self._path, question.release)
                 else:
-                    found = await obstacles.of_installed(self._path, self._reloader.settings)
+                    found = await obstacles.check_installed(self._path, self._reloader.settings)
         faults = shortened(found.faults)
         warnings = () if faults else shortened(self._losses(question.release), "… and more")
         return UpgradeReport(*state, found.installed, found.has_changes, faults, warnings)

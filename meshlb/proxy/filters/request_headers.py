@@ -1,4 +1,4 @@
-"""Changes the header fields of requests: `headers.set_request` and the options next to it.
+"""Changes the headers of requests: `headers.set_request` and the options next to it.
 
 Owns which rules apply to a route, including those that keep clients from sending the fields of a
 login or a certificate. `rewriting.headers` carries them out.
@@ -62,7 +62,7 @@ class RequestHeaders(Filter):
         draft.request.extend(header_steps(self.edits, is_request=True))
 
     def explain(self) -> str:
-        return "changes header fields of requests"
+        return "changes headers of requests"
 
 
 def backend_host_in(*levels: HeaderSettings) -> bytes:

@@ -1,4 +1,4 @@
-"""Changes the header fields of responses: `headers.set_response` and the options next to it.
+"""Changes the headers of responses: `headers.set_response` and the options next to it.
 
 Owns which rules apply to the responses of backends, of folders, and of this node itself.
 `rewriting.headers` carries them out.
@@ -90,4 +90,4 @@ class ResponseHeaders(Filter):
         draft.response.extend(header_steps(self.edits, is_request=False))
 
     def explain(self) -> str:
-        return "changes header fields of responses"
+        return "changes headers of responses"

@@ -5,10 +5,10 @@ import msgpack
 import pytest
 from structlog.testing import capture_logs
 
-from meshlb.cluster.fitness import PADDING, Carrier, Fitness
+from meshlb.cluster.fitness import PADDING, Fitness, Transport
 from meshlb.core.fitness.checks import ALL_DUTIES, Check, Reading
 from meshlb.core.fitness.lines import FIRST_TEST_PING
-from meshlb.core.fitness.reports import Load, Posting
+from meshlb.core.fitness.reports import Load, WireReport
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.codec import encode
 from meshlb.wire.limits import DATAGRAM_PLAIN_BYTES_MAX, NAME_BYTES_MAX
@@ -42,7 +42,7 @@ def test_an_upgrade_of_either_node_moves_no_duty(name: str) -> None:
     cluster.fail("a")
     cluster.run(30)
     moves = cluster.moves
-    cluster.nodes[name].rest()
+    cluster.nodes[name].freeze_for_upgrade()
     cluster.drained.add(name)
     cluster.run(2)
     cluster.start(name, msgpack.unpackb(msgpack.packb(cluster.nodes[name].pack())))
@@ -70,7 +70,7 @@ def test_nothing_is_left_to_an_older_release() -> None:
 )
 def test_stale_and_foreign_reports_change_nothing(author, boot_id, serial, is_kept) -> None:
     node = FitCluster().nodes["a"]
-    node.receive("c", Posting(author, boot_id, serial, 0, ALL_DUTIES, (), (), None))
+    node.receive("c", WireReport(author, boot_id, serial, 0, ALL_DUTIES, (), (), None))
     assert bool(node.given_up(author)) == is_kept
 
 
@@ -86,7 +86,7 @@ def test_one_members_accusations_cost_no_other_a_duty() -> None:
         reasons = [(tuple(pick(["", "a", "ac", "cx"])), *trouble(), 1, "", pick(numbers), True)]
         load = Load(*(pick(numbers) for _ in range(3)), has_cpu_surge=pick([True, False]))
         for name in "ab":
-            posting = Posting("c", 2, serial, pick(numbers), 0, readings, reasons, load)
+            posting = WireReport("c", 2, serial, pick(numbers), 0, readings, reasons, load)
             cluster.nodes[name].receive("c", posting)
         cluster.run(9)
     assert not cluster.moves
@@ -104,8 +104,8 @@ def test_numbers_that_waver_are_not_sent_again() -> None:
 
 def test_a_test_of_the_line_is_answered_and_kept_from_the_membership() -> None:
     me, sent = a_member("a"), []
-    carrier = Carrier(datagram=lambda to, messages: sent.extend(messages))
-    node = Fitness(SimpleNamespace(me=me, timings=LAN), lambda: 0.0, carrier)
+    transport = Transport(datagram=lambda to, messages: sent.extend(messages))
+    node = Fitness(SimpleNamespace(me=me, timings=LAN), lambda: 0.0, transport)
     assert not node.takes_datagram("b", me.address, (Ping(1, "a"),))
     assert node.takes_datagram("b", me.address, (Ping(FIRST_TEST_PING, "a"),))
     assert sent == [Ack(FIRST_TEST_PING)]

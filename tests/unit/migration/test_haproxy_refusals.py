@@ -230,7 +230,7 @@ def test_a_field_that_haproxy_wrote_cannot_be_written_by_clients() -> None:
     listener = listener_of(found)
     assert listener["headers"] == {"remove_request": ["X-SSL-Client-CN"]}
     (note,) = found.notes.lines()
-    assert "applications do not get this field" in note
+    assert "applications do not get this header" in note
 
 
 def test_a_name_of_tls_that_was_refused_is_open_now() -> None:

@@ -50,7 +50,7 @@ async def test_a_route_says_whether_it_runs_compiled_and_which_option_prevents_i
             show.routes([asdict(each) for each in routes_for(url, rig.plane.stream_listeners)])
             return " ".join(capsys.readouterr().out.split())
 
-        assert ("runs compiled" if is_compiled() else "has no compiled part") in said("http://a/")
+        assert ("uses the fast path" if is_compiled() else "has no fast path") in said("http://a/")
         assert said("http://a/staff").endswith("the CPU, because of `listener.routes.auth`")
 
 

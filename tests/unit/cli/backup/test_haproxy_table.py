@@ -41,7 +41,7 @@ def test_a_table_is_read_however_it_was_saved(saved: bytes) -> None:
 
 FAULTS = {
     "begins with `# table:`": "No such table\n",
-    "entries after its head": HEAD,
+    "entries after its header": HEAD,
     "line 6: expected only one table": TABLE * 2,
     "level operator": f"{HEAD}# contents not dumped due to insufficient privileges\n",
     "binary": TABLE.replace("string", "binary"),

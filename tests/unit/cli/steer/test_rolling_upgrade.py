@@ -15,7 +15,7 @@ from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import KeySource
 from meshlb.monitoring.views import MemberUpgradeView
-from meshlb.node.upgrade.obstacles import losses
+from meshlb.node.upgrade.obstacles import downgrade_warnings
 
 
 @pytest.fixture(autouse=True)
@@ -104,7 +104,7 @@ def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade(
 def losses_after_400_s(release: str, *unfinished: str, **rule: Any) -> list[str]:
     keys = Mock(retired_at_s=3_600, clock_ms=lambda: 4_000_000)
     rules = [KeyRule(by=KeySource.COOKIE, name="LB", **rule)] if rule else []
-    return [*losses(release, keys, rules, unfinished)]
+    return [*downgrade_warnings(release, keys, rules, unfinished)]
 
 
 def test_going_back_warns_until_old_cookies_have_expired_and_rotations_are_finished() -> None:

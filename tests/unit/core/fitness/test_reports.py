@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.core.fitness.checks import ALL_DUTIES, Check, Reading
-from meshlb.core.fitness.reports import FITNESS, REASONS_BYTES_MAX, Posting, Report, bounded
+from meshlb.core.fitness.reports import FITNESS, REASONS_BYTES_MAX, Report, WireReport, bounded
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 
 VECTORS = json.loads((Path(__file__).parents[4] / "protocol/vectors/fitness.json").read_text())
@@ -17,7 +17,7 @@ def test_a_vector_is_read_and_written(vector) -> None:
     if "unknown" in vector["name"]:
         assert posting.report() == Report(ALL_DUTIES)
     else:
-        assert FITNESS.pack(Posting(*posting[:3], *posting.report())).hex() == vector["hex"]
+        assert FITNESS.pack(WireReport(*posting[:3], *posting.report())).hex() == vector["hex"]
 
 
 @pytest.mark.parametrize("vector", VECTORS["malformed"], ids=lambda vector: vector["name"])
@@ -29,7 +29,7 @@ def test_a_malformed_vector_is_refused(vector) -> None:
 def test_any_readings_fit_a_payload_and_those_of_the_machine_are_kept() -> None:
     pools = [Reading("a", Check.POOL, f"p{n}", n > 200, -1, "\udc80é\n" * 99) for n in range(400)]
     readings = bounded([*pools, Reading("a", Check.CPU)])
-    payload = FITNESS.pack(Posting("a" * 63, 1, 1, *Report(readings=readings)))
+    payload = FITNESS.pack(WireReport("a" * 63, 1, 1, *Report(readings=readings)))
     assert len(payload) + REASONS_BYTES_MAX < PAYLOAD_BYTES_MAX
     assert FITNESS.unpack(payload).report().readings == readings
     assert (readings[0].check, readings[-1].is_failing) == (Check.CPU, False)

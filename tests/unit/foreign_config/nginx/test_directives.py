@@ -171,7 +171,7 @@ def test_cookies_are_for_the_prefix_where_nginx_put_them_there(line, written, no
 @pytest.mark.parametrize(
     ("line", "instead"),
     [
-        ("proxy_set_header X-User $remote_user;", "applications do not get this field"),
+        ("proxy_set_header X-User $remote_user;", "applications do not get this header"),
         ("proxy_set_header X-Forwarded-Proto $http_x_forwarded_proto;", "`trusted_proxies`"),
         ("proxy_set_header X-Forwarded-Proto $mapped;", "`trusted_proxies`"),
     ],

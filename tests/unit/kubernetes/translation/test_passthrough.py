@@ -35,4 +35,4 @@ def test_tls_ends_at_the_node_if_it_would_bypass_a_guard_or_a_namespace(objects,
     made = translated(*objects, config=ControllerConfig.of(config))
     assert (made.passthrough, table(made)[-1]) == (None, "app_tls")
     assert made.plain[-1].redirect == "https://{host}"
-    assert "TLS ends at the nodes" in note(made, "shop/app")
+    assert "the nodes terminate TLS" in note(made, "shop/app")

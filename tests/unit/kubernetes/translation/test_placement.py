@@ -22,4 +22,4 @@ def test_the_guard_of_a_path_without_a_type_also_covers_its_beginning() -> None:
     made = translated(ingress("web", "/"), guarded)
     assert answers(made, "/admin.php", "/b.php") == ["403", "web"]
     assert answers(made, "/admin.php", "/admin/a", client=b"10.0.0.1") == ["web", "admin"]
-    assert "its guard also applies" in told(made)["admin"]
+    assert "its access rule also covers" in told(made)["admin"]
