@@ -35,8 +35,6 @@ PREVIEW: Final = "/v1/configuration/preview"
 TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
 """A change also waits for slow disks, and for the other members to confirm it."""
-KNOWN_MAX: Final = 1_000
-"""The most characters of a list of names in an error; a node may have thousands of names."""
 
 ADDRESSES: Final = "expected http://HOST:PORT, HOST:PORT or unix:/PATH"
 
@@ -374,58 +372,6 @@ def _refusal(answer: Any) -> list[str]:
     """Return the code, the message and the faults of an error response."""
     error = answer["error"]
     return [str(error["code"]), str(error["message"]), *map(str, error.get("faults", ()))]
-
-
-def the_pool(client: AdminClient, named: str | None, *, backend: str | None = None) -> str:
-    """Return the `named` pool, or else the only pool, or the only one that has `backend`."""
-    if named is not None:
-        return named
-    pools = {
-        str(pool["name"]): {each["name"] for each in pool["backends"]}
-        for pool in client.ask("/v1/pools")["pools"]
-    }
-    if len(pools) == 1:
-        return next(iter(pools))
-    having = [name for name, backends in pools.items() if backend in backends]
-    if len(having) == 1:
-        return having[0]
-    if backend is not None and not having:
-        known = "; ".join(f"{name}: {', '.join(sorted(each))}" for name, each in pools.items())
-        raise CommandUsageError(
-            f"no pool has a backend {backend}; the node has {known[:KNOWN_MAX] or 'none'}"
-        )
-    where = f"{backend} is in several" if having else "the node has"
-    raise CommandUsageError(
-        f"name the pool with --pool; {where}: {', '.join(having or pools) or 'none'}"
-    )
-
-
-FORWARD = "@forward"
-"""The pool of the pins of forward proxies, which `/v1/pools` does not list."""
-
-
-def the_pool_for(client: AdminClient, url: str) -> str:
-    """Return the pool to which the node routes a request for `url`."""
-    routes = client.ask("/v1/routes", url=url)["routes"]
-    names = list(
-        dict.fromkeys(each["pool"] for each in routes if each.get("protocol") != "forward")
-    )
-    if routes and not names:
-        return FORWARD
-    if len(names) == 1 and names[0] is not None:
-        return str(names[0])
-    found = ", ".join(f"{_pools_of(route)} at {route['listener']}" for route in routes)
-    raise CommandUsageError(f"name the pool with --pool; for {url} the node has: {found or 'none'}")
-
-
-def is_split(client: AdminClient, url: str) -> bool:
-    """Return whether the pool of a request for `url` depends on its session."""
-    return any(route.get("split") for route in client.ask("/v1/routes", url=url)["routes"])
-
-
-def _pools_of(route: Any) -> str:
-    pools = route["split"]["pools"] if route.get("split") else ()
-    return " or ".join(pool["name"] for pool in pools) or route["pool"] or "none"
 
 
 def show_json(answer: object) -> None:

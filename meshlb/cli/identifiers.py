@@ -1,14 +1,23 @@
-"""Finds the backend, member or session that a command names, in any form that meshlb shows.
+"""Finds the pool, backend, member or session that a command names, in any form that meshlb shows.
 
 Owns these forms. The admin API takes a backend by its pool and name, and a key with its pool.
 """
 
 import re
 from collections.abc import Sequence
-from typing import Any
+from typing import Final
 
-from meshlb.cli.client import FORWARD, AdminClient, the_pool
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.queries import ask_members, ask_pools, ask_routes
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import Explanation, RouteView
+
+FORWARD = "@forward"
+"""The pool of the pins of forward proxies, which `/v1/pools` does not list."""
+
+KNOWN_MAX: Final = 1_000
+"""The most characters of a list of names in an error; a node may have thousands of names."""
 
 _is_forward_key = re.compile(r".+ \S+:[0-9]+").fullmatch
 
@@ -18,20 +27,63 @@ def is_name(given: str) -> bool:
     return ":" not in given and "/" not in given
 
 
+def the_pool(client: AdminClient, named: str | None, *, backend: str | None = None) -> str:
+    """Return the `named` pool, or else the only pool, or the only one that has `backend`."""
+    if named is not None:
+        return named
+    pools = {pool.name: {each.name for each in pool.backends} for pool in ask_pools(client)}
+    if len(pools) == 1:
+        return next(iter(pools))
+    having = [name for name, backends in pools.items() if backend in backends]
+    if len(having) == 1:
+        return having[0]
+    if backend is not None and not having:
+        known = "; ".join(f"{name}: {', '.join(sorted(each))}" for name, each in pools.items())
+        raise CommandUsageError(
+            f"no pool has a backend {backend}; the node has {known[:KNOWN_MAX] or 'none'}"
+        )
+    where = f"{backend} is in several" if having else "the node has"
+    raise CommandUsageError(
+        f"name the pool with --pool; {where}: {', '.join(having or pools) or 'none'}"
+    )
+
+
+def the_pool_for(client: AdminClient, url: str) -> str:
+    """Return the pool to which the node routes a request for `url`."""
+    routes = ask_routes(client, url)
+    names = list(dict.fromkeys(each.pool for each in routes if each.protocol != "forward"))
+    if routes and not names:
+        return FORWARD
+    if len(names) == 1 and names[0] is not None:
+        return names[0]
+    found = ", ".join(f"{_pools_of(route)} at {route.listener}" for route in routes)
+    raise CommandUsageError(f"name the pool with --pool; for {url} the node has: {found or 'none'}")
+
+
+def is_split(client: AdminClient, url: str) -> bool:
+    """Return whether the pool of a request for `url` depends on its session."""
+    return any(route.split for route in ask_routes(client, url))
+
+
+def _pools_of(route: RouteView) -> str:
+    pools = route.split.pools if route.split else ()
+    return " or ".join(pool.name for pool in pools) or route.pool or "none"
+
+
 def the_backend(client: AdminClient, pool: str | None, given: str) -> tuple[str, str]:
     """Return the pool and the name of a backend, given its name, `POOL/NAME` or its address."""
     if is_name(given):
         return the_pool(client, pool, backend=given), given
     backends = [
-        (each["name"], backend)
-        for each in client.ask("/v1/pools")["pools"]
-        if pool in (None, each["name"])
-        for backend in each["backends"]
+        (each.name, backend)
+        for each in ask_pools(client)
+        if pool in (None, each.name)
+        for backend in each.backends
     ]
     found = [
-        (name, backend["name"])
+        (name, backend.name)
         for name, backend in backends
-        if given in (f"{name}/{backend['name']}", backend["address"])
+        if given in (f"{name}/{backend.name}", backend.address)
     ]
     if len(found) > 1:
         names = ", ".join(f"{name}/{backend}" for name, backend in found)
@@ -54,8 +106,7 @@ def the_member(client: AdminClient, given: str) -> str:
     """Return the name of a member, given its name or its address."""
     if is_name(given):
         return given
-    members = client.ask("/v1/members")["members"]
-    names: list[str] = [each["name"] for each in members if each["address"] == given]
+    names = [each.name for each in ask_members(client) if each.address == given]
     if len(names) > 1:
         raise CommandUsageError(
             f"several members have had the address {given}; name one of them: {', '.join(names)}"
@@ -67,13 +118,13 @@ def the_pool_of_key(client: AdminClient, named: str | None, key: str) -> str:
     """Return the `named` pool, or else the only pool, or the only one in which `key` has a pin."""
     if named is not None:
         return named
-    pools: list[str] = [each["name"] for each in client.ask("/v1/pools")["pools"]]
+    pools = [each.name for each in ask_pools(client)]
     if not pools or (_is_forward_key(key) and not any(_pin_in(client, p, key) for p in pools)):
         return FORWARD
     if len(pools) == 1:
         return the_pool(client, None)
     pins = filter(None, (_pin_in(client, pool, key) for pool in pools))
-    having: list[str] = list(dict.fromkeys(pin["pool"] for pin in pins))
+    having = list(dict.fromkeys(pin.pool for pin in pins))
     if len(having) > 1:
         raise CommandUsageError(
             f"name the pool with --pool; the key has a pin in several: {', '.join(having)}"
@@ -83,9 +134,9 @@ def the_pool_of_key(client: AdminClient, named: str | None, key: str) -> str:
     return having[0]
 
 
-def _pin_in(client: AdminClient, pool: str, key: str) -> Any:
+def _pin_in(client: AdminClient, pool: str, key: str) -> Explanation | None:
     try:
-        return client.ask("/v1/explain", pool=pool, key=key)
+        return decode(Explanation, client.ask("/v1/explain", pool=pool, key=key))
     except NodeRefusedError as refusal:
         if refusal.code != "no_pin":
             raise

@@ -1,40 +1,67 @@
-"""Turns the JSON of the admin API back into views, so that commands can apply a node's rules.
+"""Turns the JSON of the admin API back into views, so that mypy checks what commands read.
 
 The answer may come from another release. Unknown fields are ignored. A field that the answer lacks
 gets its default, or else the empty value of its type: a node of 0.2.0 has no `splits`, for example.
+Where that difference matters, the view derives from `KeepsJson`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
-from types import NoneType, UnionType
-from typing import Any, get_args, get_origin
+from enum import EnumType
+from functools import cache
+from types import UnionType
+from typing import Any, TypeVar, cast, get_args, get_origin
 
-from meshlb.monitoring.findings.finding import Fields
-from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.views import MemberView, StatusView
+from meshlb.monitoring.views import KeepsJson
 
-
-def evidence_from(status: Fields, members: Iterable[Fields], *more: Any, **named: Any) -> Evidence:
-    """Return `Evidence` with the answers to `/v1/status` and `/v1/members` as its first parts."""
-    views = [_decode(MemberView, each) for each in members]
-    return Evidence(_decode(StatusView, status), views, *more, **named)
+V = TypeVar("V")
 
 
-def _decode(hint: Any, sent: Any) -> Any:
+def decode(view: type[V], sent: Mapping[str, Any]) -> V:
+    """Return a JSON object as an instance of `view`."""
+    return cast("V", _decoder(view)(sent))
+
+
+def decode_each(view: type[V], sent: Iterable[Mapping[str, Any]]) -> list[V]:
+    """Return the objects of a JSON array as instances of `view`."""
+    return [decode(view, each) for each in sent]
+
+
+def _new_decoder(hint: Any) -> Callable[[Any], Any]:
     origin, parts = get_origin(hint), get_args(hint)
-    if origin is UnionType:
-        return None if sent is None and NoneType in parts else _decode(parts[0], sent)
-    if isinstance(hint, type) and is_dataclass(hint):
-        given = sent or {}
-        return hint(
-            **{
-                each.name: _decode(each.type, given.get(each.name))
-                for each in fields(hint)
-                if each.name in given or each.default is each.default_factory is MISSING
-            }
-        )
+    if origin is UnionType:  # Views have only `X | None`.
+        return lambda sent: None if sent is None else _decoder(parts[0])(sent)
     if origin is tuple:
-        return tuple(_decode(parts[0], each) for each in sent or ())
+        return lambda sent: tuple(map(_decoder(parts[0]), sent or ()))
     if origin in (dict, Mapping):
-        return {key: _decode(parts[1], each) for key, each in (sent or {}).items()}
-    return hint() if sent is None else sent
+        return lambda sent: {key: _decoder(parts[1])(each) for key, each in (sent or {}).items()}
+    if is_dataclass(hint):
+        return _view_decoder(hint)
+    if isinstance(hint, EnumType):  # A state of a later release stays a string.
+        known = {str(each): each for each in cast("Any", hint)}
+        return lambda sent: known.get(sent, sent or "")
+    return lambda sent: hint() if sent is None and hint is not Any else sent
+
+
+_decoder: Callable[[Any], Callable[[Any], Any]] = cache(_new_decoder)
+
+
+def _view_decoder(view: Any) -> Callable[[Any], Any]:
+    decoders = {each.name: _decoder(each.type) for each in fields(view)}
+    required = {it.name for it in fields(view) if it.default is it.default_factory is MISSING}
+
+    def decode_view(sent: Any) -> Any:
+        given, values = {} if sent is None else sent, {}
+        for name, decoder in decoders.items():
+            if name in given or name in required:
+                try:
+                    value = given[name]  # Unlike `get`, this lets `ApiResponse` refuse a stranger.
+                except KeyError:
+                    value = None
+                values[name] = decoder(value)
+        made = view(**values)
+        if isinstance(made, KeepsJson):
+            made.json = given
+        return made
+
+    return decode_view

@@ -18,6 +18,18 @@ def iso_time(wall_s: float) -> str:
     return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
 
 
+class KeepsJson:
+    """A view that remembers the `json` from which a command has decoded it, as for `--json`."""
+
+    __slots__ = ("json",)
+    json: Mapping[str, Any]
+
+    def lacks(self, name: str) -> bool:
+        """Return whether the node has left out this field, because its release is older."""
+        assert hasattr(self, name), name
+        return hasattr(self, "json") and name not in self.json
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncView:
     """The latest comparison of this node's table with that of a peer."""
@@ -43,7 +55,7 @@ class RebalanceNodeView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RebalanceView:
+class RebalanceView(KeepsJson):
     """A rebalance; the defaults say that there was none."""
 
     state: str = "none"
@@ -171,7 +183,7 @@ class NodeChangesView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PushPreviewView:
+class PushPreviewView(KeepsJson):
     """The result of a dry run."""
 
     nodes: Mapping[str, NodeChangesView]
@@ -435,7 +447,7 @@ class FindingView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EventView:
+class EventView(KeepsJson):
     """A recent event: a sentence for people, and the text and the fields that it has in the log."""
 
     at: str
@@ -477,7 +489,7 @@ class SplitOverrideView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SplitView:
+class SplitView(KeepsJson):
     """The pools between which some routes split their new sessions."""
 
     name: str
@@ -489,7 +501,7 @@ class SplitView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StatusView:
+class StatusView(KeepsJson):
     """The state of this node at a glance."""
 
     node: str
@@ -647,7 +659,7 @@ class NodeRemainderView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RemainderView:
+class RemainderView(KeepsJson):
     """What is left of a backend at all nodes, which have just been asked."""
 
     pool: str
@@ -690,7 +702,7 @@ class ClientsView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BackendView:
+class BackendView(KeepsJson):
     """A backend as this node sees it."""
 
     name: str
@@ -816,7 +828,7 @@ class PassedView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RouteView:
+class RouteView(KeepsJson):
     """The route that a request takes at one listener: to a pool, or to a response of this node."""
 
     listener: str

@@ -24,7 +24,6 @@ from meshlb.counters import (
 from meshlb.errors import AdminError, ConfigError, UpgradeError
 from meshlb.logs.recent_events import RecentEvents
 from meshlb.model import BackendName, BackendState, ClusterSecret, KeyId, MemberState, PoolName
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.events import event_views
 from meshlb.monitoring.findings.earlier_releases import of_sentences
 from meshlb.monitoring.findings.finding import Finding
@@ -67,6 +66,7 @@ from meshlb.monitoring.views import (
 )
 from meshlb.net.loop_lag import LoopLag
 from meshlb.wire.seal import key_id_of
+from tests.fakes.evidence import evidence_from
 
 POOL = PoolName("app")
 NOW = 1_767_330_000.0  # 2026-01-02 05:00:00 UTC

@@ -13,8 +13,9 @@ import click
 
 from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
-from meshlb.cli.client import AdminClient, the_pool
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.identifiers import the_pool
 from meshlb.foreign_config.draft import label
 from meshlb.foreign_config.haproxy.table_dump import TableDump, TableDumpError, parse_table
 from meshlb.model import BackendName, PoolName

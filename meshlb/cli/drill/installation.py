@@ -20,6 +20,9 @@ from meshlb.cli.drill.report import InstallationReport, Report, concluded
 from meshlb.cli.drill.scenarios import DrillOutcome, conduct
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import the_backend
+from meshlb.cli.queries import ask_pools, ask_status
+from meshlb.monitoring.decoded_views import decode_each
+from meshlb.monitoring.views import ListenerView
 from meshlb.text.host_port import split_port
 
 
@@ -127,19 +130,19 @@ def _untested(
     udp = []
     with suppress(NodeRefusedError):  # An old node does not list them.
         listed = client.ask("/v1/listeners", limit="1")["listeners"]
-        udp = [each["name"] for each in listed if each["protocol"] == "udp"]
+        udp = [each.name for each in decode_each(ListenerView, listed) if each.protocol == "udp"]
     used = {(str(port_of(url)), url.scheme == "udp") for plan in plans for url in plan.urls}
     return [name for name, at in listeners.items() if (split_port(at)[1], name in udp) not in used]
 
 
 def _gaps(client: AdminClient, plans: Sequence[DrillOptions]) -> list[str]:
     """Return a warning for each part of the installation that the verdict says nothing about."""
-    status, used = client.ask("/v1/status"), {pool for plan in plans for pool in plan.pools}
-    pools = [each["name"] for each in client.ask("/v1/pools")["pools"]]
+    status, used = ask_status(client), {pool for plan in plans for pool in plan.pools}
+    pools = [each.name for each in ask_pools(client)]
     missed = [f"pool {name}" for name in pools if name not in used]
-    missed += [f"listener {name}" for name in _untested(client, status["listeners"], plans)]
+    missed += [f"listener {name}" for name in _untested(client, status.listeners, plans)]
     kinds = {SCHEMES[plan.urls[0].scheme] for plan in plans}
-    if status.get("values") and TrafficKind.VALUES not in kinds:
+    if status.values and TrafficKind.VALUES not in kinds:
         missed.append("the Redis port")
     warnings = [f"{plan.name}: {gap}" for plan in plans if (gap := untested_nodes(client, plan))]
     if not (plans[0].fault or plans[0].backend):

@@ -9,10 +9,10 @@ What the nodes notice is found by comparing their responses, which works with ev
 import os
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import product
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import click
 import httpx
@@ -24,12 +24,26 @@ from meshlb.cli.drill.redundancy import lost_redundancy, serves
 from meshlb.cli.drill.report import DrilledCluster, DrilledMember
 from meshlb.cli.drill.timeline import TimelineRecorder, states_reported
 from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.queries import ask_status
 from meshlb.cli.rollout.journal import is_running, process_name
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.model import Address, BackendName
+from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, progress_in
-from meshlb.monitoring.views import RANK_OF_COOKIES
+from meshlb.monitoring.views import (
+    RANK_OF_COOKIES,
+    BackendView,
+    Explanation,
+    ListenerView,
+    MemberView,
+    OverrideView,
+    PoolView,
+    SplitView,
+    StatusView,
+)
 from meshlb.testbed.judgement import Outages, ReportedPin
+
+V = TypeVar("V")
 
 ASK_S_MAX: Final = 3.0
 OVERRIDE_S_MAX: Final = 15.0
@@ -75,6 +89,10 @@ class DrillNode:
             raise
         self.answers = True
         return answer
+
+    async def listed(self, name: str, view: type[V]) -> list[V]:
+        """Return a list of the admin API, such as `pools`."""
+        return decode_each(view, (await self.ask("GET", f"/v1/{name}"))[name])
 
 
 class DrillNodes:
@@ -139,61 +157,68 @@ class DrillNodes:
             await trio.sleep(POLL_S)
 
     async def _poll(self, node: DrillNode) -> None:
-        pools = (await node.ask("GET", "/v1/pools"))["pools"]
-        status = await node.ask("GET", "/v1/status")
-        members = (await node.ask("GET", "/v1/members"))["members"]
-        node.name = status["node"]
+        pools = await node.listed("pools", PoolView)
+        status = decode(StatusView, await node.ask("GET", "/v1/status"))
+        members = await node.listed("members", MemberView)
+        node.name = status.node
         splits = []
         if any(len(branch.pools) > 1 for branch in self._branches):
-            splits = (await node.ask("GET", "/v1/splits"))["splits"]
+            splits = await node.listed("splits", SplitView)
         for branch in self._branches:
             branch.record(status, members, pools, splits)
 
-    def record(self, status: Any, members: Any, pools: Any, splits: Any) -> None:
+    def record(
+        self,
+        status: StatusView,
+        members: Sequence[MemberView],
+        pools: Sequence[PoolView],
+        splits: Sequence[SplitView],
+    ) -> None:
         """Record one node's responses to a poll."""
         backends = self._note_backends(pools)
         states = states_reported(status, members, backends)
         for split in splits:
-            if {version["name"] for version in split["pools"]} != set(self.pools):
+            if {version.name for version in split.pools} != set(self.pools):
                 continue
-            for version in split["pools"]:
-                states["split", version["name"]] = str(version["weight"])
+            for version in split.pools:
+                states["split", version.name] = str(version.weight)
                 for name in backends:
-                    if version["moves_sessions"] and name.startswith(f"{version['name']}/"):
+                    if version.moves_sessions and name.startswith(f"{version.name}/"):
                         self.outages.add(name, "its sessions were moved", trio.current_time())
-        self.recorder.reported(status["node"], states, trio.current_time())
+        self.recorder.reported(status.node, states, trio.current_time())
         if not self.cluster.members:
             self.cluster = DrilledCluster(
-                name=status["cluster"],
+                name=status.cluster,
                 members=[
-                    DrilledMember(each["name"], each["address"], each["version"], each["state"])
+                    DrilledMember(each.name, each.address, each.version, each.state)
                     for each in members
                 ],
-                backends={name: backend["address"] for name, backend in backends.items()},
+                backends={name: backend.address for name, backend in backends.items()},
             )
 
-    async def backends(self, node: DrillNode) -> dict[str, Any]:
+    async def backends(self, node: DrillNode) -> dict[str, BackendView]:
         """Return the pool's backends by their names, as a node sees them now.
 
         Raises:
             NodeRefusedError: the node does not answer, or has no such pool.
         """
-        pools = (await node.ask("GET", "/v1/pools"))["pools"]
-        if missing := set(self.pools) - {pool["name"] for pool in pools}:
+        pools = await node.listed("pools", PoolView)
+        if missing := set(self.pools) - {pool.name for pool in pools}:
             raise NodeRefusedError(
                 f"{node.address}: there is no pool {min(missing)!r}", code="unknown_pool"
             )
         return self._note_backends(pools)
 
-    def _note_backends(self, pools: Sequence[Any]) -> dict[str, Any]:
-        backends = [
-            {**backend, "name": self._name(pool["name"], backend["name"])}
+    def _note_backends(self, pools: Sequence[PoolView]) -> dict[str, BackendView]:
+        backends = {
+            self._name(pool.name, backend.name): backend
             for pool in pools
-            if pool["name"] in self.pools
-            for backend in pool["backends"]
-        ]
-        self.outages.note(backends, trio.current_time())
-        return {backend["name"]: backend for backend in backends}
+            if pool.name in self.pools
+            for backend in pool.backends
+        }
+        named = ({**each.json, "name": name} for name, each in backends.items())
+        self.outages.note(named, trio.current_time())
+        return backends
 
     def _name(self, pool: str, backend: str) -> str:
         return f"{pool}/{backend}" if len(self.pools) > 1 else backend
@@ -203,7 +228,7 @@ class DrillNodes:
 
         With `or_cookie`, a load-balancer cookie that has no pin yet counts as one.
         """
-        found: list[tuple[str, Any]] = []
+        found: list[tuple[str, Explanation]] = []
 
         async def ask(node: DrillNode, pool: str, key: str) -> None:
             with suppress(NodeRefusedError):
@@ -211,8 +236,9 @@ class DrillNodes:
                     if not node.answers:  # Or each session would wait for its own time-out.
                         return
                     answer = await node.ask("GET", "/v1/explain", pool=pool, key=key)
-                if or_cookie or answer["rank"] != RANK_OF_COOKIES:
-                    found.append((pool, answer))
+                pin = decode(Explanation, answer)
+                if or_cookie or pin.rank != RANK_OF_COOKIES:
+                    found.append((pool, pin))
 
         async with trio.open_nursery() as nursery:
             for node, pool, key in product(self._nodes, self.pools, keys):
@@ -222,16 +248,16 @@ class DrillNodes:
             return None
         # A session that has left a pool of a split has a version pin there, which may not have
         # reached all nodes yet.
-        left = {pin["key"] for _, pin in found if pool_named_by(BackendName(pin["backend"]))}
+        left = {pin.key for _, pin in found if pool_named_by(BackendName(pin.backend))}
         return [
             ReportedPin(
-                self._name(pool, pin["backend"]),
-                pin["epoch"],
-                agreed=pin["rank"] == "quorate",
+                self._name(pool, pin.backend),
+                pin.epoch,
+                agreed=pin.rank == "quorate",
                 pool=pool if len(self.pools) > 1 else "",
             )
             for pool, pin in found
-            if pin["key"] not in left
+            if pin.key not in left
         ]
 
     async def first(self) -> DrillNode:
@@ -253,9 +279,10 @@ class DrillNodes:
     async def lost_redundancy(self) -> str:
         """Return what the cluster or a tested pool cannot spare; errors are those of `first`."""
         node, tested = await self.first(), {pool for each in self._branches for pool in each.pools}
-        pools = [it for it in (await node.ask("GET", "/v1/pools"))["pools"] if it["name"] in tested]
-        members = (await node.ask("GET", "/v1/members"))["members"]
-        return "; ".join(lost_redundancy(await node.ask("GET", "/v1/status"), members, pools))
+        pools = [it for it in await node.listed("pools", PoolView) if it.name in tested]
+        members = await node.listed("members", MemberView)
+        status = decode(StatusView, await node.ask("GET", "/v1/status"))
+        return "; ".join(lost_redundancy(status, members, pools))
 
     async def sign(
         self, node: DrillNode, backend: str, order_at: str, *, is_over: bool = False
@@ -306,10 +333,9 @@ class Override:
         pool, name = self._nodes.pool, self._backend
         if name not in backends:
             raise NodeRefusedError(f"the pool {pool!r} has no backend {name!r}")
-        if backends[name]["state"] != "up":
-            raise NodeRefusedError(f"{name} is already out of service: {backends[name]['state']}")
-        others = [other for other in backends.values() if other["name"] != name]
-        if not any(serves(other) for other in others):
+        if backends[name].state != "up":
+            raise NodeRefusedError(f"{name} is already out of service: {backends[name].state}")
+        if not any(serves(each) for other, each in backends.items() if other != name):
             raise NodeRefusedError(f"{name} is the only backend of the pool {pool!r} that is up")
 
     async def hold(self, seconds: float) -> None:
@@ -319,7 +345,7 @@ class Override:
             NodeRefusedError: the override was refused; nothing is left of it.
         """
         node = await self._nodes.first()
-        ours: dict[str, Any] | None = None
+        ours: OverrideView | None = None
         may_apply = True
         try:
             await self._nodes.set_state(node, self._backend, self._state)
@@ -337,12 +363,14 @@ class Override:
                     await self._revoke(ours)
                     await self._sign(node, ours, is_over=True)
 
-    async def _sign(self, node: DrillNode, ours: Any, *, is_over: bool = False) -> None:
+    async def _sign(
+        self, node: DrillNode, ours: OverrideView | None, *, is_over: bool = False
+    ) -> None:
         if ours is not None:
-            order_at = "" if is_over and not self.problem else ours["at"]
+            order_at = "" if is_over and not self.problem else ours.at
             await self._nodes.sign(node, self._backend, order_at, is_over=is_over)
 
-    async def _revoke(self, ours: dict[str, Any] | None) -> None:
+    async def _revoke(self, ours: OverrideView | None) -> None:
         reason = ""
         with trio.move_on_after(REVOKE_S_MAX):
             while True:
@@ -350,7 +378,7 @@ class Override:
                     node = await self._nodes.first()
                     latest = await self._latest(node)
                     # An override that somebody else has made since then is not ours to take back.
-                    if ours is None or latest is None or latest["at"] <= ours["at"]:
+                    if ours is None or latest is None or latest.at <= ours.at:
                         await self._nodes.set_state(node, self._backend, "up")
                     return
                 except NodeRefusedError as error:
@@ -361,9 +389,8 @@ class Override:
             f" {reason}; run `meshlb ready {self._backend} --pool {self._nodes.pool}`"
         )
 
-    async def _latest(self, node: DrillNode) -> dict[str, Any] | None:
-        override = (await self._nodes.backends(node))[self._backend]["order"]
-        return None if override is None else dict(override)
+    async def _latest(self, node: DrillNode) -> OverrideView | None:
+        return (await self._nodes.backends(node))[self._backend].order
 
 
 # Where clients reach the nodes -------------------------------------------------------------
@@ -428,28 +455,29 @@ def listener_urls(clients: Sequence[AdminClient], name: str = "") -> list[httpx.
     """
     urls = []
     for client in clients:
-        status = client.ask("/v1/status")
+        status = ask_status(client)
         url = listener(status, client.address, name)
         with suppress(NodeRefusedError):  # A node that does not list them is taken to serve HTTP.
-            for each in client.ask("/v1/listeners", limit="1")["listeners"]:
-                if each["name"] == (name or next(iter(status["listeners"]))):
-                    schemes = LISTENER_SCHEMES.get(each["protocol"], ("http", "https"))
-                    url = url.copy_with(scheme=schemes[each["tls"]], port=port_of(url))
+            listed = client.ask("/v1/listeners", limit="1")["listeners"]
+            for each in decode_each(ListenerView, listed):
+                if each.name == (name or next(iter(status.listeners))):
+                    schemes = LISTENER_SCHEMES.get(each.protocol, ("http", "https"))
+                    url = url.copy_with(scheme=schemes[each.tls], port=port_of(url))
         urls.append(url)
     return urls
 
 
-def listener(status: Mapping[str, Any], admin: str, name: str = "") -> httpx.URL:
+def listener(status: StatusView, admin: str, name: str = "") -> httpx.URL:
     """Return the URL of a node's listener, from its response to `/v1/status`.
 
     The host of its `admin` API stands for a listener that is bound to all addresses.
     """
-    listeners = status["listeners"]
+    listeners = status.listeners
     if name not in listeners and (name or len(listeners) != 1):
         known = ", ".join(f"{name} at {bound}" for name, bound in listeners.items()) or "none"
         raise click.UsageError(
             "name a listener with --listener, or give each node's client address with --url;"
-            f" listeners of {status['node']}: {known}"
+            f" listeners of {status.node}: {known}"
         )
     bound = Address.parse(listeners[name or next(iter(listeners))])
     host = bound.host

@@ -12,12 +12,13 @@ from typing import Any
 import click
 import httpx
 
-from meshlb.cli.client import FORWARD, AdminClient, the_pool, the_pool_for
+from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.nodes import listener_urls, parse_urls, public, site, with_path
 from meshlb.cli.drill.options import DrillOptions
 from meshlb.cli.drill.report import Report, not_begun, partial_trial, scenario_name
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.identifiers import is_name, the_backend
+from meshlb.cli.identifiers import FORWARD, is_name, the_backend, the_pool, the_pool_for
+from meshlb.cli.queries import ask_members, ask_pools, ask_routes
 from meshlb.testbed.judgement import Limits
 
 
@@ -89,18 +90,18 @@ def _pools_for(client: AdminClient, plan: DrillOptions, named: str | None) -> li
     Raises:
         CommandUsageError: it is not clear which.
     """
-    known = [pool["name"] for pool in client.ask("/v1/pools")["pools"]]
+    known = [pool.name for pool in ask_pools(client)]
     if named is not None and named not in known:
         raise NodeRefusedError(f"there is no pool {named!r}; the node has: {', '.join(known)}")
     if len(known) <= 1:
         return [the_pool(client, named)]
     url = site(plan.urls[0], plan.host, plan.websocket or plan.socket_io_path)
     try:
-        routes = client.ask("/v1/routes", url=url)["routes"]
+        routes = ask_routes(client, url)
     except NodeRefusedError:  # Releases up to 0.3.2 find routes only for HTTP.
         return [the_pool(client, named)]
     for route in routes:
-        versions = [each["name"] for each in route["split"]["pools"]] if route.get("split") else []
+        versions = [each.name for each in route.split.pools] if route.split else []
         if versions and named in (None, *versions):
             return versions
     try:
@@ -115,8 +116,7 @@ def untested_nodes(client: AdminClient, plan: DrillOptions) -> str:
     """Return a warning if the sessions reach only some nodes; a host name may lead to all."""
     if not all(map(_is_address, plan.urls)):
         return ""
-    members = client.ask("/v1/members")["members"]
-    live = sum(member["state"] in ("alive", "suspect") for member in members)
+    live = sum(member.state in ("alive", "suspect") for member in ask_members(client))
     return partial_trial(len(plan.urls), live)
 
 

@@ -4,32 +4,32 @@ A design without redundancy has lost none, so a pool of one backend or a single 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
 from meshlb.cli.rollout.cluster import is_failing, order_of
 from meshlb.monitoring.findings.earlier_releases import with_facts
+from meshlb.monitoring.views import BackendView, MemberView, PoolView, StatusView
 
 
-def serves(backend: Any) -> bool:
+def serves(backend: BackendView) -> bool:
     """Return whether a backend would take the clients of another one."""
-    return bool(backend["state"] == "up" and backend["weight"]) and not is_failing(
-        with_facts(backend)
-    )
+    return bool(backend.state == "up" and backend.weight) and not is_failing(with_facts(backend))
 
 
-def lost_redundancy(status: Any, members: Sequence[Any], pools: Iterable[Any]) -> Iterator[str]:
+def lost_redundancy(
+    status: StatusView, members: Sequence[MemberView], pools: Iterable[PoolView]
+) -> Iterator[str]:
     """Describe each part that one more fault would stop, because its reserve is gone."""
     for pool in pools:
         out = [
-            each["name"]
-            for each in pool["backends"]
-            if not (serves(each) or (each.get("standby") and order_of(each) == "up"))
+            each.name
+            for each in pool.backends
+            if not (serves(each) or (each.standby and order_of(each) == "up"))
         ]
-        if out and len(pool["backends"]) - len(out) == 1:
-            yield f"pool {pool['name']} is down to its last backend, without {', '.join(out)}"
-    live = {each["name"] for each in members if each["state"] in ("alive", "suspect")}
-    voters = set(status.get("voters", ()))
-    gone = sorted({each["name"] for each in members if each["state"] == "dead"} | voters - live)
+        if out and len(pool.backends) - len(out) == 1:
+            yield f"pool {pool.name} is down to its last backend, without {', '.join(out)}"
+    live = {each.name for each in members if each.state in ("alive", "suspect")}
+    voters = set(status.voters)
+    gone = sorted({each.name for each in members if each.state == "dead"} | voters - live)
     has_no_spare_voter = voters - live and len(voters & live) <= len(voters) // 2 + 1
-    if has_no_spare_voter or (gone and len(live.difference(status.get("witnesses", ()))) == 1):
+    if has_no_spare_voter or (gone and len(live.difference(status.witnesses)) == 1):
         yield f"the cluster cannot spare another node, without {', '.join(gone)}"

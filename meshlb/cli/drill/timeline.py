@@ -9,8 +9,9 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import field
 from itertools import accumulate
-from typing import Any, Final
+from typing import Final
 
+from meshlb.monitoring.views import BackendView, MemberView, StatusView
 from meshlb.records import dataclass
 
 INTERVAL_S: Final = 0.5
@@ -157,23 +158,23 @@ class RequestTally:
 
 
 def states_reported(
-    status: Mapping[str, Any], members: Sequence[Mapping[str, Any]], backends: Mapping[str, Any]
+    status: StatusView, members: Sequence[MemberView], backends: Mapping[str, BackendView]
 ) -> dict[Subject, str]:
     """Return all that a fault may change, from three responses of one node's admin API."""
-    node = status["node"]
-    states = {("member", member["name"]): member["state"] for member in members}
-    states |= {("process", member["name"]): member["boot_id"] for member in members}
-    states["process", node] = str(status["pid"])
+    node = status.node
+    states = {("member", member.name): member.state for member in members}
+    states |= {("process", member.name): member.boot_id for member in members}
+    states["process", node] = str(status.pid)
     states["node", node] = (
-        "not ready" if not status["ready"] else "alive" if status["quorate"] else "in a minority"
+        "not ready" if not status.ready else "alive" if status.quorate else "in a minority"
     )
-    states["worker", node] = str(sum(worker["restarts"] for worker in status["workers"]))
-    states["configuration", node] = status["config"]["loaded_at"]
-    for address, floating in status.get("addresses", {}).items():
-        states["address", address] = floating["holder"] or "no node"
+    states["worker", node] = str(sum(worker.restarts for worker in status.workers))
+    states["configuration", node] = status.config.loaded_at
+    for address, floating in status.addresses.items():
+        states["address", address] = floating.holder or "no node"
     for name, backend in backends.items():
-        is_failing = backend["state"] == "up" and backend["reason"]
-        states["backend", name] = "failing" if is_failing else backend["state"]
+        is_failing = backend.state == "up" and backend.reason
+        states["backend", name] = "failing" if is_failing else str(backend.state)
     return states
 
 

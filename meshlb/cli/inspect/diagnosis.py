@@ -14,11 +14,10 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from types import MappingProxyType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshlb import native
 from meshlb.cli.inspect import health
@@ -28,12 +27,14 @@ from meshlb.config.certificates import register
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
 from meshlb.model import Address
-from meshlb.monitoring.decoded_views import evidence_from
+from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.machine_limits import SPACE, measure
 from meshlb.monitoring.findings.finding import WARNING, Finding, some
 from meshlb.monitoring.rules.certificates import of_certificates
+from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.members import of_clocks
 from meshlb.monitoring.rules.outlook import of_near_limit
+from meshlb.monitoring.views import KeyView, MemberView, StatusView
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
 from meshlb.text.host_port import split_port
@@ -81,10 +82,10 @@ REMOTE: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p"})
 class NodeAnswers(NamedTuple):
     """The admin API's responses of the running node; all are empty if none runs."""
 
-    status: Mapping[str, Any] = MappingProxyType({})
+    status: StatusView = decode(StatusView, {})
     findings: Sequence[Finding] = ()
-    members: Sequence[Mapping[str, Any]] = ()
-    keys: Sequence[Mapping[str, Any]] = ()
+    members: Sequence[MemberView] = ()
+    keys: Sequence[KeyView] = ()
 
 
 def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator[Finding]:
@@ -98,20 +99,18 @@ def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator
         yield problem(warning, "change the configuration, then run `meshlb reload`")
     for warning in advice.refused_certificates(settings):
         yield problem(warning, "replace the file, then run `meshlb reload`")
-    if answers.status or not is_service(config):  # A service has its own limits.
-        yield from open_files(settings, answers.status.get("pid"))
+    if answers.status.pid or not is_service(config):  # A service has its own limits.
+        yield from open_files(settings, answers.status.pid or None)
     if settings.node.data_dir is not None:
         yield from disk(settings.node.data_dir)
     yield from clock()
     yield from secrets(settings, config, answers.keys)
-    alive = {each["name"] for each in answers.members if each["state"] == "alive"}
-    if len(alive) <= 1 or not alive.issuperset(answers.status.get("voters") or [""]):
+    alive = {each.name for each in answers.members if each.state == "alive"}
+    if len(alive) <= 1 or not alive.issuperset(answers.status.voters or [""]):
         yield from members(settings)  # Otherwise these addresses are of former machines.
-    if answers.status.get("cost_of_leaving") and any(
-        each["state"] == "dead" for each in answers.members
-    ):
+    if answers.status.cost_of_leaving and any(each.state == "dead" for each in answers.members):
         yield problem(
-            answers.status["cost_of_leaving"], "start the dead members; see `meshlb members`"
+            answers.status.cost_of_leaving, "start the dead members; see `meshlb members`"
         )
 
 
@@ -120,7 +119,7 @@ def problem(trouble: str, remedy: str) -> Finding:
     return Finding(WARNING, ADVICE, trouble, remedy)
 
 
-def described(finding: Finding, status: Mapping[str, Any]) -> dict[str, str]:
+def described(finding: Finding, status: StatusView) -> dict[str, str]:
     """Return what is wrong, and what to do about it."""
     if finding.kind == ADVICE:
         return {"trouble": finding.text, "remedy": finding.detail}
@@ -135,17 +134,17 @@ def reported(answers: NodeAnswers) -> Iterator[Finding]:
     status = answers.status
 
     def is_here(finding: Finding) -> bool:
-        return not finding.nodes or status["node"] in finding.nodes
+        return not finding.nodes or status.node in finding.nodes
 
-    for sentence in status.get("unserved", ()):
+    for sentence in status.unserved:
         yield problem(sentence, "see `meshlb status`, and the log of the node")
-    for sentence in status.get("unserved_pools", {}).values():
+    for sentence in status.unserved_pools.values():
         yield problem(sentence, "see `meshlb pools`, and start or fix its backends")
     muted = (each for each in health.muted(status) if each.kind in ALSO_IF_MUTED and is_here(each))
     found = [each for each in (*answers.findings, *muted) if each.kind != "not_ready"]  # Intended.
     yield from (each for each in found if not (each.kind == "not_served" and is_here(each)))
     named = {each.about.get("pool") for each in found if each.kind == "backends_down"}
-    for pool, names in status.get("backends_down", {}).items():
+    for pool, names in status.backends_down.items():
         if pool not in named:
             trouble = f"pool {pool} has backends that are down: {some(names)}"
             yield problem(trouble, REMEDIES["backends_down"])
@@ -154,8 +153,8 @@ def reported(answers: NodeAnswers) -> Iterator[Finding]:
 def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
     """Yield what the rules of a node find on this machine, unless the node has reported it."""
     facts, today = register.read_facts(settings, register.files_of(settings)), utc_now()
-    evidence = evidence_from(
-        {},
+    evidence = Evidence(
+        decode(StatusView, {}),
         answers.members,
         today.timestamp(),
         certificates=[each for each in facts if isinstance(each, Lifetime)],
@@ -173,12 +172,12 @@ def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
             yield each
 
 
-def compiled_part(status: Mapping[str, Any]) -> Iterator[Finding]:
+def compiled_part(status: StatusView) -> Iterator[Finding]:
     """Report a node that runs, or would run, without the compiled part."""
     cost = "so requests take about twice the CPU"
     if not native.is_installed():
         yield problem(f"the compiled part is not installed, {cost}", native.HOW_TO_COMPILE)
-    elif native.is_compiled() and status.get("compiled") is False:
+    elif native.is_compiled() and not (status.compiled or status.lacks("compiled")):
         yield problem(
             f"the node does not use the compiled part, {cost}",
             "run `meshlb upgrade`; if the node's environment has MESHLB_NATIVE=0, remove that and"
@@ -186,14 +185,14 @@ def compiled_part(status: Mapping[str, Any]) -> Iterator[Finding]:
         )
 
 
-def hidden_openssl(settings: Settings, status: Mapping[str, Any]) -> Iterator[Finding]:
+def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
     """Report a node with TLS whose Python does not let it call OpenSSL's functions.
 
     If no node runs, or one of release 0.2 that does not tell, this command's Python is examined.
     """
     serves_tls = any(each.tls is not None for each in settings.listeners)
-    told = status.get("openssl")
-    reason = told["reason"] if told else openssl.why_unavailable()
+    told = status.openssl
+    reason = told.reason if told else openssl.why_unavailable()
     if not reason or not (serves_tls or any(each.tls for each in settings.pools.values())):
         return
     python = "the node's Python" if told else f"this Python ({sys.executable})"
@@ -299,14 +298,12 @@ def clock() -> Iterator[Finding]:
         )
 
 
-def secrets(
-    settings: Settings, config: Path, keys: Iterable[Mapping[str, Any]]
-) -> Iterator[Finding]:
+def secrets(settings: Settings, config: Path, keys: Iterable[KeyView]) -> Iterator[Finding]:
     """Report if the configuration lacks the secret that the cluster uses since a rotation."""
     from meshlb.wire.seal import key_id_of
 
     cluster = settings.cluster
-    used = {each["id"] for each in keys if each["sealing"]}
+    used = {each.id for each in keys if each.sealing}
     if cluster is not None and used - {key_id_of(secret).hex() for secret in cluster.secrets}:
         yield problem(
             f"the cluster's secret was rotated, but the new one is not in"

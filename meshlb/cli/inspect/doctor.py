@@ -26,6 +26,7 @@ from meshlb import __version__
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import DEFAULT_ADMIN, admin_options
+from meshlb.cli.queries import ask_status
 from meshlb.cli.run import CONFIG, homeless_addresses
 from meshlb.cli.setup.new_node import next_step
 from meshlb.cli.setup.node_files import CONFIG as CONFIG_NAME
@@ -36,6 +37,8 @@ from meshlb.config.redaction import LEFT_OUT, redact, redact_settings, redacted_
 from meshlb.config.secrets_file import HEADER, comments_in
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
+from meshlb.monitoring.decoded_views import decode_each
+from meshlb.monitoring.views import KeyView, MemberView
 
 LOG_LINES: Final = 5_000
 
@@ -121,8 +124,8 @@ def _findings(client: AdminClient, config: Path) -> list[dict[str, str]]:
 
     answers, found = NodeAnswers(), []
     try:
-        status = client.ask("/v1/status")
-        members, keys = _listed(client, "members"), _listed(client, "keys")
+        status = ask_status(client)
+        members, keys = _listed(client, "members", MemberView), _listed(client, "keys", KeyView)
         answers = NodeAnswers(status, health.findings(client, status), members, keys)
     except NodeRefusedError as refusal:
         remedy = "start the node, or give its address with --admin"
@@ -141,12 +144,12 @@ def _findings(client: AdminClient, config: Path) -> list[dict[str, str]]:
     return [described(each, answers.status) for each in found]
 
 
-def _listed(client: AdminClient, name: str) -> Any:
+def _listed(client: AdminClient, name: str, view: type[R]) -> list[R]:
     """Return a list from the admin API, such as `keys`; empty if the request is refused."""
     try:
-        return client.ask(f"/v1/{name}")[name]
+        return decode_each(view, client.ask(f"/v1/{name}")[name])
     except NodeRefusedError:
-        return ()
+        return []
 
 
 @click.command()

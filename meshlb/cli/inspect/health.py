@@ -6,7 +6,7 @@ Owns their lines and colours. Must not know the rules for findings; see `meshlb.
 import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import Final
 
 import click
 from rich.text import Text
@@ -15,56 +15,55 @@ from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.inspect.show import Fields
 from meshlb.cli.options import admin_options
+from meshlb.cli.queries import ask_members, ask_status
+from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.finding import Finding, some
+from meshlb.monitoring.views import EventView, FindingView, StatusView
 from meshlb.text.terminal import legible
 
 STYLES: Final = {"error": "bold red", "warning": "yellow"}
 FINDINGS_IN_VERDICT: Final = 2
 
 
-def findings(client: AdminClient, status: Fields) -> list[Finding]:
+def findings(client: AdminClient, status: StatusView) -> list[Finding]:
     """Return the findings that are not muted; for a node up to 0.2.0, work them out here."""
-    if "findings" in status:
+    if not status.lacks("findings"):
         return listed(status)
-    from meshlb.monitoring.decoded_views import evidence_from
     from meshlb.monitoring.findings.earlier_releases import of_sentences
     from meshlb.monitoring.findings.merging import limited
     from meshlb.monitoring.rules.all_rules import findings_of
+    from meshlb.monitoring.rules.evidence import Evidence
 
-    members = client.ask("/v1/members")["members"]
-    found = findings_of(evidence_from(status, members, time.time(), list(of_sentences(status))))
+    unserved = list(of_sentences(status.json))
+    found = findings_of(Evidence(status, ask_members(client), time.time(), unserved))
     return limited(each for each in found if not each.after_s)
 
 
-def listed(status: Fields) -> list[Finding]:
+def listed(status: StatusView) -> list[Finding]:
     """Return the findings in a `status` that are not muted; a node up to 0.2.0 lists none."""
-    return list(map(_finding, status.get("findings", ())))
+    return list(map(_finding, status.findings))
 
 
-def muted(status: Fields) -> list[Finding]:
+def muted(status: StatusView) -> list[Finding]:
     """Return the muted findings in a `status`."""
-    return list(map(_finding, status.get("muted", ())))
+    return list(map(_finding, status.muted))
 
 
-def with_all_findings(client: AdminClient, status: Fields) -> dict[str, Any]:
+def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
     """Return `status` with more than ten findings of a kind, if the node can list them."""
-    if "muted" not in status:
-        return dict(status)
+    if status.lacks("muted"):
+        return status
     listed = client.ask("/v1/findings")["findings"]
-    return {
-        **status,
-        "findings": [each for each in listed if not each["muted_until"]],
-        "muted": [each for each in listed if each["muted_until"]],
-    }
+    active = [each for each in listed if not each["muted_until"]]
+    muted = [each for each in listed if each["muted_until"]]
+    return decode(StatusView, {**status.json, "findings": active, "muted": muted})
 
 
-def _finding(sent: Fields) -> Finding:
-    known = {name: sent[name] for name in Finding._fields if name in sent}
-    return Finding(
-        **known, given_text=sent["text"], given_detail=sent["detail"], known_id=sent.get("id", "")
-    )
+def _finding(view: FindingView) -> Finding:
+    same = {name: getattr(view, name) for name in Finding._fields if hasattr(view, name)}
+    same["since"] = view.since or None
+    return Finding(**same, given_text=view.text, given_detail=view.detail, known_id=view.id)
 
 
 def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
@@ -79,20 +78,19 @@ def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
     return Text(legible(" · ".join(texts)), STYLES.get(found[0].severity, ""))
 
 
-def finding_rows(found: Sequence[Finding], status: Fields | None = None) -> dict[str, Text]:
+def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text]:
     """Return the rows of `meshlb status`: one for each kind, and one for the muted findings."""
-    status = status or {}
     lines: dict[str, list[Text]] = {} if found else {"health": [verdict(found, muted(status))]}
     for each in (*found, *muted(status)):
         row = "muted" if each.muted_until else each.kind.replace("_", " ")
         lines.setdefault(row, []).extend(finding_lines(each, status))
-    if names := status.get("unreported"):
+    if names := status.unreported:
         why = "starting, unreachable or of an older release; ask there too"
         lines["not included"] = [Text(legible(f"findings of {some(names)}: {why}"))]
     return {row: Text("\n").join(each) for row, each in lines.items()}
 
 
-def finding_lines(finding: Finding, status: Fields) -> list[Text]:
+def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
     """Return a line with what is wrong, since when and where, and a line for each cause."""
     style = "" if finding.muted_until else STYLES.get(finding.severity, "")
     line = Text.assemble((legible(finding.text), style))
@@ -105,31 +103,32 @@ def finding_lines(finding: Finding, status: Fields) -> list[Text]:
     return [line, *(Text(f"cause: {legible(cause)}") for cause in finding.causes)]
 
 
-def circumstances(finding: Finding, status: Fields) -> Iterator[str]:
+def circumstances(finding: Finding, status: StatusView) -> Iterator[str]:
     """Yield since when a finding exists, at which nodes, and until when it is muted."""
     if finding.since is not None:
         for_s = max(0.0, time.time() - datetime.fromisoformat(finding.since).timestamp())
         yield f"since {plain_text.moment(finding.since)} ({plain_text.duration(for_s)})"
-    if finding.nodes and status.get("cluster"):
+    if finding.nodes and status.cluster:
         yield f"seen at {legible(some(finding.nodes))}"
     if finding.muted_until:
         yield f"muted until {plain_text.moment(finding.muted_until)}"
 
 
-def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[Fields] | None:
+def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[EventView] | None:
     """Return the latest events of the node, oldest first; None if it is too old to keep any."""
     try:
-        return list(client.ask("/v1/events", limit=str(limit), match=match)["events"])
+        answer = client.ask("/v1/events", limit=str(limit), match=match)
+        return decode_each(EventView, answer["events"])
     except NodeRefusedError as refusal:
         if refusal.code != "not_found":
             raise
         return None
 
 
-def event_line(event: Fields) -> Text:
+def event_line(event: EventView) -> Text:
     """Return an event as one line."""
-    text = event["text"], STYLES.get(event["level"], "")
-    return Text.assemble((f"{plain_text.moment(event['at'])}  ", "dim"), text)
+    text = event.text, STYLES.get(event.level, "")
+    return Text.assemble((f"{plain_text.moment(event.at)}  ", "dim"), text)
 
 
 @click.command()
@@ -151,13 +150,13 @@ def events(client: AdminClient, as_json: bool, limit: int, text: str) -> None:
     """
     listed = recent_events(client, limit=limit, match=text)
     if listed is None:
-        status = client.ask("/v1/status")
+        status = ask_status(client)
         raise NodeRefusedError(
-            f"node {status['node']} is too old to list events (meshlb {status['version']});"
+            f"node {status.node} is too old to list events (meshlb {status.version});"
             " upgrade it, or read its log"
         )
     if as_json:
-        show_json({"events": listed})
+        show_json({"events": [each.json for each in listed]})
     elif listed:
         console().print(Text("\n").join(map(event_line, listed)), soft_wrap=True)
     else:

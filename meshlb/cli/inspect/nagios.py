@@ -7,6 +7,7 @@ import click
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeUnreachableError
 from meshlb.cli.inspect import health
+from meshlb.cli.queries import ask_status
 from meshlb.monitoring.findings.finding import ERROR
 from meshlb.text.terminal import legible
 
@@ -43,15 +44,15 @@ class PluginCommand(click.Command):
 
 def check(client: AdminClient) -> int:
     """Print the cluster's verdict, and return its exit code."""
-    status = client.ask("/v1/status")
+    status = ask_status(client)
     found, muted = health.findings(client, status), health.muted(status)
     errors = sum(each.stands_for for each in found if each.severity == ERROR)
     figures = (
         f"errors={errors};;0;0",
         f"warnings={sum(each.stands_for for each in found) - errors};0;;0",
         f"muted={sum(each.stands_for for each in muted)};;;0",
-        f"members_alive={status['members'].get('alive', 0)};;;0",
-        f"pins={status['pins']};;;0",
+        f"members_alive={status.members.get('alive', 0)};;;0",
+        f"pins={status.pins};;;0",
     )
     state = CRITICAL if errors else WARNING if found else OK
     return _report(state, health.verdict(found, muted).plain, " ".join(figures))

@@ -5,18 +5,21 @@ Owns their options, and the output of `meshlb status`. Must not know how request
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import click
 from rich.text import Text
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import FORWARD, AdminClient, is_split, show_json, the_pool_for
+from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.identifiers import the_backend, the_pool_of_key
+from meshlb.cli.identifiers import FORWARD, is_split, the_backend, the_pool_for, the_pool_of_key
 from meshlb.cli.inspect import health, nagios, show, split_wording
 from meshlb.cli.options import admin_options, pool_option, secret_argument
+from meshlb.cli.queries import ask_routes, ask_status
+from meshlb.monitoring import views
+from meshlb.monitoring.decoded_views import decode, decode_each
 
 NAMES_SHOWN: Final = 3
 """The most names shown for a certificate; `--json` has all."""
@@ -43,200 +46,194 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
     """
     if is_plugin:
         return nagios.check(client)
-    answer = client.ask("/v1/status")
+    answer = ask_status(client)
     if shows_all:
         answer = health.with_all_findings(client, answer)
     if as_json:
-        show_json(answer)
+        show_json(answer.json)
         return 0
-    build = "compiled" if answer.get("compiled") else "pure Python"
+    build = "compiled" if answer.compiled else "pure Python"
     verdict: dict[str, str | Text] = {
-        "node": f"{answer['node']} (pid {answer['pid']}, meshlb {answer['version']}, {build})",
+        "node": f"{answer.node} (pid {answer.pid}, meshlb {answer.version}, {build})",
         **health.finding_rows(health.findings(client, answer), answer),
     }
     # Groups have no headings and no indentation, because scripts search for the rows' names.
     show.facts(verdict, _node_rows(answer), _cluster_rows(answer), _service_rows(answer))
-    return 0 if answer["ready"] else 1
+    return 0 if answer.ready else 1
 
 
-def _node_rows(answer: dict[str, Any]) -> dict[str, str | None]:
+def _node_rows(answer: views.StatusView) -> dict[str, str | None]:
     """Describe this node and its processes."""
     return {
-        "ready": "yes" if answer["ready"] else f"no: {answer['reason']}",
-        "do not stop": answer.get("cost_of_leaving"),
-        "up for": plain_text.duration(answer["uptime_s"]),
-        "zone": answer.get("zone"),
-        "configuration": _configuration(answer["config"]),
-        "workers": _workers(answer["workers"]),
-        **_earlier(answer["upgrade"].get("earlier", ())),
-        "tunnels": _kernel_relay(answer["kernel_relay"]),
+        "ready": "yes" if answer.ready else f"no: {answer.reason}",
+        "do not stop": answer.cost_of_leaving,
+        "up for": plain_text.duration(answer.uptime_s),
+        "zone": answer.zone,
+        "configuration": _configuration(answer.config),
+        "workers": _workers(answer.workers),
+        **_earlier(answer.upgrade.earlier),
+        "tunnels": _kernel_relay(answer.kernel_relay),
     }
 
 
-def _cluster_rows(answer: dict[str, Any]) -> dict[str, str | None]:
+def _cluster_rows(answer: views.StatusView) -> dict[str, str | None]:
     """Describe the members, and the data that they share."""
-    others = dict(answer["members"])
+    others = dict(answer.members)
     alive = others.pop("alive", 0)
     rest = "".join(f", {count} {state}" for state, count in others.items() if count)
     return {
-        "cluster": answer["cluster"] or "none (standalone node)",
+        "cluster": answer.cluster or "none (standalone node)",
         "members": f"{alive} alive{rest}",
         "duties given up": "\n".join(
-            f"{name}: {', '.join(duties)}"
-            for name, duties in answer.get("duties_given_up", {}).items()
+            f"{name}: {', '.join(duties)}" for name, duties in answer.duties_given_up.items()
         ),
         "voters": ", ".join(
-            f"{name} (witness)" if name in answer.get("witnesses", ()) else name
-            for name in answer.get("voters", ())
+            f"{name} (witness)" if name in answer.witnesses else name for name in answer.voters
         ),
-        "pins": f"{answer['pins']:,}" + (" in the cluster" if answer["cluster"] else ""),
+        "pins": f"{answer.pins:,}" + (" in the cluster" if answer.cluster else ""),
         "stick table": show.table_of(answer),
-        "values": _values(answer.get("values")),
+        "values": _values(answer.values),
     }
 
 
-def _service_rows(answer: dict[str, Any]) -> dict[str, str | None]:
+def _service_rows(answer: views.StatusView) -> dict[str, str | None]:
     """Describe where clients arrive, and what is served to them."""
     return {
-        **{f"listener {name}": bound for name, bound in answer["listeners"].items()},
-        "publish/subscribe": _pubsub(answer.get("pubsub")),
-        **_addresses(answer.get("addresses", {})),
-        "dns": _names(answer.get("dns")),
-        **_certificates(answer.get("certificates", ())),
+        **{f"listener {name}": bound for name, bound in answer.listeners.items()},
+        "publish/subscribe": _pubsub(answer.pubsub),
+        **_addresses(answer.addresses),
+        "dns": _names(answer.dns),
+        **_certificates(answer.certificates),
         "splits": "\n".join(
-            f"{each['name']}: {split_wording.summary(each)}" for each in answer.get("splits", ())
+            f"{each.name}: {split_wording.summary(each)}" for each in answer.splits
         ),
-        **_discovery(answer.get("discovery", {})),
-        **_kubernetes(answer.get("kubernetes")),
+        **_discovery(answer.discovery),
+        **_kubernetes(answer.kubernetes),
     }
 
 
-def _configuration(config: dict[str, Any]) -> str:
+def _configuration(config: views.ConfigView) -> str:
     """Describe when it was applied, and who pushed it."""
-    told, pushed = f"in force since {plain_text.moment(config['loaded_at'])}", config.get("pushed")
+    told, pushed = f"in force since {plain_text.moment(config.loaded_at)}", config.pushed
     if pushed is None:
         return told
-    return (
-        f"{told}; push {pushed['number']} was by {pushed['by']}, {plain_text.moment(pushed['at'])}"
-    )
+    return f"{told}; push {pushed.number} was by {pushed.by}, {plain_text.moment(pushed.at)}"
 
 
-def _addresses(addresses: dict[str, Any]) -> dict[str, str]:
+def _addresses(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
     """Describe which node holds each floating address."""
     return {
-        f"address {address}": (f"at {known['holder']}" if known["holder"] else "at no node")
-        + (f" since {plain_text.moment(known['since'])}" if known.get("since") else "")
-        + (f", because {known['why']}" if known.get("why") else "")
-        + (f"; another machine has it too: {known['also_at']}" if known.get("also_at") else "")
-        + (f"; this node cannot take it: {known['why_not']}" if known["why_not"] else "")
+        f"address {address}": (f"at {known.holder}" if known.holder else "at no node")
+        + (f" since {plain_text.moment(known.since)}" if known.since else "")
+        + (f", because {known.why}" if known.why else "")
+        + (f"; another machine has it too: {known.also_at}" if known.also_at else "")
+        + (f"; this node cannot take it: {known.why_not}" if known.why_not else "")
         for address, known in addresses.items()
     }
 
 
-def _names(dns: dict[str, Any] | None) -> str | None:
+def _names(dns: views.DnsView | None) -> str | None:
     """Describe the DNS names that the node answers for, if any, and their addresses."""
     if dns is None:
         return None
-    answers = ", ".join(dns["answers"]) or "no address, because no node is serving"
-    return f"{', '.join(dns['names'])}: {answers}"
+    answers = ", ".join(dns.answers) or "no address, because no node is serving"
+    return f"{', '.join(dns.names)}: {answers}"
 
 
-def _discovery(pools: dict[str, Any]) -> dict[str, str]:
+def _discovery(pools: Mapping[str, views.DiscoveryView]) -> dict[str, str]:
     """Describe the pools whose backends are discovered, and any failed look-up."""
     return {
-        f"pool {name}": f"{found['backends']} backends from {found['source']}"
-        + (f"; the last look-up was not used: {found['reason']}" if found["reason"] else "")
+        f"pool {name}": f"{found.backends} backends from {found.source}"
+        + (f"; the last look-up was not used: {found.reason}" if found.reason else "")
         for name, found in pools.items()
     }
 
 
-def _kubernetes(known: dict[str, Any] | None) -> dict[str, str]:
+def _kubernetes(known: views.KubernetesView | None) -> dict[str, str]:
     """Describe the connection to Kubernetes, and the objects that are not wholly served."""
     if known is None:
         return {}
-    served = (
-        "" if known["ingresses"] is None else f"; Ingress objects served: {known['ingresses']:,}"
-    )
-    state = f"may be outdated: {known['reason']}" if known["reason"] else f"watching {known['api']}"
+    served = "" if known.ingresses is None else f"; Ingress objects served: {known.ingresses:,}"
+    state = f"may be outdated: {known.reason}" if known.reason else f"watching {known.api}"
     told = {f"Ingress {name}": fault for name, fault in _faults_of_objects(known).items()}
-    if api := known.get("gateway_api"):
-        served += f"; Gateways: {api['gateways']:,}; their routes: {api['routes']:,}"
+    if api := known.gateway_api:
+        served += f"; Gateways: {api.gateways:,}; their routes: {api.routes:,}"
         told |= _faults_of_objects(api)
     return {"Kubernetes": state + served, **dict(sorted(told.items()))}
 
 
-def _faults_of_objects(known: dict[str, Any]) -> dict[str, str]:
-    told = {name: f"partly applied: {'; '.join(each)}" for name, each in known["notes"].items()}
-    return told | {name: f"rejected: {reason}" for name, reason in known["rejected"].items()}
+def _faults_of_objects(known: views.KubernetesView | views.GatewayApiView) -> dict[str, str]:
+    told = {name: f"partly applied: {'; '.join(each)}" for name, each in known.notes.items()}
+    return told | {name: f"rejected: {reason}" for name, reason in known.rejected.items()}
 
 
-def _certificates(certificates: Iterable[dict[str, Any]]) -> dict[str, str]:
+def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, str]:
     """Describe the certificates that the cluster orders automatically."""
     told = {}
     for each in certificates:
-        ends, again = each["ends"], plain_text.moment(each["next_order"])
+        ends, again = each.ends, plain_text.moment(each.next_order)
         line = (
             f"valid until {plain_text.moment(ends)}"
             if ends
             else "none yet, clients see a self-signed or an earlier one"
         )
-        names, more = each["names"][:NAMES_SHOWN], len(each["names"]) - NAMES_SHOWN
-        if each["ordered_by"]:
-            line += f"; {each['ordered_by']} is ordering one now"
-        elif each["reason"]:
+        names, more = each.names[:NAMES_SHOWN], len(each.names) - NAMES_SHOWN
+        if each.ordered_by:
+            line += f"; {each.ordered_by} is ordering one now"
+        elif each.reason:
             line += f"; next attempt at {again}, or soon after `meshlb reload`"
         else:
             line += f"; the next one will be ordered at {again}"
-        if each["reason"]:
-            line += f"; failed for {', '.join(each['names'])}: {each['reason']}"
+        if each.reason:
+            line += f"; failed for {', '.join(each.names)}: {each.reason}"
         told[f"certificate {', '.join(names)}" + (f" and {more} more" if more > 0 else "")] = line
     return told
 
 
-def _earlier(processes: Iterable[dict[str, Any]]) -> dict[str, str]:
+def _earlier(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
     """Describe the processes that still have connections from before an upgrade."""
     return {
-        f"earlier process {each['pid']}": (
-            f"{each['connections']:,} connection{'' if each['connections'] == 1 else 's'} left"
-            f" since {each['since']}, meshlb {each['version']}"
+        f"earlier process {each.pid}": (
+            f"{each.connections:,} connection{'' if each.connections == 1 else 's'} left"
+            f" since {each.since}, meshlb {each.version}"
         )
         for each in processes
     }
 
 
-def _workers(workers: list[dict[str, Any]]) -> str | None:
+def _workers(workers: Sequence[views.WorkerView]) -> str | None:
     """Describe the worker processes, if the node has any."""
     if not workers:
         return None
-    accepting = sum(worker["accepting"] for worker in workers)
-    clients = ", ".join(str(worker["connections"] + worker["tunnels"]) for worker in workers)
+    accepting = sum(worker.accepting for worker in workers)
+    clients = ", ".join(str(worker.connections + worker.tunnels) for worker in workers)
     told = f"{accepting} of {len(workers)} accepting; clients per worker: {clients}"
-    restarts = sum(worker["restarts"] for worker in workers)
+    restarts = sum(worker.restarts for worker in workers)
     return f"{told}; restarts: {restarts}" if restarts else told
 
 
-def _kernel_relay(relay: dict[str, Any]) -> str:
-    return "relayed by the kernel" if relay["active"] else f"in user space: {relay['reason']}"
+def _kernel_relay(relay: views.KernelRelayView) -> str:
+    return "relayed by the kernel" if relay.active else f"in user space: {relay.reason}"
 
 
-def _pubsub(pubsub: dict[str, Any] | None) -> str | None:
+def _pubsub(pubsub: views.PubsubView | None) -> str | None:
     """Describe publish and subscribe, if the node offers it."""
     if pubsub is None:
         return None
-    counts = f"{pubsub['clients']} clients with {pubsub['subscriptions']} subscriptions"
-    return f"{pubsub['address']}, {counts} at this node"
+    counts = f"{pubsub.clients} clients with {pubsub.subscriptions} subscriptions"
+    return f"{pubsub.address}, {counts} at this node"
 
 
-def _values(values: dict[str, Any] | None) -> str | None:
+def _values(values: views.ValuesView | None) -> str | None:
     """Describe the values that Redis clients have stored, if the node keeps any."""
     if values is None:
         return None
-    room = f"{show.size(values['size_bytes'])} of {show.size(values['room_bytes'])}"
-    voters = ", ".join(values["voters"]) or "none yet"
-    told = f"{values['keys']:,} in the cluster, {room}; voters: {voters}"
-    if not values["written"]:
-        return f"{told}; cannot be saved, so this node does not vote: {values['reason']}"
-    return told if values["in_sync"] else f"{told}; catching up"
+    room = f"{show.size(values.size_bytes)} of {show.size(values.room_bytes)}"
+    voters = ", ".join(values.voters) or "none yet"
+    told = f"{values.keys:,} in the cluster, {room}; voters: {voters}"
+    if not values.written:
+        return f"{told}; cannot be saved, so this node does not vote: {values.reason}"
+    return told if values.in_sync else f"{told}; catching up"
 
 
 @click.command()
@@ -244,7 +241,7 @@ def _values(values: dict[str, Any] | None) -> str | None:
 def members(client: AdminClient, as_json: bool) -> None:
     """List the members of the cluster as this node sees them."""
     answer = client.ask("/v1/members")
-    show_json(answer) if as_json else show.members(answer["members"])
+    show_json(answer) if as_json else show.members(decode_each(views.MemberView, answer["members"]))
 
 
 @click.command()
@@ -262,7 +259,11 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
             there = ", ".join(known) or "none"
             raise CommandUsageError(f"there is no pool {pool!r}; the node has: {there}")
         answer = {**answer, "pools": [known[pool]]}
-    show_json(answer) if as_json else show.pools(answer["pools"], answer.get("nodes"))
+    if as_json:
+        show_json(answer)
+        return
+    nodes = decode(views.CountedNodesView, answer["nodes"]) if "nodes" in answer else None
+    show.pools(decode_each(views.PoolView, answer["pools"]), nodes)
 
 
 @click.command()
@@ -286,7 +287,7 @@ def pins(
     elif pool is not None:
         params["pool"] = pool
     answer = client.ask("/v1/pins", **params)
-    show_json(answer) if as_json else show.pins(answer["pins"])
+    show_json(answer) if as_json else show.pins(decode_each(views.PinView, answer["pins"]))
 
 
 @click.command()
@@ -324,43 +325,44 @@ def explain(
         if as_json:
             show_json(routes)
         else:
-            show.routes(routes["routes"])
+            show.routes(decode_each(views.RouteView, routes["routes"]))
     if key is None:
         return
     if pool is None and url is not None and not is_split(client, url):
         pool = the_pool_for(client, url)
         if pool == FORWARD and " " not in key:
-            key += " " + client.ask("/v1/routes", url=url)["routes"][0]["route"]
+            key += " " + ask_routes(client, url)[0].route
     answer = _explanation(client, pool, key)
-    if as_json:
-        show_json(answer)
-        return
-    copy = f"with a copy at {answer['backup']}" if answer["backup"] else "without a backup"
-    state = ", ".join(filter(None, (answer["backend_state"], answer.get("reserve"))))
+    show_json(answer) if as_json else _show_explanation(decode(views.Explanation, answer))
+
+
+def _show_explanation(answer: views.Explanation) -> None:
+    copy = f"with a copy at {answer.backup}" if answer.backup else "without a backup"
+    state = ", ".join(filter(None, (answer.backend_state, answer.reserve)))
     facts = {
-        "backend": f"{answer['backend']} ({state}) of pool {answer['pool']}",
-        "address": answer.get("endpoint"),
-        "recognised by": answer["by"],
-        "pinned by": f"{answer['made_by']}, {plain_text.moment(answer['made_at'])}",
-        "moved": show.times(answer["epoch"]),
-        "rank": RANKS.get(answer["rank"], answer["rank"]),
-        "expires in": f"{plain_text.duration(answer['expires_in_s'])}, unless used",
-        "kept by": f"{answer['home']}, {copy}" if answer["home"] else None,
+        "backend": f"{answer.backend} ({state}) of pool {answer.pool}",
+        "address": answer.endpoint,
+        "recognised by": answer.by,
+        "pinned by": f"{answer.made_by}, {plain_text.moment(answer.made_at)}",
+        "moved": show.times(answer.epoch),
+        "rank": RANKS.get(answer.rank, answer.rank),
+        "expires in": f"{plain_text.duration(answer.expires_in_s)}, unless used",
+        "kept by": f"{answer.home}, {copy}" if answer.home else None,
     }
-    if not answer["made_by"]:
+    if not answer.made_by:
         facts["pinned by"] = None
         facts["rank"] = "none: only the cookie names the backend, until it comes back"
-    show.facts(facts | _facts_of_room(answer.get("room") or {}))
-    for change in answer["history"]:
-        plain_text.line(f"{plain_text.moment(change['at'])}  {change['what']}")
+    show.facts(facts | _facts_of_room(answer.room) if answer.room else facts)
+    for change in answer.history:
+        plain_text.line(f"{plain_text.moment(change.at)}  {change.what}")
 
 
-def _facts_of_room(room: Any) -> dict[str, str]:
-    facts = {}
-    for node, counts in room.get("connections", {}).items():
+def _facts_of_room(room: views.RoomView) -> dict[str, str | None]:
+    facts: dict[str, str | None] = {}
+    for node, counts in room.connections.items():
         places = (f"{count} to {backend}" for backend, count in sorted(counts.items()))
         facts[f"connections at {node}"] = ", ".join(places) or "none"
-    for node, why in room.get("missing", {}).items():
+    for node, why in room.missing.items():
         facts[f"connections at {node}"] = f"unknown: {why}"
     return facts
 
@@ -384,9 +386,9 @@ def heals(client: AdminClient, as_json: bool, shows_all: bool) -> None:
     answer = client.ask("/v1/heals")
     if as_json:
         show_json(answer)
-    elif answer["heals"]:
-        show.healed_partitions(answer["heals"], moves_max=None if shows_all else show.MOVES_SHOWN)
+    elif healed := decode_each(views.HealedPartitionView, answer["heals"]):
+        show.healed_partitions(healed, moves_max=None if shows_all else show.MOVES_SHOWN)
     else:
-        status = client.ask("/v1/status")
-        ago = plain_text.duration(status["uptime_s"])
-        plain_text.line(f"no partition has ended since {status['node']} started, {ago} ago")
+        status = ask_status(client)
+        ago = plain_text.duration(status.uptime_s)
+        plain_text.line(f"no partition has ended since {status.node} started, {ago} ago")

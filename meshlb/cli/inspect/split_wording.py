@@ -1,28 +1,25 @@
 """The words for a split, which several commands share."""
 
-from collections.abc import Mapping
-from typing import Any
-
-Fields = Mapping[str, Any]
+from meshlb.monitoring.views import SplitPoolView, SplitView
 
 
-def summary(split: Fields) -> str:
+def summary(split: SplitView) -> str:
     """Return the shares of a split in one line."""
-    if not split["routes"]:
+    if not split.routes:
         return (
             f"no route has it any more, but a new one would get {weights(split)};"
-            f" run `meshlb split --reset {split['name']}`"
+            f" run `meshlb split --reset {split.name}`"
         )
     told = ", ".join(
-        f"{pool['name']} {percent(pool['share'])}" + (f" ({why})" if (why := remark(pool)) else "")
-        for pool in split["pools"]
+        f"{pool.name} {percent(pool.share)}" + (f" ({why})" if (why := remark(pool)) else "")
+        for pool in split.pools
     )
-    return f"{told}; set at {split['override']['by']}" if split["override"] else told
+    return f"{told}; set at {split.override.by}" if split.override else told
 
 
-def weights(split: Fields) -> str:
+def weights(split: SplitView) -> str:
     """Return the weights in force, as the command takes them."""
-    return " ".join(f"{pool['name']}={pool['weight']}" for pool in split["pools"])
+    return " ".join(f"{pool.name}={pool.weight}" for pool in split.pools)
 
 
 def percent(share: float) -> str:
@@ -30,8 +27,8 @@ def percent(share: float) -> str:
     return f"{share * 100:.1f}".removesuffix(".0") + " %"
 
 
-def remark(pool: Fields) -> str:
+def remark(pool: SplitPoolView) -> str:
     """Return what is unusual about a pool of a split; empty if nothing is."""
-    if pool["moves_sessions"]:
+    if pool.moves_sessions:
         return "its sessions move"
-    return "" if pool["is_available"] else "no backend takes new sessions"
+    return "" if pool.is_available else "no backend takes new sessions"

@@ -11,7 +11,7 @@ import threading
 import time
 import tty
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import click
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -23,8 +23,10 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
-from meshlb.cli.inspect.show import Fields
 from meshlb.cli.options import NumberRange, admin_options
+from meshlb.cli.queries import ask_members, ask_status
+from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.monitoring.views import BackendView, CountedNodesView, PoolView, TrafficView
 from meshlb.text.terminal import legible
 
 FRAMES_PER_SECOND: Final = 4
@@ -112,12 +114,14 @@ class Picture:
     def __init__(self, client: AdminClient, *, height: int | None) -> None:
         """Ask the node for as much as `height` lines can show; None: for everything."""
         self.failure, self._height = "", height
-        self._status = client.ask("/v1/status")
+        self._status = ask_status(client)
         self._findings = health.findings(client, self._status)
-        self._members = client.ask("/v1/members")["members"]
-        self._traffic = client.ask("/v1/traffic")["traffic"]
+        self._members = ask_members(client)
+        self._traffic = decode_each(TrafficView, client.ask("/v1/traffic")["traffic"])
         limit = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
-        self._pools = client.ask("/v1/pools", **limit)
+        answer = client.ask("/v1/pools", **limit)
+        self._pools = decode_each(PoolView, answer["pools"])
+        self._missing = decode(CountedNodesView, answer.get("nodes", {})).missing
         self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -142,25 +146,24 @@ class Picture:
             why = filter(None, worst.causes[:1] or [worst.detail])
             yield Text(legible(" · ".join([*health.circumstances(worst, status), *why])))
         facts = [
-            f"cluster {status['cluster']}" if status["cluster"] else "standalone",
-            f"{status['pins']:,} pins" + ("" if status["in_sync"] else ", behind"),
-            f"up {plain_text.duration(status['uptime_s'])}",
+            f"cluster {status.cluster}" if status.cluster else "standalone",
+            f"{status.pins:,} pins" + ("" if status.in_sync else ", behind"),
+            f"up {plain_text.duration(status.uptime_s)}",
             "q quits",
         ]
-        yield Text.assemble((status["node"], "bold"), (f" · {' · '.join(facts)}", "dim"))
+        yield Text.assemble((status.node, "bold"), (f" · {' · '.join(facts)}", "dim"))
         if not self._findings:
             yield Text()  # The parts below keep their places when a finding appears.
 
     def _charts(self, width: int) -> Iterator[Text]:
         points = self._traffic[-max(1, width - CAPTION_WIDTH - 1) :]
         yield Text("traffic of this node, a bar for every 10 s", "dim")
-        charts: list[tuple[str, str, Callable[[float], str], str]] = [
-            ("requests/s", "requests_per_s", "{:,.1f}".format, "cyan"),
-            ("errors/s", "errors_per_s", "{:,.1f}".format, "red"),
-            ("95 % below", "p95_s", show.latency, "blue"),
+        charts: list[tuple[str, list[float | None], Callable[[float], str], str]] = [
+            ("requests/s", [each.requests_per_s for each in points], "{:,.1f}".format, "cyan"),
+            ("errors/s", [each.errors_per_s for each in points], "{:,.1f}".format, "red"),
+            ("95 % below", [each.p95_s for each in points], show.latency, "blue"),
         ]
-        for name, field, unit, colour in charts:
-            values = [point[field] for point in points]
+        for name, values, unit, colour in charts:
             latest = unit(values[-1]) if values and values[-1] is not None else "-"
             caption = f"{name}{latest:>{CAPTION_WIDTH - len(name)}} "
             yield Text.assemble(caption, (_bars(values), colour if any(values) else "dim"))
@@ -168,24 +171,24 @@ class Picture:
     def _membership(self) -> Text:
         """Return the members by state on one line, those that are alive last."""
         names: dict[str, list[str]] = {}
-        for member in sorted(self._members, key=lambda each: each["state"] == "alive"):
-            names.setdefault(member["state"], []).append(member["name"])
+        for member in sorted(self._members, key=lambda each: each.state == "alive"):
+            names.setdefault(member.state, []).append(member.name)
         parts = (show.state(state) + f": {', '.join(each)}" for state, each in names.items())
         return Text.assemble(("members  ", "bold"), Text(" · ").join(parts))
 
     def _scope(self) -> Text:
-        missing = ", ".join(self._pools.get("nodes", {}).get("missing", ()))
+        missing = ", ".join(self._missing)
         whose = f"all nodes but {missing}" if missing else "all nodes"
         return Text(f"states of this node, figures of {whose}", "dim")
 
     def _backends(self, width: int, room: int | None) -> list[Text]:
         """Return at most `room` lines: the headings, and the backends that are not up first."""
-        listed = [(pool, each) for pool in self._pools["pools"] for each in pool["backends"]]
+        listed = [(pool, each) for pool in self._pools for each in pool.backends]
         listed.sort(key=lambda both: URGENCY.get(show.backend_state(both[1]), len(URGENCY)))
-        total = sum(self._status.get("backends", {}).values()) or len(listed)
+        total = sum(self._status.backends.values()) or len(listed)
         if room is not None and total > room - 1:
             del listed[max(0, room - 2) :]
-        is_minimum = bool(self._pools.get("nodes", {}).get("missing"))
+        is_minimum = bool(self._missing)
         rows = [[Text(heading, "bold") for heading in HEADINGS]]
         rows += [_cells(pool, backend, is_minimum=is_minimum) for pool, backend in listed]
         lines = _aligned(rows, width)
@@ -194,21 +197,19 @@ class Picture:
         return lines
 
 
-def _cells(pool: Fields, backend: Fields, *, is_minimum: bool) -> list[Text]:
-    """Return a backend's cells for `HEADINGS`; nodes up to 0.2.0 lack `cluster` and `for_s`."""
-    connections = backend["connections"] + backend["connections_elsewhere"]
-    connections = (backend.get("cluster") or {}).get("connections", connections)
-    for_s = None if show.backend_state(backend) == "failing" else backend.get("for_s")
+def _cells(pool: PoolView, backend: BackendView, *, is_minimum: bool) -> list[Text]:
+    """Return a backend's cells for `HEADINGS`; nodes up to 0.2.0 lack `for_s`."""
+    has_time = show.backend_state(backend) != "failing" and not backend.lacks("for_s")
     return [
-        Text(f"{pool['name']}/{backend['name']}"),
+        Text(f"{pool.name}/{backend.name}"),
         show.state(show.backend_state(backend)),
-        Text("" if for_s is None else " ".join(plain_text.duration(for_s).split()[:2])),
-        Text(str(backend["weight"])),
-        Text(f"{connections:,}{'+' * is_minimum}"),
-        Text(f"{backend['pins']:,}"),
-        Text(f"{backend['requests']:,}"),
-        Text(f"{backend['errors']:,}", "bold red" if backend["errors"] else ""),
-        Text(show.latency(backend["p95_s"])),
+        Text(" ".join(plain_text.duration(backend.for_s).split()[:2]) if has_time else ""),
+        Text(str(backend.weight)),
+        Text(f"{show.load_of(backend).connections:,}{'+' * is_minimum}"),
+        Text(f"{backend.pins:,}"),
+        Text(f"{backend.requests:,}"),
+        Text(f"{backend.errors:,}", "bold red" if backend.errors else ""),
+        Text(show.latency(backend.p95_s)),
     ]
 
 
@@ -227,7 +228,7 @@ def _aligned(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
     return [Text("  ").join(row) for row in rows]
 
 
-def _bars(values: Sequence[Any]) -> str:
+def _bars(values: Sequence[float | None]) -> str:
     """Return a bar for each value, by its share of the highest; a gap for None."""
     highest = max((value or 0 for value in values), default=0) or 1
     return "".join(

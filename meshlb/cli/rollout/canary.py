@@ -4,7 +4,6 @@ Owns the weights of each step, and those after a failure.
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 from meshlb.cli.client import in_path
 from meshlb.cli.exit_codes import CommandUsageError
@@ -17,12 +16,14 @@ from meshlb.cli.rollout.report import (
     ScarceTrafficError,
 )
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
+from meshlb.monitoring.decoded_views import decode_each
+from meshlb.monitoring.views import SplitPoolView, SplitView
 
 
-def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, Any]]:
+def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, SplitPoolView]]:
     """Return the name and the pools of the one split that has the pool `canary`."""
-    splits = [each for each in cluster.send("GET", "/v1/splits")["splits"] if each["routes"]]
-    pools = {each["name"]: {pool["name"]: pool for pool in each["pools"]} for each in splits}
+    splits = decode_each(SplitView, cluster.send("GET", "/v1/splits")["splits"])
+    pools = {each.name: {pool.name: pool for pool in each.pools} for each in splits if each.routes}
     found = [name for name in pools if canary in pools[name]]
     if len(found) != 1:
         raise CommandUsageError(
@@ -48,7 +49,7 @@ class CanaryRelease:
         self._journal, self._progress, self._narrator = journal, journal.progress, narrator
         self._steps = {f"{pool} at {percent} %": percent for percent in percents}
         self._split, pools = split_of(cluster, pool)
-        self._weights = {name: each["weight"] for name, each in pools.items()}
+        self._weights = {name: each.weight for name, each in pools.items()}
         others = {name: weight for name, weight in self._weights.items() if name != pool}
         progress = self._progress
         if not self._weights[pool] and not progress.failure:
@@ -97,12 +98,12 @@ class CanaryRelease:
 
     def _has_way_back(self) -> bool:
         pools = self._pools()
-        return any(w and pools[name]["is_available"] for name, w in self._progress.weights.items())
+        return any(w and pools[name].is_available for name, w in self._progress.weights.items())
 
-    def _pools(self) -> dict[str, Any]:
+    def _pools(self) -> dict[str, SplitPoolView]:
         """Return the pools of the split; stop the rollout if the weights are no longer its own."""
         _, pools = split_of(self._cluster, self._pool)
-        if {name: each["weight"] for name, each in pools.items()} != self._weights:
+        if {name: each.weight for name, each in pools.items()} != self._weights:
             raise RolloutStopError("stopped", f"somebody else has changed split {self._split}")
         return pools
 
@@ -113,11 +114,11 @@ class CanaryRelease:
         self._set({**rest, self._pool: percent}, move=False)
 
         def tend(lacks_traffic: bool) -> bool:
-            if not self._pools()[self._pool]["is_available"]:
+            if not self._pools()[self._pool].is_available:
                 raise BadReleaseError("failed", "none of its backends is up")
             for name, each in self._cluster.backends(self._pool).items():
                 if name in healthy and is_failing(each):
-                    reason = f"the health checks of {name} fail: {each['reason']}"
+                    reason = f"the health checks of {name} fail: {each.reason}"
                     raise BadReleaseError("failed", reason)
             return False
 

@@ -12,7 +12,9 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import ABSENCE_S_MAX, PROBE_TIMEOUT_S
 from meshlb.core.monitoring.comparison import Tally
+from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.earlier_releases import with_facts
+from meshlb.monitoring.views import BackendView, MemberView, PoolView, RemainderView, StatusView
 
 POLL_S: Final = 0.25
 """The pause between two looks, and so about how long a broken release has clients."""
@@ -47,19 +49,19 @@ class RolloutCluster:
                 raise failure
             time.sleep(POLL_S)
 
-    def backends(self, pool: str) -> dict[str, Any]:
+    def backends(self, pool: str) -> dict[str, BackendView]:
         """Return the backends of a pool by their names."""
-        for known in self.send("GET", "/v1/pools")["pools"]:
-            if known["name"] == pool:
-                return {each["name"]: with_facts(each) for each in known["backends"]}
+        for known in decode_each(PoolView, self.send("GET", "/v1/pools")["pools"]):
+            if known.name == pool:
+                return {each.name: with_facts(each) for each in known.backends}
         raise RolloutStopError("stopped", f"there is no pool {pool!r}; see `meshlb pools`")
 
-    def remainder(self, pool: str, backend: str) -> Any:
+    def remainder(self, pool: str, backend: str) -> RemainderView:
         """Return what the nodes that are waited for have of a backend."""
         path = f"{backend_path(pool, backend)}/remainder"
-        left = self.send("GET", path)
-        if excused := self._excused(left["missing"]):
-            return self.send("GET", path, ignore=",".join(excused))
+        left = decode(RemainderView, self.send("GET", path))
+        if excused := self._excused(left.missing):
+            return decode(RemainderView, self.send("GET", path, ignore=",".join(excused)))
         return left
 
     def faults(self, pool: str, backend: str) -> tuple[dict[str, str], str]:
@@ -67,8 +69,8 @@ class RolloutCluster:
         path, ignored = f"{backend_path(pool, backend)}/probe", ",".join(self._ignored)
         answer = self.send("POST", path, ignore=ignored, timeout_s=PROBE_TIMEOUT_S)
         # A backend that has been down stays so until `rise` regular probes have passed.
-        states = self.remainder(pool, backend)["nodes"]
-        faults = {node["name"]: "still down" for node in states if node["state"] == "down"}
+        states = self.remainder(pool, backend).nodes
+        faults = {node.name: "still down" for node in states if node.state == "down"}
         faults |= {node: fault for node, fault in answer["nodes"].items() if fault}
         return faults, self._awaited(answer["missing"])
 
@@ -91,9 +93,9 @@ class RolloutCluster:
     def _excused(self, missing: Mapping[str, str]) -> set[str]:
         """Return those of the missing nodes that are ignored, or that a majority finds dead."""
         excused = missing.keys() & self._ignored
-        if missing.keys() - excused and self.send("GET", "/v1/status")["quorate"]:
-            members = self.send("GET", "/v1/members")["members"]
-            excused |= missing.keys() & {m["name"] for m in members if m["state"] == "dead"}
+        if missing.keys() - excused and decode(StatusView, self.send("GET", "/v1/status")).quorate:
+            members = decode_each(MemberView, self.send("GET", "/v1/members")["members"])
+            excused |= missing.keys() & {m.name for m in members if m.state == "dead"}
         for node in sorted(excused):
             self._narrator.warn(f"node {node} was left out, as {missing[node]}")
         return excused
@@ -104,16 +106,16 @@ def unknown_at(missing: Mapping[str, str]) -> str:
     return "; ".join(f"nothing is known of node {node}, as {why}" for node, why in missing.items())
 
 
-def order_of(backend: Any) -> str:
+def order_of(backend: BackendView) -> str:
     """Return the state that an operator or a rollout has set for a backend."""
-    return str(backend["order"]["state"]) if backend["order"] else "up"
+    return str(backend.order.state) if backend.order else "up"
 
 
-def is_failing(backend: Any) -> bool:
+def is_failing(backend: BackendView) -> bool:
     """Return whether a backend fails its health checks, even if a panic keeps it up."""
-    return bool(backend["state"] == "down" or backend["in_panic"])
+    return backend.state == "down" or backend.in_panic
 
 
-def is_spare(backend: Any) -> bool:
+def is_spare(backend: BackendView) -> bool:
     """Return whether a backend gets no new clients even while it is up."""
-    return not backend["weight"] or bool(backend["is_idle_backup"])
+    return not backend.weight or backend.is_idle_backup

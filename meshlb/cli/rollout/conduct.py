@@ -4,7 +4,8 @@ import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from meshlb.cli.client import AdminClient, the_pool
+from meshlb.cli.client import AdminClient
+from meshlb.cli.identifiers import the_pool
 from meshlb.cli.rollout.canary import CanaryRelease, split_of
 from meshlb.cli.rollout.cluster import RolloutCluster
 from meshlb.cli.rollout.journal import Journal

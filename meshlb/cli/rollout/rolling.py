@@ -6,7 +6,7 @@ Owns the order of the backends and of these steps, and the way back after a fail
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.rollout.cluster import is_failing, order_of
@@ -22,6 +22,7 @@ from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
 from meshlb.core.monitoring.comparison import Comparison, Tally, handicap_of, summed
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
+from meshlb.monitoring.views import BackendView
 
 TRIAL_STEP: Final = 0.1
 TRIAL_SHARE_MAX: Final = 0.5
@@ -136,7 +137,7 @@ class RollingDeployment:
         """End the rollout where it is, if users would have to move to take the release out."""
         progress, backends = self._progress, self._steering.backends()
         released = [each for each in (*progress.done, name) if each in backends]
-        if any(backends[each]["pins"] or backends[each]["cluster"]["tunnels"] for each in released):
+        if any(backends[each].pins or backends[each].cluster.tunnels for each in released):
             progress.plan, progress.current, progress.is_installed = "", "", False
             left = f"the release has users, so it stays in service on {', '.join(released)}"
             rest = f"; to go on unjudged, use --min-requests 0 {' '.join(later)}" if later else ""
@@ -172,10 +173,10 @@ class RollingDeployment:
         self._trial_share = self._trial_at = 0.0
 
         def tend(lacks_traffic: bool) -> bool:
-            warmth, backends = steering.own(name)["warmth"], steering.backends()
+            warmth, backends = steering.own(name).warmth, steering.backends()
             for each in [name, *passed]:
                 if each in backends and is_failing(backends[each]):
-                    reason = f"its health checks fail: {backends[each]['reason']}"
+                    reason = f"its health checks fail: {backends[each].reason}"
                     raise BadReleaseError("failed", reason, backend=each)
             if lender not in backends or steering.is_foreign(backends[lender]):
                 return False
@@ -187,7 +188,7 @@ class RollingDeployment:
             if lender or not passed:
                 return bool(self._progress.failure)  # The old release need not prove itself.
             # The last backend can get only new sessions, unless users move once more.
-            return is_over if served else not steering.own(name)["cluster"]["in_flight"]
+            return is_over if served else not steering.own(name).cluster.in_flight
 
         return self._watch.judge(
             name,
@@ -200,11 +201,11 @@ class RollingDeployment:
             handicap=handicap,
         )
 
-    def _would_help(self, lender: Any, is_used: bool) -> bool:
+    def _would_help(self, lender: BackendView, is_used: bool) -> bool:
         """Return whether the users of `lender` would bring traffic; idle ones only reconnect."""
-        tunnels = lender["cluster"]["tunnels"]
+        tunnels = lender.cluster.tunnels
         if is_used or self._trial_share:
-            return bool(lender["pins"] or tunnels)
+            return bool(lender.pins or tunnels)
         return bool(tunnels * TRIAL_SHARE_MAX >= self._watch.limits.requests_min)
 
     def _lend(self, lender: str, name: str, warmth: float) -> bool:

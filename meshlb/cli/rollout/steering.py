@@ -6,7 +6,6 @@ replaced. Must not know releases.
 
 import time
 from collections.abc import Collection, Mapping
-from typing import Any
 
 from meshlb.cli.client import backend_path, state_path
 from meshlb.cli.rollout.cluster import (
@@ -21,6 +20,8 @@ from meshlb.cli.rollout.journal import Journal
 from meshlb.cli.rollout.placement import Heir, destinations
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import STEP_S_MAX, paced_shares, wait_for_empty, what_is_left
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import BackendView, MovedView, RemainderView
 
 
 class PoolSteering:
@@ -42,20 +43,20 @@ class PoolSteering:
         self._deadlines: dict[str, float] = {}
         self.spares = {name for name, each in self.backends().items() if is_spare(each)}
 
-    def backends(self) -> dict[str, Any]:
+    def backends(self) -> dict[str, BackendView]:
         """Return the backends as they are now."""
         return self.cluster.backends(self.pool)
 
-    def is_held(self, backend: Any) -> bool:
+    def is_held(self, backend: BackendView) -> bool:
         """Return whether the latest order for `backend` is that of a rollout, and keeps it out."""
-        order, ours = backend["order"], self._journal.progress.held.get(backend["name"], [])
-        return order_of(backend) != "up" and (order["at"] in ours or order["state"] in ours)
+        order, ours = backend.order, self._journal.progress.held.get(backend.name, [])
+        return bool(order and order.state != "up" and (order.at in ours or order.state in ours))
 
-    def is_foreign(self, backend: Any) -> bool:
+    def is_foreign(self, backend: BackendView) -> bool:
         """Return whether an operator has taken `backend` out of service."""
         return order_of(backend) != "up" and not self.is_held(backend)
 
-    def own(self, name: str) -> Any:
+    def own(self, name: str) -> BackendView:
         """Return a backend; stop the rollout if somebody has removed it or taken it out."""
         backend = self.backends().get(name)
         if backend is None or self.is_foreign(backend):
@@ -72,26 +73,26 @@ class PoolSteering:
         if state == "up":
             held.pop(name, None)
             self._deadlines.pop(name, None)
-        else:
-            held[name] = [self.own(name)["order"]["at"]]
+        elif override := self.own(name).order:
+            held[name] = [override.at]
         self._journal.save()
 
     def heirs(self, name: str) -> dict[str, Heir]:
         """Return the other backends that take new sessions; a backup does not count."""
         return {
-            other: Heir(each["weight"], each["pins"])
+            other: Heir(each.weight, each.pins)
             for other, each in self.backends().items()
-            if other not in (name, *self.spares) and each["state"] == "up" and each["weight"]
+            if other not in (name, *self.spares) and each.state == "up" and each.weight
             if not is_failing(each)
         }
 
     def can_spare(self, name: str) -> bool:
         """Return whether each node at which `name` is not down has another backend."""
-        nodes = self.cluster.remainder(self.pool, name)["nodes"]
-        needy = {node["name"] for node in nodes if node["state"] in ("up", "draining")}
+        nodes = self.cluster.remainder(self.pool, name).nodes
+        needy = {node.name for node in nodes if node.state in ("up", "draining")}
         for heir in self.heirs(name):
-            nodes = self.cluster.remainder(self.pool, heir)["nodes"]
-            needy -= {node["name"] for node in nodes if node["state"] == "up"}
+            nodes = self.cluster.remainder(self.pool, heir).nodes
+            needy -= {node.name for node in nodes if node.state == "up"}
             if not needy:
                 break
         return not needy
@@ -117,10 +118,10 @@ class PoolSteering:
         if order_of(self.own(name)) != "maintenance":
             left_s = self.drain(name)
             left = self._until_empty(name, 0.0 if is_urgent else left_s)
-            if not left["empty"] and (heirs := self.heirs(name)):
-                onto = destinations(left["pins"], heirs, done)
+            if not left.empty and (heirs := self.heirs(name)):
+                onto = destinations(left.pins, heirs, done)
                 self._narrator.say(f"{name}: moving its sessions to {', '.join(sorted(onto))}")
-                for start, end in paced_shares(left["pins"], self._move_s):
+                for start, end in paced_shares(left.pins, self._move_s):
                     self._look(name)
                     self.move(name, start, end, onto)
             self.check_spare(name)
@@ -128,9 +129,9 @@ class PoolSteering:
             if onto:  # Cookies may have got their pins during the move.
                 self.move(name, 0.0, 1.0, onto)
         left = self._until_empty(name, self._finish_s)
-        if left["missing"]:
-            raise RolloutStopError("unknown", unknown_at(left["missing"]))
-        if not left["empty"]:
+        if left.missing:
+            raise RolloutStopError("unknown", unknown_at(left.missing))
+        if not left.empty:
             raise RolloutStopError("timeout", f"something is left at {what_is_left(left)}")
 
     def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
@@ -138,9 +139,9 @@ class PoolSteering:
         path = f"{backend_path(self.pool, name)}/move"
         body = {"from": start, "to": end, "onto": onto}
         answer = self.cluster.send("POST", path, body=body, timeout_s=STEP_S_MAX)
-        self._narrator.report.moved += answer["moved"]
+        self._narrator.report.moved += decode(MovedView, answer).moved
 
-    def _until_empty(self, name: str, timeout_s: float) -> Any:
+    def _until_empty(self, name: str, timeout_s: float) -> RemainderView:
         """Return the last look. Pauses stay short, as the other backends may fail meanwhile."""
 
         def close() -> None:
@@ -151,7 +152,7 @@ class PoolSteering:
             lambda: [self._look(name)], timeout_s, close_tunnels=close, pause_s_max=2 * POLL_S
         )[0]
 
-    def _look(self, name: str) -> Any:
+    def _look(self, name: str) -> RemainderView:
         if order_of(self.own(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
         if not self.heirs(name):

@@ -95,7 +95,7 @@ class ReleaseWatch:
             lately = summed((lately, *meter.read().values()))
         ever, limits = summed(meter.earlier.values()), self.limits.for_past()
         self._was_failing = compare([lately], [ever], limits).result != "good" or any(
-            each.get("failing") for pool in pools for each in self._cluster.backends(pool).values()
+            each.failing for pool in pools for each in self._cluster.backends(pool).values()
         )
         has_recovered = lately.clients and compare([ever], [lately], limits).is_worse
         self._past = summed(
@@ -239,7 +239,7 @@ class ReleaseWatch:
             cluster.remainder(pool, name) for pool, name in places if name in cluster.backends(pool)
         )
         return self.limits.requests_min > 0 and any(
-            left["in_flight"] or left["tunnels"] for left in lefts
+            left.in_flight or left.tunnels for left in lefts
         )
 
 

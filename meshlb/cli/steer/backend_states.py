@@ -9,11 +9,13 @@ from typing import Any, Final
 import click
 
 from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, in_path, show_json, state_path, the_pool
+from meshlb.cli.client import AdminClient, in_path, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.identifiers import the_backends
+from meshlb.cli.identifiers import the_backends, the_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
+from meshlb.cli.queries import ask_pools, ask_status
 from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
+from meshlb.monitoring.views import BackendView
 
 NODE_STATE_S_MAX: Final = 3_660.0
 """Clients get `shutdown_timeout` to disconnect before floating addresses move."""
@@ -191,28 +193,27 @@ def _places(
     if not are_all:
         return the_backends(client, pool, backends)
     pool = the_pool(client, pool)
-    if not (places := [(pool, each["name"]) for each in _backends_of(client, pool)]):
+    if not (places := [(pool, each.name) for each in _backends_of(client, pool)]):
         raise NodeRefusedError(f"there is no pool {pool!r}, or it has no backends")
     return places
 
 
-def _backends_of(client: AdminClient, pool: str) -> list[Any]:
+def _backends_of(client: AdminClient, pool: str) -> list[BackendView]:
     """Return the backends of a pool; none if the node does not have it."""
-    listed = client.ask("/v1/pools")["pools"]
-    return [each for known in listed if known["name"] == pool for each in known["backends"]]
+    return [each for known in ask_pools(client) if known.name == pool for each in known.backends]
 
 
 def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()) -> bool:
     """Return whether a backend of `pool` or its splits takes new sessions, besides `leaving`."""
     heirs = {pool}
-    for split in client.ask("/v1/status").get("splits", ()):  # Nodes up to 0.2.0 have none.
-        if split["routes"] and any(each["name"] == pool for each in split["pools"]):
-            heirs.update(each["name"] for each in split["pools"] if each["weight"])
+    for split in ask_status(client).splits:  # Nodes up to 0.2.0 have none.
+        if split.routes and any(each.name == pool for each in split.pools):
+            heirs.update(each.name for each in split.pools if each.weight)
     return any(
-        each["state"] == "up" and each["weight"] and (known["name"], each["name"]) not in leaving
-        for known in client.ask("/v1/pools")["pools"]
-        if known["name"] in heirs
-        for each in known["backends"]
+        each.state == "up" and each.weight and (known.name, each.name) not in leaving
+        for known in ask_pools(client)
+        if known.name in heirs
+        for each in known.backends
     )
 
 
@@ -279,11 +280,11 @@ def _show_receipt(answer: Any) -> None:
 
 def _warn(client: AdminClient, places: Sequence[BackendKey], *, is_draining: bool) -> None:
     """Print what operators may not expect once these backends are out of service."""
-    for pool in client.ask("/v1/pools")["pools"]:
-        if pool["name"] not in dict(places):
+    for pool in ask_pools(client):
+        if pool.name not in dict(places):
             continue
-        warn_if_closed(client, pool["name"])
-        if is_draining and (ttl_s := pool.get("cookie_ttl_s")):
+        warn_if_closed(client, pool.name)
+        if is_draining and (ttl_s := pool.cookie_ttl_s):
             plain_text.line(
                 "pins do not include clients that have made only one request; those may return"
                 f" for {plain_text.duration(ttl_s)}, and --wait waits for them too"

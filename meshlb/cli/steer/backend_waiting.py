@@ -7,14 +7,19 @@ the node says so.
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import field, replace
 from typing import Any, Final, TypeAlias
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, backend_path, show_json, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
+from meshlb.cli.queries import ask_members, ask_status
 from meshlb.errors import too_old
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import MovedView, RemainderView
+from meshlb.records import dataclass
 
 BackendKey: TypeAlias = tuple[str, str]
 """The pool and the name of a backend."""
@@ -44,29 +49,37 @@ PROBE_TIMEOUT_S: Final = 130.0
 """A probe may take a minute, and the node waits twice as long for those of the others."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbedRemainder(RemainderView):
+    """An item of `backends` in the output of `--json`."""
+
+    probes: Mapping[str, str] = field(default_factory=dict)
+    """Each node's fault in the probe that this command has requested; empty if it has passed."""
+
+
 def wait_for_empty(
-    look: Callable[[], Sequence[Any]],
+    look: Callable[[], Sequence[RemainderView]],
     timeout_s: float | None,
     *,
     close_tunnels: Callable[[], None] = lambda: None,
     progress: Callable[[], None] = lambda: None,
     pause_s_max: float = POLL_S_MAX,
-) -> Sequence[Any]:
+) -> Sequence[RemainderView]:
     """Look at remainders until all are empty twice in a row or time is up; return the last look."""
     deadline, was_empty = _deadline(timeout_s), False
     while True:
         lefts = look()
-        is_empty = all(left["empty"] for left in lefts)
+        is_empty = all(left.empty for left in lefts)
         if was_empty if is_empty else time.monotonic() >= deadline:
             return lefts
         if was_empty := is_empty:
             time.sleep(CONFIRM_S)
             continue
         progress()
-        if any(left["tunnels"] for left in lefts):
+        if any(left.tunnels for left in lefts):
             close_tunnels()
         is_busy = any(any(_counts(left)) for left in lefts)
-        pause_s = POLL_S if is_busy else max(POLL_S, *(left["returning_s"] for left in lefts))
+        pause_s = POLL_S if is_busy else max(POLL_S, *(left.returning_s for left in lefts))
         time.sleep(max(0.0, min(pause_s, pause_s_max, deadline - time.monotonic())))
 
 
@@ -106,16 +119,16 @@ class BackendWait:
         self._held_back: dict[BackendKey, str] = {}
         """The backends that are not in service yet, with the order that each had at first."""
         self._printed: tuple[object, float] = None, -math.inf
-        self._describe = what_is_left
+        self._describe: Callable[[ProbedRemainder], str] = what_is_left
         self._left = [self._remainder(place, client.send) for place in places]
-        if older := self._left[0]["older"]:
+        if older := self._left[0].older:
             raise NodeRefusedError(str(too_old(older, "--wait")))
         if ignored:
             _check_members(client, ignored)
 
     def in_service(self) -> list[BackendKey]:
         """Return the backends that were neither draining nor in maintenance at the last look."""
-        return [_place(left) for left in self._left if left["order"] == "up"]
+        return [_place(left) for left in self._left if left.order == "up"]
 
     def until_empty(self, *, timeout_s: float | None, move_s: float | None, finish_s: float) -> int:
         """Wait until nothing is left of the drained backends, and return the exit code."""
@@ -132,7 +145,7 @@ class BackendWait:
             raise
         if is_empty:
             return self._end("done")
-        is_unknown = any(left["missing"] for left in self._left)
+        is_unknown = any(left.missing for left in self._left)
         code = self._end("unknown" if is_unknown else "timeout")
         reason = "not every node has answered" if is_unknown else "something is left"
         print_error(f"timed out, and {reason}; {self._how_to_go_on()}")
@@ -144,7 +157,7 @@ class BackendWait:
         Waits until all nodes find the backends up, also by new probes.
         """
         self._describe = _where_it_is_up
-        self._held_back = {_place(left): left["order"] for left in self._left}
+        self._held_back = {_place(left): left.order for left in self._left}
         try:
             if self._come_up(timeout_s):
                 return self._end("done")
@@ -152,11 +165,11 @@ class BackendWait:
             self._end("interrupted")
             print_error(f"stopped waiting; {self._what_follows()}")
             raise
-        is_unknown = any(left["missing"] for left in self._left)
+        is_unknown = any(left.missing for left in self._left)
         code = self._end("unknown" if is_unknown else "timeout")
         print_error(f"timed out; {self._what_follows()}, see `meshlb pools`")
         for left in self._left:
-            if left["order"] == "up" and any(left.get("probes", {}).values()):
+            if left.order == "up" and any(left.probes.values()):
                 name = "/".join(_place(left))
                 print_error(f"{name} gets clients until it is down; run `meshlb drain {name}`")
         return code
@@ -167,7 +180,7 @@ class BackendWait:
         lefts = wait_for_empty(
             self._look_at_drained, timeout_s, close_tunnels=close, progress=self._print_progress
         )
-        return all(left["empty"] for left in lefts)
+        return all(left.empty for left in lefts)
 
     def _come_up(self, timeout_s: float | None) -> bool:
         """Look until all are up, at least once; return False on time-out."""
@@ -184,34 +197,34 @@ class BackendWait:
         self._look()
         if faults:
             for left in self._left:
-                left["probes"] = faults.get(_place(left), {})
+                self._amend(left, probes=faults.get(_place(left), {}))
             return False
-        states = {node["state"] for left in self._left for node in left["nodes"]}
-        if states != {"up"} or any(left["missing"] for left in self._left):
+        states = {node.state for left in self._left for node in left.nodes}
+        if states != {"up"} or any(left.missing for left in self._left):
             return False
         # A state may still rest on probes of the release that has just been replaced.
-        passed = [self._passes_probes(left) for left in self._left]
+        passed = [self._probe(left)[0] for left in self._left]
         return all(passed)
 
-    def _admit(self) -> dict[BackendKey, Any]:
+    def _admit(self) -> dict[BackendKey, Mapping[str, str]]:
         """Put backends into service, and return the probes of those that have to stay out."""
         faults = {}
         for left in self._left:
             if (place := _place(left)) not in self._held_back:
                 continue
-            if left["order"] not in ("up", self._held_back[place]):
-                raise NodeRefusedError(f"another command has set {place[1]} to {left['order']}")
+            if left.order not in ("up", self._held_back[place]):
+                raise NodeRefusedError(f"another command has set {place[1]} to {left.order}")
             # Only a fault holds a backend back; a node that is silent, dead or older does not.
-            is_out = left["order"] != "up"
-            if is_out and not self._passes_probes(left) and any(left["probes"].values()):
-                faults[place] = left["probes"]
+            has_passed, probes = (True, {}) if left.order == "up" else self._probe(left)
+            if not has_passed and any(probes.values()):
+                faults[place] = probes
             else:
                 self._send("PUT", state_path(*place), body={"state": "up"})
                 del self._held_back[place]
         return faults
 
-    def _passes_probes(self, left: Any) -> bool:
-        """Have all nodes probe a backend now, and add the results to `left`."""
+    def _probe(self, left: ProbedRemainder) -> tuple[bool, Mapping[str, str]]:
+        """Have all nodes probe a backend now; return whether it has passed, and the faults."""
         path = f"{backend_path(*_place(left))}/probe"
         try:
             found = self._send("POST", path, ignore=self._ignored, timeout_s=PROBE_TIMEOUT_S)
@@ -221,21 +234,26 @@ class BackendWait:
             found = {"passed": True, "nodes": {}, "missing": {}, "older": ["this node"]}
         for name in found["older"]:
             self._client.warn(f"{name} is too old to probe on request; its state may be outdated")
-        left["probes"], left["missing"] = found["nodes"], found["missing"]
-        return bool(found["passed"])
+        self._amend(left, probes=found["nodes"], missing=found["missing"])
+        return found["passed"], found["nodes"]
+
+    def _amend(self, left: ProbedRemainder, **changes: Mapping[str, str]) -> None:
+        """Change the last look at a backend, both for people and for `--json`."""
+        self._left[self._left.index(left)] = decode(ProbedRemainder, {**left.json, **changes})
 
     def _look(self) -> None:
         self._left = [self._remainder(place, self._send) for place in self._places]
 
-    def _look_at_drained(self) -> Sequence[Any]:
+    def _look_at_drained(self) -> Sequence[RemainderView]:
         self._look()
         if back := self.in_service():
             names = ", ".join(name for _, name in back)
             raise NodeRefusedError(f"another command has put {names} back into service")
         return self._left
 
-    def _remainder(self, place: BackendKey, send: Callable[..., Any]) -> Any:
-        return send("GET", f"{backend_path(*place)}/remainder", ignore=self._ignored)
+    def _remainder(self, place: BackendKey, send: Callable[..., Any]) -> ProbedRemainder:
+        path = f"{backend_path(*place)}/remainder"
+        return decode(ProbedRemainder, send("GET", path, ignore=self._ignored))
 
     def _send(self, method: str, path: str, **more: Any) -> Any:
         """Send a request, and again while the node does not answer or is starting."""
@@ -255,7 +273,7 @@ class BackendWait:
         self._say(
             f"timed out; moving the remaining sessions within {plain_text.duration(spread_s)}"
         )
-        for start, end in paced_shares(max(left["pins"] for left in self._left), spread_s):
+        for start, end in paced_shares(max(left.pins for left in self._left), spread_s):
             self._move_part(start, end)
             self._look_at_drained()
             self._print_progress()
@@ -267,7 +285,8 @@ class BackendWait:
     def _move_part(self, start: float, end: float) -> None:
         for place in self._places:
             path, body = f"{backend_path(*place)}/move", {"from": start, "to": end}
-            self._moved += self._send("POST", path, body=body, timeout_s=STEP_S_MAX)["moved"]
+            answer = self._send("POST", path, body=body, timeout_s=STEP_S_MAX)
+            self._moved += decode(MovedView, answer).moved
 
     # Output
 
@@ -276,18 +295,19 @@ class BackendWait:
             plain_text.line(text)
 
     def _print_progress(self) -> None:
-        lines = [self._describe({**left, "returning_s": 0}) for left in self._left]
+        lines = [self._describe(replace(left, returning_s=0)) for left in self._left]
         printed, printed_at = self._printed
         if time.monotonic() >= printed_at + (REPEAT_EVERY_S if lines == printed else PRINT_EVERY_S):
             self._printed = lines, time.monotonic()
             for left in self._left:
-                if not left["empty"]:
+                if not left.empty:
                     self._say(self._describe(left))
 
     def _end(self, outcome: str) -> int:
         """Print the last state, and return the exit code."""
         if self._as_json:
-            show_json({"outcome": outcome, "moved": self._moved, "backends": self._left})
+            backends = [left.json for left in self._left]
+            show_json({"outcome": outcome, "moved": self._moved, "backends": backends})
         for left in self._left:
             self._say(self._describe(left))
         if self._moved:
@@ -300,11 +320,11 @@ class BackendWait:
         return "a backend gets sessions as soon as it is up"
 
     def _how_to_go_on(self) -> str:
-        drained = [left for left in self._left if left["order"] != "up"]
+        drained = [left for left in self._left if left.order != "up"]
         if not drained:
             return "no backend is draining"
         states = ", ".join(
-            f"{left['backend']} stays {'in ' * (left['order'] == 'maintenance')}{left['order']}"
+            f"{left.backend} stays {'in ' * (left.order == 'maintenance')}{left.order}"
             for left in drained
         )
         names = " ".join("/".join(_place(left)) for left in drained)
@@ -313,53 +333,53 @@ class BackendWait:
 
 def _check_members(client: AdminClient, names: Sequence[str]) -> None:
     """Raise `CommandUsageError` unless the node knows all these names."""
-    known = {each["name"] for each in client.ask("/v1/members")["members"]}
-    known.update(client.ask("/v1/status")["voters"])
+    known = {each.name for each in ask_members(client)}
+    known.update(ask_status(client).voters)
     if unknown := [name for name in names if name not in known]:
         there = ", ".join(sorted(known))
         raise CommandUsageError(f"--ignore: there is no node {unknown[0]!r}; there are: {there}")
 
 
-def _place(left: Any) -> BackendKey:
-    return left["pool"], left["backend"]
+def _place(left: RemainderView) -> BackendKey:
+    return left.pool, left.backend
 
 
-def _counts(left: Any) -> tuple[int, int, int, int]:
+def _counts(left: RemainderView) -> tuple[int, int, int, int]:
     """Return the requests in flight and in queues, the tunnels, and the pins that lead there."""
-    pins = 0 if left["order"] == "maintenance" else left["pins"]
-    return left["in_flight"], left["waiting"], left["tunnels"], pins
+    pins = 0 if left.order == "maintenance" else left.pins
+    return left.in_flight, left.waiting, left.tunnels, pins
 
 
 def _count(number: int, thing: str) -> str:
     return f"{number:,} {thing}{'' if number == 1 else 's'}"
 
 
-def what_is_left(left: Any) -> str:
+def what_is_left(left: RemainderView) -> str:
     """Return the remainder of a backend as one line."""
-    name, nodes = f"{left['backend']} of pool {left['pool']}", left["nodes"]
-    if left["empty"]:
-        return f"{name}: nothing is left at {', '.join(node['name'] for node in nodes)}"
+    name, nodes = f"{left.backend} of pool {left.pool}", left.nodes
+    if left.empty:
+        return f"{name}: nothing is left at {', '.join(node.name for node in nodes)}"
     things = ("running request", "queued request", "tunnel", "pin")
     counts = [_count(n, thing) for n, thing in zip(_counts(left), things, strict=True) if n]
     parts = [", ".join(counts)] if counts else []
-    if left["returning_s"]:
+    if left.returning_s:
         parts.append(
-            f"clients may come back for {plain_text.duration(math.ceil(left['returning_s']))}"
+            f"clients may come back for {plain_text.duration(math.ceil(left.returning_s))}"
         )
-    if late := [node["name"] for node in nodes if not node["drained"]]:
+    if late := [node.name for node in nodes if not node.drained]:
         parts.append(f"not draining at {', '.join(late)}")
     return f"{name}: {'; '.join([*parts, *_unknown(left)]) or 'no request, tunnel or pin'}"
 
 
-def _where_it_is_up(left: Any) -> str:
+def _where_it_is_up(left: ProbedRemainder) -> str:
     by_state: dict[str, list[str]] = {}
-    for node in left["nodes"]:
-        fault = left.get("probes", {}).get(node["name"])
-        state = f"fails its health check ({fault})" if fault else node["state"]
-        by_state.setdefault(state or "not configured", []).append(node["name"])
+    for node in left.nodes:
+        fault = left.probes.get(node.name)
+        state = f"fails its health check ({fault})" if fault else node.state
+        by_state.setdefault(state or "not configured", []).append(node.name)
     parts = [f"{state} at {', '.join(names)}" for state, names in by_state.items()]
-    return f"{left['backend']} of pool {left['pool']}: {'; '.join([*parts, *_unknown(left)])}"
+    return f"{left.backend} of pool {left.pool}: {'; '.join([*parts, *_unknown(left)])}"
 
 
-def _unknown(left: Any) -> list[str]:
-    return [f"unknown at {node}, as {why}" for node, why in left["missing"].items()]
+def _unknown(left: RemainderView) -> list[str]:
+    return [f"unknown at {node}, as {why}" for node, why in left.missing.items()]

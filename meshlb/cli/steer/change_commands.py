@@ -1,6 +1,7 @@
 """The commands that change something: pins, members, or the node itself.
 
 Owns their options and their output. Must not know how requests reach the node (see `client`).
+Modules that load the views are imported late, so that `meshlb reload` starts without them.
 """
 
 import sys
@@ -18,12 +19,9 @@ from meshlb.cli.exit_codes import (
     print_error,
     repeatable,
 )
-from meshlb.cli.identifiers import the_member, the_pool_of_key
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.setup.new_node import disable_service, is_service
 from meshlb.cli.setup.node_files import CONFIG, letting_node_read, local_folder, refresh_schema
-from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_earlier
-from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 
 RELOAD_S_MAX = 90.0
 """New backends are probed first, and a probe may take a minute."""
@@ -38,6 +36,8 @@ def unpin(client: AdminClient, as_json: bool, pool: str | None, key: str) -> Non
 
     `-` reads KEY from standard input.
     """
+    from meshlb.cli.identifiers import the_pool_of_key
+
     answer = client.send("DELETE", "/v1/pins", pool=the_pool_of_key(client, pool, key), key=key)
     show_json(answer) if as_json else plain_text.line(_done(answer, "unpinned"))
 
@@ -57,6 +57,8 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
     If the majority is lost, MEMBER may be left out to forget all unreachable voters. That may lose
     data that only they have, so the command asks for confirmation.
     """
+    from meshlb.cli.identifiers import the_member
+
     gone = _lost_majority(client)
     member = member and the_member(client, member)
     if member is None and not gone:
@@ -78,12 +80,13 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
 
 def _lost_majority(client: AdminClient) -> list[str]:
     """Return the unreachable voters if the node has lost the majority."""
-    status = client.ask("/v1/status")
-    if status.get("quorate", True) or not status.get("voters"):
+    from meshlb.cli.queries import ask_members, ask_status
+
+    status = ask_status(client)
+    if status.quorate or not status.voters:
         return []
-    members = client.ask("/v1/members")["members"]
-    here = {each["name"] for each in members if each["state"] == "alive"}
-    return [name for name in status["voters"] if name not in here]
+    here = {each.name for each in ask_members(client) if each.state == "alive"}
+    return [name for name in status.voters if name not in here]
 
 
 def _confirm_forgetting(names: list[str], gone: list[str]) -> None:
@@ -156,6 +159,9 @@ def upgrade(
     the first member that does not come back, and continues there when you run it again. It exits
     with 4 if it had to leave out members of a release up to 0.4.1.
     """
+    from meshlb.cli.steer.own_upgrade import upgrade_node, wait_for_earlier
+    from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
+
     if wait and (is_for_all or check_for):
         raise CommandUsageError("--wait is for a single node; leave it out")
     if check_for == "":
@@ -241,8 +247,10 @@ REJOIN_HINT: Final = (
 
 def _cost_of_leaving(client: AdminClient) -> str:
     """Return the node's warning against leaving; empty if it has none or cannot be asked."""
+    from meshlb.cli.queries import ask_status
+
     try:
-        return str(client.ask("/v1/status").get("cost_of_leaving", ""))
+        return ask_status(client).cost_of_leaving
     except NodeRefusedError:
         return ""
 

@@ -12,6 +12,8 @@ from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import NodeRefusedError, repeatable
 from meshlb.cli.options import admin_options
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import RotationView
 
 ROTATE_S_MAX: Final = 100.0
 """The node waits for all members twice: they try the step out, and then they apply it."""
@@ -66,24 +68,25 @@ COMMANDS: Final = (token, redis_password, ca)
 def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json: bool) -> None:
     body = {"credential": label, "finish": finish}
     answer = client.send("POST", "/v1/rotations", body=body, timeout_s=ROTATE_S_MAX)
+    step = decode(RotationView, answer)
     state = f"uses only the new {noun}" if finish else f"has the old and the new {noun}"
     lines = [
-        *(f"{name} {state}" for name in answer["applied_by"]),
-        *(f"{name} does not share this {noun}, and is unchanged" for name in answer["own"]),
-        *(f"{name} is away and will catch up when it returns" for name in answer["away"]),
+        *(f"{name} {state}" for name in step.applied_by),
+        *(f"{name} does not share this {noun}, and is unchanged" for name in step.own),
+        *(f"{name} is away and will catch up when it returns" for name in step.away),
     ]
-    if answer["is_repeated"]:
+    if step.is_repeated:
         lines.insert(0, f"This rotation was {'finished' if finish else 'begun'} before.")
-    if not (finish or answer["failed"]):
+    if not (finish or step.failed):
         command = f"meshlb keys rotate {label} --finish"
-        lines.append(f"Give {answer['file']} to your clients, then run `{command}`.")
-    elif not answer["failed"] and label == "ca":
-        lines.append(f"Give {answer['file']} to your clients again, so that they drop the old CA.")
+        lines.append(f"Give {step.file} to your clients, then run `{command}`.")
+    elif not step.failed and label == "ca":
+        lines.append(f"Give {step.file} to your clients again, so that they drop the old CA.")
     if as_json:
         show_json(answer)
     else:
         for line in lines:
             plain_text.line(line)
-    if answer["failed"]:
-        faults = "".join(f"\nmeshlb: {name}: {why}" for name, why in answer["failed"].items())
+    if step.failed:
+        faults = "".join(f"\nmeshlb: {name}: {why}" for name, why in step.failed.items())
         raise NodeRefusedError(f"not in force on all nodes yet; run this again{faults}")

@@ -22,6 +22,8 @@ from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options, secret_argument
 from meshlb.cli.setup.node_files import CONFIG, HOME
 from meshlb.cli.steer import credential_rotation
+from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.monitoring.views import KeyStep, KeyView
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
 
@@ -51,7 +53,7 @@ def keys() -> None:
 def list_keys(client: AdminClient, as_json: bool) -> None:
     """List the ids of the secrets, and how each member uses them."""
     answer = client.ask("/v1/keys")
-    show_json(answer) if as_json else show.keys(answer["keys"])
+    show_json(answer) if as_json else show.keys(decode_each(KeyView, answer["keys"]))
 
 
 @keys.command()
@@ -195,17 +197,18 @@ def _report(
     away: str = "is away and will catch up when it returns",
 ) -> None:
     """Print the members that have acknowledged; exit code 1 if a live member has not."""
+    step = decode(KeyStep, answer)
     if as_json:
         show_json(answer)
     else:
-        for name in answer["acknowledged"]:
-            plain_text.line(f"{name} {verb} {answer['id']}")
-        for name in answer["away"]:
+        for name in step.acknowledged:
+            plain_text.line(f"{name} {verb} {step.id}")
+        for name in step.away:
             plain_text.line(f"{name} {away}")
-    if answer["waiting_for"]:
-        names = ", ".join(answer["waiting_for"])
+    if step.waiting_for:
+        names = ", ".join(step.waiting_for)
         raise NodeRefusedError(
-            f"key {answer['id']}: not acknowledged yet by {names}; check with `meshlb keys list`"
+            f"key {step.id}: not acknowledged yet by {names}; check with `meshlb keys list`"
         )
 
 

@@ -5,6 +5,7 @@ Owns their options and their output. Must not know how requests reach the node (
 
 import math
 import re
+from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -12,7 +13,6 @@ import click
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
-from meshlb.cli.inspect import show
 from meshlb.cli.options import admin_options
 from meshlb.config.values.kinds import parse_duration
 
@@ -67,7 +67,7 @@ def unmute(client: AdminClient, as_json: bool, finding: str) -> None:
     )
 
 
-def _described(mute: show.Fields) -> str:
+def _described(mute: Mapping[str, Any]) -> str:
     return f"{mute['target']} is muted until {plain_text.moment(mute['until'])}"
 
 

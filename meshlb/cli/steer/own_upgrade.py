@@ -5,6 +5,9 @@ from typing import Any
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.queries import ask_status
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import NextProcess
 
 UPGRADE_S_MAX = 200.0
 """How long the new process may take to start, and again to be ready."""
@@ -20,18 +23,19 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         NodeRefusedError: the upgrade has failed, or the new process does not answer.
     """
     try:
-        failed_before = client.ask("/v1/status")["upgrade"]["failed_at"]
+        failed_before = ask_status(client).upgrade.failed_at
     except NodeRefusedError as refusal:
         if refusal.code != "upgrade_needed":  # See `meshlb.admin.earlier_witness`.
             raise
         failed_before = None
     answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
-    pid, admin = answer["pid"], answer.get("admin")
+    process = decode(NextProcess, answer)
+    pid, admin = process.pid, process.admin
     deadline = time.monotonic() + UPGRADE_S_MAX
     while time.monotonic() < deadline:
         time.sleep(UPGRADE_POLL_S)
         # The new configuration may move the admin API; after a failed upgrade it has not moved.
-        for known in (client, admin and client.moved_to(admin)):
+        for known in (client, client.moved_to(admin) if admin else None):
             if not known:
                 continue
             version = _version_of(known, pid, failed_before, has_worked=known is client)
@@ -52,14 +56,14 @@ def wait_for_earlier(client: AdminClient) -> None:
     heard_at = time.monotonic()
     while True:
         try:
-            upgrade = client.ask("/v1/status")["upgrade"]
+            upgrade = ask_status(client).upgrade
         except NodeRefusedError as refusal:
             # The admin API is briefly unavailable during a further upgrade.
             if refusal.code == "unauthorized" or time.monotonic() > heard_at + UPGRADE_S_MAX:
                 raise
         else:
             heard_at = time.monotonic()
-            if not (upgrade.get("taking_over") or upgrade.get("earlier")):
+            if not (upgrade.taking_over or upgrade.earlier):
                 return
         time.sleep(EARLIER_POLL_S)
 
@@ -76,7 +80,7 @@ def _version_of(
         NodeRefusedError: the upgrade failed, and the old process keeps running.
     """
     try:
-        status = client.ask("/v1/status")
+        status = ask_status(client)
     except NodeRefusedError as refusal:
         if refusal.code == "tls_required" or (refusal.code == "tls_failed" and has_worked):
             return ", whose admin API has other TLS settings; check it with `meshlb status`"
@@ -84,13 +88,13 @@ def _version_of(
             return None  # The admin API is briefly unavailable during the handover.
         # The old process accepted the token, so this is the new one, with a new configuration.
         return ", whose admin API has another token" if _is_ready(client) else None
-    if status["pid"] == pid and status["ready"]:
-        for sentence in status.get("unserved_pools", {}).values():  # It has read the file again.
+    if status.pid == pid and status.ready:
+        for sentence in status.unserved_pools.values():  # It has read the file again.
             client.warn(sentence)
-        return f", meshlb {status['version']}"
-    failed = status["upgrade"]
-    if failed["failed_at"] not in (None, failed_before):
-        raise NodeRefusedError(f"not upgraded, and nothing was lost: {failed['reason']}")
+        return f", meshlb {status.version}"
+    failed = status.upgrade
+    if failed.failed_at not in (None, failed_before):
+        raise NodeRefusedError(f"not upgraded, and nothing was lost: {failed.reason}")
     return None
 
 

@@ -7,7 +7,7 @@ import base64
 import getpass
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -24,10 +24,13 @@ from meshlb.cli.exit_codes import (
     repeatable,
 )
 from meshlb.cli.options import admin_options
+from meshlb.cli.queries import ask_members, ask_status
 from meshlb.cli.setup.node_files import letting_node_read
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import PushPreviewView, PushView
 
 PUSH_S_MAX: Final = 130.0
 """Every node probes new backends first, and a probe may take a minute."""
@@ -116,7 +119,7 @@ def push(
         _require_preview(client)
     with letting_node_read(client, Path(file) if file != "-" and Path(file).is_file() else None):
         if dry_run:
-            _show_preview(send("POST", PREVIEW), as_json=as_json)
+            _show_preview(decode(PushPreviewView, send("POST", PREVIEW)), as_json=as_json)
         else:
             _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
 
@@ -133,24 +136,24 @@ def _apply(
     """Push by `send`; with `upgrade`, only if the upgrades that it needs can follow."""
     rolling, due = RollingUpgrade(client, as_json=as_json), set[str]()
     if upgrade:
-        preview = send("POST", PREVIEW)
-        refuse_if_any("not pushed, and nothing was changed", preview["faults"])
-        if due := {name for name, each in preview["nodes"].items() if each["needs"] == "upgrade"}:
+        preview = decode(PushPreviewView, send("POST", PREVIEW))
+        refuse_if_any("not pushed, and nothing was changed", preview.faults)
+        if due := {name for name, each in preview.nodes.items() if each.needs == "upgrade"}:
             rolling.check_ready(due)
-    answer = send("PUT", "/v1/configuration", for_upgrade=str(upgrade or for_upgrade).lower())
-    due |= {*answer["to_upgrade"]} if upgrade else set()
+    sent = send("PUT", "/v1/configuration", for_upgrade=str(upgrade or for_upgrade).lower())
+    answer = decode(PushView, sent)
+    due |= {*answer.to_upgrade} if upgrade else set()
     _report(answer, as_json=as_json, upgrades=upgrade)
-    if due & {*answer["waiting_for"]}:
+    if due & {*answer.waiting_for}:
         raise IncompleteChangeError("no node was upgraded yet; run this command again in a moment")
-    if late := answer["waiting_for"]:  # A member that answers has failed to save or apply it.
+    if late := answer.waiting_for:  # A member that answers has failed to save or apply it.
         client.is_change_incomplete |= any(
-            each["name"] in late and each["state"] == "alive"
-            for each in client.ask("/v1/members")["members"]
+            each.name in late and each.state == "alive" for each in ask_members(client)
         )
     if due:
         rolling.run(due)
     if as_json:
-        show_json(answer | rolling.result if upgrade else answer)
+        show_json(sent | rolling.result if upgrade else sent)
     if due:
         rolling.finish()
 
@@ -171,38 +174,38 @@ def _body_of(client: AdminClient, file: str, *, is_alone: bool) -> object:
 
 
 def _require_preview(client: AdminClient) -> None:
-    if "upgrades" not in (own := own_member(client)).get("features", ()):
+    if "upgrades" not in (own := own_member(client)).features:
         raise NodeRefusedError(
-            f"{own['name']} runs meshlb {own.get('version')}, which has neither --dry-run nor"
+            f"{own.name} runs meshlb {own.version}, which has neither --dry-run nor"
             " --upgrade, so nothing was pushed. Upgrade it first; or use `meshlb check`, `meshlb"
             " push --for-upgrade`, and then `meshlb upgrade` on each node"
         )
 
 
-def _show_preview(preview: Mapping[str, Any], *, as_json: bool) -> None:
+def _show_preview(preview: PushPreviewView, *, as_json: bool) -> None:
     """Print what a push would change; raise `NodeRefusedError` if it would be refused."""
-    nodes = preview["nodes"]
+    nodes = preview.nodes
     if as_json:
-        show_json(preview)
+        show_json(preview.json)
     else:
-        for change, names in by_line({name: nodes[name]["changes"] for name in nodes}).items():
+        for change, names in by_line({name: nodes[name].changes for name in nodes}).items():
             echo(change if len(names) == len(nodes) else f"{change} (at {', '.join(names)})")
-        for need, names in by_line({name: [nodes[name]["needs"]] for name in nodes}).items():
+        for need, names in by_line({name: [nodes[name].needs] for name in nodes}).items():
             echo(f"{', '.join(names)}: {NEEDS.get(need, need)}")
-        if preview["away"]:
-            echo(f"{', '.join(preview['away'])}: away, so not checked")
+        if preview.away:
+            echo(f"{', '.join(preview.away)}: away, so not checked")
     _name_witnesses(preview)
-    refuse_if_any("the push would be refused; nothing was changed", preview["faults"])
+    refuse_if_any("the push would be refused; nothing was changed", preview.faults)
     echo("dry run: every live node accepts the file; nothing was changed", err=as_json)
 
 
-def _report(answer: Mapping[str, Any], *, as_json: bool, upgrades: bool) -> None:
+def _report(answer: PushView, *, as_json: bool, upgrades: bool) -> None:
     if not as_json:
         plain_text.line(_summary(answer, upgrades=upgrades))
-    if not as_json and (changed := answer.get("changed")):
+    if not as_json and (changed := answer.changed):
         echo(f"changed: {', '.join(changed)}", err=True)
     _name_witnesses(answer)
-    if others := answer.get("other_admin_token"):
+    if others := answer.other_admin_token:
         echo(
             f"another admin token is still valid at {', '.join(others)}: a push does not carry"
             " `admin.token_file`. `meshlb keys rotate token` at those nodes replaces it",
@@ -210,8 +213,8 @@ def _report(answer: Mapping[str, Any], *, as_json: bool, upgrades: bool) -> None
         )
 
 
-def _name_witnesses(answer: Mapping[str, Any]) -> None:
-    for name, changes in answer.get("for_witnesses", {}).items():
+def _name_witnesses(answer: PushView | PushPreviewView) -> None:
+    for name, changes in answer.for_witnesses.items():
         echo(
             f"meshlb: warning: the witness {name} takes no pushes, and may lose contact. Repeat"
             f" this in its files, and restart it: {'; '.join(changes)}",
@@ -281,29 +284,29 @@ def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
 
 def _refuse_to_leave_out(client: AdminClient, beside: Collection[str]) -> None:
     """Refuse to send files to a node whose version cannot receive them."""
-    if "files" not in (member := own_member(client)).get("features", ()):
+    if "files" not in (member := own_member(client)).features:
         raise NodeRefusedError(
-            f"{member['name']} runs meshlb {member.get('version')}, which cannot receive files"
+            f"{member.name} runs meshlb {member.version}, which cannot receive files"
             f" with a push: upgrade it first, or copy {', '.join(beside)} to each node and push"
             " --without-files"
         )
 
 
-def _summary(answer: Mapping[str, Any], *, upgrades: bool) -> str:
-    told = f"push {answer['number']}: applied by {', '.join(answer['taken_by']) or 'no node'}"
-    if answer["to_upgrade"] and upgrades:
-        saved = ", ".join(sorted({*answer["taken_by"], *answer["to_upgrade"]}))
-        told = f"push {answer['number']}: saved by {saved}"
-    elif answer["to_upgrade"]:
-        told += f"; {', '.join(answer['to_upgrade'])} will apply it after `meshlb upgrade` there"
-    if answer["waiting_for"]:
+def _summary(answer: PushView, *, upgrades: bool) -> str:
+    told = f"push {answer.number}: applied by {', '.join(answer.taken_by) or 'no node'}"
+    if answer.to_upgrade and upgrades:
+        saved = ", ".join(sorted({*answer.taken_by, *answer.to_upgrade}))
+        told = f"push {answer.number}: saved by {saved}"
+    elif answer.to_upgrade:
+        told += f"; {', '.join(answer.to_upgrade)} will apply it after `meshlb upgrade` there"
+    if answer.waiting_for:
         told += (
-            f"; {', '.join(answer['waiting_for'])} did not save and apply it yet, see the log there"
+            f"; {', '.join(answer.waiting_for)} did not save and apply it yet, see the log there"
         )
-    if answer["away"]:
-        told += f"; {', '.join(answer['away'])} will apply it on returning"
-    if answer.get("removed"):
-        told += f"; no longer included: {', '.join(answer['removed'])}"
+    if answer.away:
+        told += f"; {', '.join(answer.away)} will apply it on returning"
+    if answer.removed:
+        told += f"; no longer included: {', '.join(answer.removed)}"
     return told
 
 
@@ -325,7 +328,7 @@ def _printing_progress(client: AdminClient) -> Iterator[None]:
         before = ""
         while not has_ended.wait(POLL_S):
             try:
-                waiting_for = client.ask("/v1/status")["config"].get("waiting_for") or ()
+                waiting_for = ask_status(client).config.waiting_for or ()
             except NodeRefusedError:
                 continue
             told = ", ".join(waiting_for)

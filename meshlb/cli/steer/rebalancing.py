@@ -5,7 +5,7 @@ Owns its options and its output. Must not know how a rebalance goes: a node lead
 
 import math
 import time
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -21,6 +21,9 @@ from meshlb.core.load.rebalancing import (
     ConnectionKind,
     surplus_of,
 )
+from meshlb.model import NodeName
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import RebalanceView
 
 PATH: Final = "/v1/rebalance"
 
@@ -92,15 +95,15 @@ def rebalance(
             if not dry_run:
                 _show(_send(client, "DELETE"), as_json=as_json)
             raise
-    is_as_asked = status or stop or state["state"] in ("planned", "even")
+    is_as_asked = status or stop or state.state in ("planned", "even")
     _show(state, as_json=as_json, has_summary=is_as_asked)
     if not is_as_asked:
         raise NodeRefusedError(_summary(state))
 
 
-def _send(client: AdminClient, method: str, body: dict[str, object] | None = None) -> Any:
+def _send(client: AdminClient, method: str, body: dict[str, object] | None = None) -> RebalanceView:
     try:
-        return client.send(method, PATH, body=body, timeout_s=ANSWER_S_MAX)
+        answer = client.send(method, PATH, body=body, timeout_s=ANSWER_S_MAX)
     except NodeRefusedError as refusal:
         if refusal.code == "bad_request" and body and "kind" in body:
             message = "this node's release can rebalance only WebSockets; ask a newer node"
@@ -108,38 +111,40 @@ def _send(client: AdminClient, method: str, body: dict[str, object] | None = Non
         if refusal.code != "not_found":
             raise
         raise NodeRefusedError("this node's release cannot rebalance; ask a newer node") from None
+    # All fields have defaults, so only this look-up refuses the answer of another program.
+    return decode(RebalanceView, {**answer, "state": answer["state"]})
 
 
-def _follow(client: AdminClient, state: Any, *, is_quiet: bool) -> Any:
+def _follow(client: AdminClient, state: RebalanceView, *, is_quiet: bool) -> RebalanceView:
     """Print the progress of a rebalance until it has ended, and return its last state."""
     printed, printed_at = "", -math.inf
-    while state["state"] == "running":
-        counts = ", ".join(f"{node['name']} {node['websockets']:,}" for node in state["nodes"])
+    while state.state == "running":
+        counts = ", ".join(f"{node.name} {node.websockets:,}" for node in state.nodes)
         text = f"{_closed(state)}: {counts}"
         if not is_quiet and text != printed and time.monotonic() >= printed_at + PRINT_EVERY_S:
             plain_text.line(text)
             printed, printed_at = text, time.monotonic()
         time.sleep(STEP_S)
         state = _send(client, "GET")
-    if state["state"] == "none":
+    if state.state == "none":
         raise NodeRefusedError("the rebalance has ended, as its node was restarted or upgraded")
     return state
 
 
-def _show(state: Any, *, as_json: bool, has_summary: bool = True) -> None:
+def _show(state: RebalanceView, *, as_json: bool, has_summary: bool = True) -> None:
     if as_json:
-        show_json(state)
+        show_json(state.json)
         return
-    if state["nodes"]:
+    if state.nodes:
         table = console.TextTable("node", "#before", f"#{_noun(state)}", "#surplus")
-        for node in state["nodes"]:
-            numbers = (f"{node[name]:,}" for name in ("before", "websockets", "surplus"))
-            table.add_row(node["name"], *numbers)
+        for node in state.nodes:
+            numbers = (f"{each:,}" for each in (node.before, node.websockets, node.surplus))
+            table.add_row(node.name, *numbers)
         console.show(table)
-    for name, reason in state["left_out"].items():
+    for name, reason in state.left_out.items():
         plain_text.line(f"{name} does not take part: {reason}")
-    for kind, counts in state.get("others", {}).items():
-        if surplus_of(counts):
+    for kind, counts in state.others.items():
+        if surplus_of({NodeName(name): count for name, count in counts.items()}):
             numbers_at = ", ".join(f"{name} {count:,}" for name, count in counts.items())
             advice = f"`--kind {kind}` spreads them" if kind in KINDS else "no rebalance moves them"
             plain_text.line(f"{NOUNS.get(kind, kind)} are uneven and stay ({numbers_at}); {advice}")
@@ -147,22 +152,22 @@ def _show(state: Any, *, as_json: bool, has_summary: bool = True) -> None:
         plain_text.line(_summary(state))
 
 
-def _noun(state: Any) -> str:
-    return NOUNS.get(state.get("kind", ConnectionKind.WEBSOCKETS), "connections")
+def _noun(state: RebalanceView) -> str:
+    return NOUNS.get(state.kind, "connections")
 
 
-def _closed(state: Any) -> str:
-    more = f" of about {state['expected']:,}" if state["closed"] < state["expected"] else ""
-    return f"closed {state['closed']:,}{more}"
+def _closed(state: RebalanceView) -> str:
+    more = f" of about {state.expected:,}" if state.closed < state.expected else ""
+    return f"closed {state.closed:,}{more}"
 
 
-def _summary(state: Any) -> str:
-    closed, expected, noun = state["closed"], state["expected"], _noun(state)
-    match state["state"]:
+def _summary(state: RebalanceView) -> str:
+    closed, expected, noun = state.closed, state.expected, _noun(state)
+    match state.state:
         case "none":
             return "this node knows of no rebalance"
         case "planned" if expected:
-            least = plain_text.duration(math.ceil(expected / state["rate"]))
+            least = plain_text.duration(math.ceil(expected / state.rate))
             return (
                 f"would close about {expected:,} {noun} in {least} or more, as clients come"
                 " back to any node; nothing was closed"
@@ -172,8 +177,8 @@ def _summary(state: Any) -> str:
         case "even":
             return f"the nodes are {EVEN}, after {closed:,} {noun} were closed"
         case "running":
-            kind = "an automatic" if state["automatic"] else "a"
-            return f"{state['leader']} leads {kind} rebalance, and has {_closed(state)}"
+            kind = "an automatic" if state.automatic else "a"
+            return f"{state.leader} leads {kind} rebalance, and has {_closed(state)}"
         case "stopped":
-            return f"stopped {state['reason']}, after {closed:,} {noun} were closed"
-    return f"not rebalanced: {state['reason']}"
+            return f"stopped {state.reason}, after {closed:,} {noun} were closed"
+    return f"not rebalanced: {state.reason}"

@@ -4,7 +4,6 @@ Owns its arguments and its output. Must not know how requests reach the node (se
 """
 
 from collections.abc import Collection, Sequence
-from typing import Any
 
 import click
 
@@ -14,6 +13,8 @@ from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.inspect import split_wording
 from meshlb.cli.options import admin_options
 from meshlb.model import WEIGHT_MAX
+from meshlb.monitoring.decoded_views import decode_each
+from meshlb.monitoring.views import SplitView
 from meshlb.text.digits import whole_number
 from meshlb.text.terminal import legible
 
@@ -48,20 +49,20 @@ def split(
     if moves_sessions and (reset or not words):
         raise CommandUsageError("--move needs weights, such as `stable=100 canary=0`")
     weights = {} if reset else _weights_in(words)
-    splits = client.ask("/v1/splits")["splits"]
+    splits = decode_each(SplitView, client.ask("/v1/splits")["splits"])
     if reset:
         answer = client.send("DELETE", _path(_to_reset(splits, words)))
     elif weights:
         body = {"weights": weights, "move": moves_sessions}
         answer = client.send("PUT", _path(_to_change(splits, weights)), body=body)
     else:
-        show_json({"splits": splits}) if as_json else _show(splits)
+        show_json({"splits": [each.json for each in splits]}) if as_json else _show(splits)
         return
     if as_json:
         show_json(answer)
         return
-    if answer["splits"]:
-        _show(answer["splits"])
+    if changed := decode_each(SplitView, answer["splits"]):
+        _show(changed)
     but = plain_text.unacknowledged(answer)
     plain_text.line(f"split {answer['split']}: {'reset' if reset else 'changed'}{but}")
 
@@ -84,9 +85,9 @@ def _weights_in(words: Sequence[str]) -> dict[str, int]:
     return weights
 
 
-def _to_change(splits: Sequence[Any], pools: Collection[str]) -> Any:
+def _to_change(splits: Sequence[SplitView], pools: Collection[str]) -> SplitView:
     """Return the split between exactly these pools: a weight means nothing without the others."""
-    in_use = [each for each in splits if each["routes"]]
+    in_use = [each for each in splits if each.routes]
     for each in in_use:
         if _pools_of(each) == set(pools):
             return each
@@ -98,45 +99,45 @@ def _to_change(splits: Sequence[Any], pools: Collection[str]) -> Any:
     )
 
 
-def _to_reset(splits: Sequence[Any], words: Sequence[str]) -> Any:
+def _to_reset(splits: Sequence[SplitView], words: Sequence[str]) -> SplitView:
     """Return the one split that `words` can mean: its name, or some of its pools."""
     if any("=" in word for word in words):
         raise CommandUsageError("--reset takes the names of pools, without weights")
     named = set(words)
-    exact = [each for each in splits if named in (_pools_of(each), {each["name"]})]
+    exact = [each for each in splits if named in (_pools_of(each), {each.name})]
     found = exact or [each for each in splits if named <= _pools_of(each)]
-    found = [each for each in found if each["override"]] or found
-    if len({each["name"] for each in found}) == 1:
+    found = [each for each in found if each.override] or found
+    if len({each.name for each in found}) == 1:
         return found[0]
-    known = ", ".join(dict.fromkeys(each["name"] for each in found or splits)) or "none"
+    known = ", ".join(dict.fromkeys(each.name for each in found or splits)) or "none"
     raise CommandUsageError(f"expected the pools of one split after --reset; the node has: {known}")
 
 
-def _pools_of(split: Any) -> set[str]:
-    return {pool["name"] for pool in split["pools"]}
+def _pools_of(split: SplitView) -> set[str]:
+    return {pool.name for pool in split.pools}
 
 
-def _path(split: Any) -> str:
-    return f"/v1/splits/{in_path(split['name'])}"
+def _path(split: SplitView) -> str:
+    return f"/v1/splits/{in_path(split.name)}"
 
 
-def _show(splits: Sequence[Any]) -> None:
+def _show(splits: Sequence[SplitView]) -> None:
     """Print a table for each split, with a row for each of its pools."""
     for split in splits:
-        if not split["routes"]:
-            plain_text.line(f"split {split['name']}: {split_wording.summary(split)}")
+        if not split.routes:
+            plain_text.line(f"split {split.name}: {split_wording.summary(split)}")
             continue
-        title = legible(f"split {split['name']}, at {_routes(split['routes'])}")
+        title = legible(f"split {split.name}, at {_routes(split.routes)}")
         names = ("pool", "#new sessions here", "#weight", "#in file", "#pins in cluster", "~")
         table = console.TextTable(*names, title=title)
-        for pool in split["pools"]:
-            numbers = (pool["weight"], pool["configured_weight"], pool["pins"])
-            cells = (split_wording.percent(pool["share"]), *(f"{number:,}" for number in numbers))
-            table.add_row(legible(pool["name"]), *cells, split_wording.remark(pool))
+        for pool in split.pools:
+            numbers = (pool.weight, pool.configured_weight, pool.pins)
+            cells = (split_wording.percent(pool.share), *(f"{number:,}" for number in numbers))
+            table.add_row(legible(pool.name), *cells, split_wording.remark(pool))
         console.show(table)
-        if override := split["override"]:
+        if override := split.override:
             plain_text.line(
-                f"set at {override['by']}, {plain_text.moment(override['at'])}; --reset undoes that"
+                f"set at {override.by}, {plain_text.moment(override.at)}; --reset undoes that"
             )
     if not splits:
         plain_text.line("no route of this node has `split`")

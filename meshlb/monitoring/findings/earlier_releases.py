@@ -2,11 +2,13 @@
 
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
 from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of, some
+from meshlb.monitoring.views import BackendView
 
 _UNMET = "No node answers at "
 
@@ -93,13 +95,14 @@ def lacks_include(fault: str) -> bool:
     return ": include: unknown key" in fault
 
 
-def with_facts(backend: Any) -> dict[str, Any]:
+def with_facts(backend: BackendView) -> BackendView:
     """Return a backend with the fields that releases up to 0.4.1 have only in words."""
     in_words = {
-        "in_panic": "serves although its check fails: " in backend.get("reason", ""),
-        "is_idle_backup": "backup" in backend.get("reserve", ""),
+        "in_panic": "serves although its check fails: " in backend.reason,
+        "is_idle_backup": "backup" in backend.reserve,
     }
-    return {**in_words, **backend}
+    lacking: dict[str, Any] = {name: it for name, it in in_words.items() if backend.lacks(name)}
+    return replace(backend, **lacking) if lacking else backend
 
 
 def _is_of_one_address(finding: Finding) -> bool:

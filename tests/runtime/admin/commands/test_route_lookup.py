@@ -1,7 +1,5 @@
 """The route that a URL takes, asked of listeners that serve."""
 
-from dataclasses import asdict
-
 import pytest
 
 from meshlb.admin.commands.route_lookup import routes_for
@@ -47,7 +45,7 @@ async def test_a_route_says_whether_it_runs_compiled_and_which_option_prevents_i
     async with scripted(tmp_path, listener=guarded) as rig:
 
         def said(url: str) -> str:
-            show.routes([asdict(each) for each in routes_for(url, rig.plane.stream_listeners)])
+            show.routes([*routes_for(url, rig.plane.stream_listeners)])
             return " ".join(capsys.readouterr().out.split())
 
         assert ("uses the fast path" if is_compiled() else "has no fast path") in said("http://a/")
@@ -89,7 +87,7 @@ async def test_compiled_agrees_with_the_count_of_requests_that_python_carries(tm
 async def test_each_filter_and_the_action_have_a_line(tmp_path, capsys):
     async with scripted(tmp_path, listener=CARRIED) as rig:
         for url in ("http://a/app", "http://a/fixed"):
-            show.routes([asdict(each) for each in routes_for(url, rig.plane.stream_listeners)])
+            show.routes([*routes_for(url, rig.plane.stream_listeners)])
     said = capsys.readouterr().out
     assert "bodies to 9 bytes\n  compresses responses\n  forwards to the pool app\n  runs " in said
     assert "route /fixed → 200\n  answers with 200\n  runs " in said

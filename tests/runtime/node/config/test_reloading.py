@@ -18,7 +18,6 @@ from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.errors import ConfigError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.mutes import MUTE
 from meshlb.monitoring.rules.left_behind import ROLLOUT
 from meshlb.monitoring.rules.reloads import of_changes
@@ -31,6 +30,7 @@ from meshlb.upstream.discovery.service_discovery import PodDiscovery
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import Standby
 from tests.fakes.certificates import DAY, Authority
+from tests.fakes.evidence import evidence_from
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import until
 from tests.unit.node.config.test_rotations import contents, node_in, replace_all

@@ -4,7 +4,6 @@ import base64
 import hashlib
 import ssl
 from contextlib import suppress
-from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 from urllib.parse import unquote
@@ -221,9 +220,7 @@ cors = { origins = ["https://ui.test"] } },
             assert (answer.status, answer.body) == (403, b"insert your card")
             assert answer["X-Route"] == b"agents"
             assert answer["Access-Control-Allow-Origin"] == b"https://ui.test"
-        show.routes(
-            [asdict(each) for each in routes_for("https://a/agents", rig.plane.stream_listeners)]
-        )
+        show.routes([*routes_for("https://a/agents", rig.plane.stream_listeners)])
         said = " ".join(capsys.readouterr().out.split())
         assert "web, route /agents → 403, unless the client has a certificate" in said
         assert "runs in Python" in said

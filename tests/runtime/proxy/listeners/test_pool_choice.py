@@ -3,7 +3,6 @@
 import ssl
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict
 
 import pytest
 
@@ -111,5 +110,5 @@ async def test_explain_follows_tcp_and_server_names(tmp_path, capsys):
             ("https://x.a.test/path", "", "server name x.a.test → pool canary"),
             (f"udp://{rig.address}", "", "no listener"),
         ):
-            show.routes([*map(asdict, routes_for(url, rig.plane.listeners, client=client))])
+            show.routes([*routes_for(url, rig.plane.listeners, client=client)])
             assert expected in capsys.readouterr().out

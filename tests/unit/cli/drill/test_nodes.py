@@ -20,6 +20,8 @@ from meshlb.cli.drill.nodes import (
 from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import StatusView
 from meshlb.testbed.judgement import Outages, ReportedPin
 from tests.fakes.node import FakeNode
 
@@ -181,13 +183,14 @@ def test_an_invalid_url_is_a_usage_error(text: str) -> None:
 def test_the_listener_url_is_derived_from_the_nodes_status(
     bound: str, admin: str, url: str
 ) -> None:
-    assert listener({"node": "lb-1", "listeners": {"web": bound}}, admin) == httpx.URL(url)
+    status = decode(StatusView, {"node": "lb-1", "listeners": {"web": bound}})
+    assert listener(status, admin) == httpx.URL(url)
 
 
 def test_several_listeners_require_the_url_option() -> None:
     listeners = {"web": "10.0.0.1:80", "api": "10.0.0.1:81"}
     with pytest.raises(click.UsageError, match=r"--url; .* web at 10.0.0.1:80, api at 10.0.0.1:81"):
-        listener({"node": "lb-1", "listeners": listeners}, "lb-1:7900")
+        listener(decode(StatusView, {"node": "lb-1", "listeners": listeners}), "lb-1:7900")
 
 
 def test_the_path_option_applies_only_to_urls_without_a_path() -> None:

@@ -3,6 +3,8 @@
 import pytest
 
 from meshlb.cli.drill.redundancy import lost_redundancy
+from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.monitoring.views import MemberView, PoolView, StatusView
 
 UP = {"name": "s1", "state": "up", "weight": 1, "order": None}
 DOWN = {**UP, "state": "down"}
@@ -23,8 +25,6 @@ DOWN = {**UP, "state": "down"}
 )
 def test_only_a_reserve_that_is_gone_prevents_a_fault(others, nodes, is_lost) -> None:
     members = [{"name": f"n{at}", "state": state} for at, state in enumerate(nodes.split())]
-    status = {"voters": [each["name"] for each in members]}
-    assert (
-        any(lost_redundancy(status, members, [{"name": "app", "backends": [UP, *others]}]))
-        == is_lost
-    )
+    status = decode(StatusView, {"voters": [each["name"] for each in members]})
+    pool = decode(PoolView, {"name": "app", "backends": [UP, *others]})
+    assert any(lost_redundancy(status, decode_each(MemberView, members), [pool])) == is_lost

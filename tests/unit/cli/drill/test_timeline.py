@@ -9,6 +9,8 @@ from meshlb.cli.drill.timeline import (
     TimelineRecorder,
     states_reported,
 )
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import BackendView, MemberView, StatusView
 
 
 def states(
@@ -22,9 +24,9 @@ def states(
     """What a node reports about itself, the member lb-3 and the backend s1."""
     usual = {"pid": 1, "ready": True, "quorate": True, "workers": [], "config": {"loaded_at": "1"}}
     return states_reported(
-        {"node": node, **usual, **status},
-        [{"name": "lb-3", "state": member, "boot_id": boot_id}],
-        {"s1": {"state": backend[0], "reason": backend[1]}} if backend else {},
+        decode(StatusView, {"node": node, **usual, **status}),
+        [decode(MemberView, {"name": "lb-3", "state": member, "boot_id": boot_id})],
+        {"s1": decode(BackendView, {"state": backend[0], "reason": backend[1]})} if backend else {},
     )
 
 

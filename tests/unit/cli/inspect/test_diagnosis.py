@@ -11,6 +11,8 @@ import pytest
 from meshlb import native
 from meshlb.cli.inspect import diagnosis
 from meshlb.config.loader import parse
+from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.monitoring.views import KeyView, MemberView, StatusView
 from meshlb.net.tls import openssl
 from meshlb.wire.seal import key_id_of
 from tests.fakes.certificates import DAY, Authority
@@ -63,8 +65,8 @@ secrets = ["{"A" * 43}="]
         assert [gone in each for each in troubles(found)] == [True]
 
 
-def member(name: str, ahead_s: float | None, state: str = "alive") -> dict[str, object]:
-    return {"name": name, "state": state, "clock_ahead_s": ahead_s}
+def member(name: str, ahead_s: float | None, state: str = "alive") -> MemberView:
+    return decode(MemberView, {"name": name, "state": state, "clock_ahead_s": ahead_s})
 
 
 def clocks(members) -> list[str]:
@@ -92,27 +94,30 @@ def test_a_file_whose_secret_was_rotated_away_is_named(tmp_path):
     text = f'[cluster]\nname = "c"\nbind = "127.0.0.1:1"\nsecrets = ["{"A" * 43}="]\n'
     settings, config = parse(text, directory=tmp_path), tmp_path / "node.toml"
     own = {"id": key_id_of(bytes(32)).hex(), "sealing": True}
-    assert troubles(diagnosis.secrets(settings, config, [own])) == []
+    assert troubles(diagnosis.secrets(settings, config, [decode(KeyView, own)])) == []
     later = [{**own, "sealing": False}, {"id": "00000000", "sealing": True}]
-    (found,) = troubles(diagnosis.secrets(settings, config, later))
+    (found,) = troubles(diagnosis.secrets(settings, config, decode_each(KeyView, later)))
     assert str(config) in found
 
 
 def test_a_missing_compiled_part_is_reported_with_install_instructions(monkeypatch):
     monkeypatch.setitem(sys.modules, "meshlb.proxy._fast_path", None)  # Python finds no module.
-    (finding,) = diagnosis.compiled_part({})
+    (finding,) = diagnosis.compiled_part(decode(StatusView, {}))
     assert "the compiled part is not installed" in finding.text
     assert "apt install gcc python3-dev" in finding.detail
 
 
 @pytest.mark.skipif(not native.is_compiled(), reason="needs the compiled part")
 def test_a_node_that_does_not_use_the_installed_compiled_part_is_reported():
-    assert not troubles(diagnosis.compiled_part({"compiled": True}))
-    (trouble,) = troubles(diagnosis.compiled_part({"compiled": False}))
+    assert not troubles(diagnosis.compiled_part(decode(StatusView, {"version": "0.2.0"})))
+    assert not troubles(diagnosis.compiled_part(decode(StatusView, {"compiled": True})))
+    (trouble,) = troubles(diagnosis.compiled_part(decode(StatusView, {"compiled": False})))
     assert "the node does not use the compiled part" in trouble
 
 
-HIDDEN = {"openssl": {"available": False, "reason": "undefined symbol: SSL_version"}}
+HIDDEN = decode(
+    StatusView, {"openssl": {"available": False, "reason": "undefined symbol: SSL_version"}}
+)
 TO_BACKENDS = "[pool.app]\ntls = { verify = false }\n" + POOL
 
 
@@ -128,11 +133,13 @@ def test_hidden_openssl_of_the_node_is_reported_only_where_tls_is_used():
 def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(monkeypatch):
     monkeypatch.setattr(ssl, "OPENSSL_VERSION_INFO", (1, 1, 1))
     settings = parse(LISTENER + TO_BACKENDS, directory=Path())
-    available = {"openssl": {"available": True, "reason": ""}}
+    available = decode(StatusView, {"openssl": {"available": True, "reason": ""}})
     openssl.why_unavailable.cache_clear()
     try:
         assert not troubles(diagnosis.hidden_openssl(settings, available))
-        (trouble,) = troubles(diagnosis.hidden_openssl(settings, {"version": "0.2.0"}))
+        (trouble,) = troubles(
+            diagnosis.hidden_openssl(settings, decode(StatusView, {"version": "0.2.0"}))
+        )
     finally:
         openssl.why_unavailable.cache_clear()
     assert f"this Python ({sys.executable})" in trouble
@@ -165,7 +172,8 @@ def muted(kind: str, node: str = "a") -> dict[str, object]:
     ],
 )
 def test_faults_without_an_alarm_count_as_in_release_0_4(status, count):
-    assert len(list(diagnosis.reported(diagnosis.NodeAnswers({"node": "a", **status})))) == count
+    answers = diagnosis.NodeAnswers(decode(StatusView, {"node": "a", **status}))
+    assert len(list(diagnosis.reported(answers))) == count
 
 
 @pytest.mark.parametrize(("free", "is_reported"), [(4, True), (6, False)])

@@ -7,7 +7,9 @@ import pytest
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect import health
+from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.views import StatusView
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke
 
@@ -18,12 +20,16 @@ def test_status_says_what_is_wrong_and_since_when(ask: Invoke) -> None:
 
 
 def test_without_findings_all_is_well() -> None:
-    assert health.finding_rows([])["health"].plain == "All is well"
+    assert health.finding_rows([], decode(StatusView, {}))["health"].plain == "All is well"
 
 
 def test_a_finding_cannot_control_the_terminal() -> None:
     found = [Finding("warning", "rejected", "Ingress \x1b[2J", "a path \x1b[2J")]
-    assert "\x1b" not in health.verdict(found).plain + health.finding_rows(found)["rejected"].plain
+    assert (
+        "\x1b"
+        not in health.verdict(found).plain
+        + health.finding_rows(found, decode(StatusView, {}))["rejected"].plain
+    )
 
 
 def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
@@ -33,7 +39,8 @@ def test_the_findings_of_an_older_node_are_worked_out_from_its_answers(
     status = asdict(node.status())
     sent = [each["text"] for each in status.pop("findings")]
     assert len(sent) == 2
-    assert [each.text for each in health.findings(AdminClient(admin, token=None), status)] == sent
+    found = health.findings(AdminClient(admin, token=None), decode(StatusView, status))
+    assert [each.text for each in found] == sent
 
 
 def test_events_are_listed_a_line_each_and_can_be_filtered(ask: Invoke, node: FakeNode) -> None:

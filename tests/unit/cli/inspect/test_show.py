@@ -5,6 +5,8 @@ from rich.console import Console
 
 from meshlb.cli import plain_text
 from meshlb.cli.inspect import show
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import CountedNodesView, PinView, PoolView
 
 
 @pytest.mark.parametrize(
@@ -55,7 +57,7 @@ def test_nothing_is_cut_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
         "epoch": 1,
         "expires_in_s": 60,
     }
-    show.pins([pin])
+    show.pins([decode(PinView, pin)])
     (row,) = [line for line in capsys.readouterr().out.splitlines() if key in line]
     assert "n" * 20 in row
     assert "…" not in row
@@ -67,7 +69,11 @@ def test_a_limited_backend_shows_the_connections_of_all_nodes() -> None:
     for waiting, shown in ((0, "30 of 30"), (1_000, "30 of 30, 1,007 waiting")):
         backend |= {"waiting": waiting, "waiting_elsewhere": 7 if waiting else 0}
         wide = Console(width=200, file=StringIO())
-        wide.print(show.pool_table({"name": "a", "backends": [backend], "max_connections": 30}))
+        wide.print(
+            show.pool_table(
+                decode(PoolView, {"name": "a", "backends": [backend], "max_connections": 30})
+            )
+        )
         assert isinstance(wide.file, StringIO)
         assert f" {shown} " in wide.file.getvalue()
 
@@ -81,7 +87,10 @@ def test_pools_say_whose_figures_they_show(capsys: pytest.CaptureFixture[str]) -
         ({"missing": {"c": "it is dead"}}, "37+ 0+ 5", "+ c is not counted: it is dead"),
         ({"older": ["b"]}, "37 0+ 5", "which connections are tunnels: b"),
     ):
-        show.pools([{"name": "app", "backends": [backend]}], nodes | differences)
+        show.pools(
+            [decode(PoolView, {"name": "app", "backends": [backend]})],
+            decode(CountedNodesView, nodes | differences),
+        )
         printed = " ".join(capsys.readouterr().out.split())
         assert cells in printed
         assert note in printed
@@ -98,6 +107,6 @@ def test_nothing_is_cut_in_a_narrow_terminal() -> None:
         "pins": 34,
         "reason": "app-1.example.internal:9001: connection refused",
     }
-    narrow.print(show.pool_table({"name": "app", "backends": [backend]}))
+    narrow.print(show.pool_table(decode(PoolView, {"name": "app", "backends": [backend]})))
     assert isinstance(narrow.file, StringIO)
     assert "…" not in narrow.file.getvalue()

@@ -4,15 +4,17 @@ from types import SimpleNamespace
 
 from meshlb.cli.rollout.cluster import is_failing
 from meshlb.cli.rollout.rolling import RollingDeployment
+from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 from meshlb.monitoring.findings.earlier_releases import with_facts
+from meshlb.monitoring.views import BackendView
 from meshlb.upstream.health.panic import IN_PANIC
 
 
 def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
     reasons = {"s1": "", "s2": IN_PANIC, "s3": IN_PANIC}
     known = {
-        name: with_facts({"state": "up", "order": None, "reason": why})
+        name: with_facts(decode(BackendView, {"state": "up", "order": None, "reason": why}))
         for name, why in reasons.items()
     }
     steering = SimpleNamespace(
@@ -28,5 +30,5 @@ def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
 
 def test_a_reason_is_read_only_if_the_node_is_too_old_to_report_a_panic():
     backend = {"state": "up", "reason": IN_PANIC}
-    assert is_failing(with_facts(backend))
-    assert not is_failing(with_facts(backend | {"in_panic": False}))
+    assert is_failing(with_facts(decode(BackendView, backend)))
+    assert not is_failing(with_facts(decode(BackendView, backend | {"in_panic": False})))

@@ -8,6 +8,8 @@ import pytest
 from meshlb.cli.rollout.report import BadReleaseError, RolloutStopError
 from meshlb.cli.rollout.watch import HANG_SHOWS_S, Meter, ReleaseWatch
 from meshlb.core.monitoring.comparison import Tally, Thresholds, summed
+from meshlb.monitoring.decoded_views import decode
+from meshlb.monitoring.views import RemainderView
 
 
 def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:
@@ -47,7 +49,9 @@ def test_neither_haste_nor_an_excuse_hides_failures(monkeypatch, new, old, expec
         return {"a": {"s1": seen, "s2": old} if pauses else {}}, ""
 
     cluster = SimpleNamespace(
-        results=results, remainder=lambda *_: {"in_flight": 1}, backends=lambda _: ["s1"]
+        results=results,
+        remainder=lambda *_: decode(RemainderView, {"in_flight": 1}),
+        backends=lambda _: ["s1"],
     )
     narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=20)

@@ -36,7 +36,9 @@ class Api:
     def ask(self, path: str) -> Any:
         status = {**self.members["a"], "ready": True, "upgrade": {"failed_at": None}}
         members = [{**each} for each in self.members.values()]
-        return {"members": members, "upgrades": members, **status}
+        if path in ("/v1/status", "/v1/upgrade"):
+            return status
+        return {"members": members, "upgrades": members}
 
     def send(self, method: str, path: str, **query: object) -> Any:
         if method == "POST":

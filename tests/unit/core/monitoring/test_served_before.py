@@ -8,10 +8,10 @@ import pytest
 
 from meshlb.core.monitoring.outages import OutageDetector, TrafficScope
 from meshlb.core.monitoring.served_before import REMEMBERED_MAX, ServedBefore
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.rules.blame import counts_of
 from meshlb.monitoring.rules.outages import of_outages
 from meshlb.outcomes import ClientSample
+from tests.fakes.evidence import evidence_from
 
 Clients = Callable[[int], list[ClientSample]]
 PAGE = ClientSample(0, 1, 1, 999, 0, 5, 0, 0, 0, "served", "app", "s1", "/")

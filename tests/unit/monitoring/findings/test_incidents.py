@@ -13,7 +13,6 @@ import trio
 from meshlb.config.certificates.dates import SOON, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.earlier_releases import as_muted, former_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, id_of
 from meshlb.monitoring.findings.incidents import Incidents
@@ -23,6 +22,7 @@ from meshlb.monitoring.messages.webhook_messages import start_of
 from meshlb.monitoring.rules import unserved
 from meshlb.monitoring.rules.all_rules import findings_of
 from meshlb.monitoring.rules.evidence import BackendFacts
+from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 from tests.unit.monitoring.findings.test_finding_reports import FULL, STALE_S, Echo, verdict_with
 

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.earlier_releases import of_sentences
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited
 from meshlb.monitoring.rules.all_rules import findings_of
 from meshlb.monitoring.rules.evidence import BackendFacts
 from meshlb.monitoring.rules.members import of_clocks
+from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 
 WELL = asdict(FakeNode().status())

@@ -7,13 +7,13 @@ import pytest
 
 from meshlb.core.fitness.checks import ALL_DUTIES, MEMBER_DUTIES, Check, Diagnosis, Duty
 from meshlb.model import NodeName
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
 from meshlb.monitoring.rules.all_rules import findings_of
 from meshlb.monitoring.rules.evidence import BackendFacts
 from meshlb.monitoring.rules.unserved import NONE_UP
+from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 
 ONE, TWO, THREE = NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]

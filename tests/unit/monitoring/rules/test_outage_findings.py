@@ -8,7 +8,6 @@ import pytest
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.changes import Difference
 from meshlb.core.monitoring.outages import Outage, TrafficScope
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.monitoring.rules.backends import DOWN, with_grace
 from meshlb.monitoring.rules.blame import counts_of, is_failure
@@ -17,6 +16,7 @@ from meshlb.monitoring.rules.outages import CHANGE_BEFORE_S, OUTAGES_MAX, of_out
 from meshlb.monitoring.rules.symptoms import of_clients
 from meshlb.monitoring.rules.unserved import NONE_UP, POOL_FULL, why_node
 from meshlb.monitoring.views import EventView, iso_time
+from tests.fakes.evidence import evidence_from
 
 POOL = TrafficScope(pool="app")
 OUTAGE = Outage(

@@ -22,7 +22,6 @@ from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import NodeName
-from meshlb.monitoring.decoded_views import evidence_from
 from meshlb.monitoring.rules.reloads import of_changes
 from meshlb.node.config.pushed_files import brought, missed, with_present_credentials
 from meshlb.node.config.rotations import (
@@ -37,6 +36,7 @@ from meshlb.node.config.rotations import (
 )
 from meshlb.node.credentials import NodeSecrets
 from meshlb.wire.topics import pack
+from tests.fakes.evidence import evidence_from
 from tests.peers.harness.mesh import new_secret
 from tests.unit.node.test_credentials import SOME
 

@@ -1,0 +1,25 @@
+"""The requests that many commands send to a node, with their answers as views."""
+
+from meshlb.cli.client import AdminClient
+from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.monitoring.views import MemberView, PoolView, RouteView, StatusView
+
+
+def ask_status(client: AdminClient) -> StatusView:
+    """Return the state of the node."""
+    return decode(StatusView, client.ask("/v1/status"))
+
+
+def ask_members(client: AdminClient) -> list[MemberView]:
+    """Return the members as the node sees them."""
+    return decode_each(MemberView, client.ask("/v1/members")["members"])
+
+
+def ask_pools(client: AdminClient) -> list[PoolView]:
+    """Return the node's pools with their backends."""
+    return decode_each(PoolView, client.ask("/v1/pools")["pools"])
+
+
+def ask_routes(client: AdminClient, url: str) -> list[RouteView]:
+    """Return the route that a request for `url` takes at each listener."""
+    return decode_each(RouteView, client.ask("/v1/routes", url=url)["routes"])
