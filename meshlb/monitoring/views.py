@@ -7,7 +7,7 @@ Must not know where a node gets the values from. The docstrings are also for use
 from collections.abc import Mapping
 from dataclasses import field
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from meshlb.model import BackendState
 from meshlb.records import dataclass
@@ -22,7 +22,8 @@ class KeepsJson:
     """A view that remembers the `json` from which a command has decoded it, as for `--json`."""
 
     __slots__ = ("json",)
-    json: Mapping[str, Any]
+    if TYPE_CHECKING:  # It is not a field of the response.
+        json: Mapping[str, Any]
 
     def lacks(self, name: str) -> bool:
         """Return whether the node has left out this field, because its release is older."""

@@ -21,7 +21,7 @@ from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import StatusView
+from meshlb.monitoring.views import BackendView, StatusView
 from meshlb.testbed.judgement import Outages, ReportedPin
 from tests.fakes.node import FakeNode
 
@@ -90,7 +90,7 @@ class FakeNodes:
 
     async def backends(self, node: DrillNode) -> dict[str, Any]:
         order = {"at": f"2026-01-02T03:04:{self.overrides:02}"}
-        return {name: {"name": name, "state": "up", "order": order} for name in ("s1", "s2")}
+        return dict.fromkeys(("s1", "s2"), decode(BackendView, {"state": "up", "order": order}))
 
     async def sign(self, *order: object, is_over: bool) -> None:
         self.signed = (*order[1:], is_over)
