@@ -2,6 +2,7 @@
 
 import pytest
 
+from meshlb import native
 from meshlb.admin.commands.route_lookup import routes_for
 from meshlb.cli.inspect import show
 from meshlb.native import is_compiled
@@ -89,8 +90,9 @@ async def test_each_filter_and_the_action_have_a_line(tmp_path, capsys):
         for url in ("http://a/app", "http://a/fixed"):
             show.routes([*routes_for(url, rig.plane.stream_listeners)])
     said = capsys.readouterr().out
-    assert "bodies to 9 bytes\n  compresses responses\n  forwards to the pool app\n  runs " in said
-    assert "route /fixed → 200\n  answers with 200\n  runs " in said
+    how = "uses the fast path" if native.is_compiled() else "runs in Python"
+    assert f"bodies to 9 bytes\n  compresses responses\n  forwards to the pool app\n  {how}" in said
+    assert f"route /fixed → 200\n  answers with 200\n  {how}" in said
 
 
 async def test_the_port_says_which_listener_if_one_has_it(tmp_path):
