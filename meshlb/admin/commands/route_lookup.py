@@ -119,7 +119,7 @@ def _tunnel_at(
     elif passed or (settings.sni and settings.tls is None):
         action = "passes TLS through, so no route applies"
     else:
-        action = "terminates TLS and relays bytes" if settings.tls else "passes bytes on unchanged"
+        action = "ends TLS and passes the bytes on" if settings.tls else "passes bytes on unchanged"
     checks = {
         "checks the client's address; try one with --from": not client
         and (settings.from_ or settings.not_from),

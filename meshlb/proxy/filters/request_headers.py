@@ -62,7 +62,7 @@ class RequestHeaders(Filter):
         draft.request.extend(header_steps(self.edits, is_request=True))
 
     def explain(self) -> str:
-        return "changes headers of requests"
+        return "changes header fields of requests"
 
 
 def backend_host_in(*levels: HeaderSettings) -> bytes:

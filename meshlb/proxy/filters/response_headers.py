@@ -90,4 +90,4 @@ class ResponseHeaders(Filter):
         draft.response.extend(header_steps(self.edits, is_request=False))
 
     def explain(self) -> str:
-        return "changes headers of responses"
+        return "changes header fields of responses"
