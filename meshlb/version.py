@@ -9,7 +9,7 @@ import os
 
 from meshlb._revision import REVISION
 
-NEXT_RELEASE = "0.5.2.dev0"
+NEXT_RELEASE = "0.6.0.dev0"
 """A release has no `dev`, and then no commit either."""
 
 REVISION_CHARACTERS = 9

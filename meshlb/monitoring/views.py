@@ -848,7 +848,7 @@ class RouteView(KeepsJson):
     compiled: bool = False
     """Whether such a request uses the fast path."""
     obstacle: str = ""
-    """The option that prevents this; empty if the node has no such part, or responds itself."""
+    """The option that prevents this; empty if the node has no fast path, or responds itself."""
     needs_certificate: bool = False
     """Whether `status` is only for clients without a certificate."""
     python_reason: str = ""

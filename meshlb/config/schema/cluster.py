@@ -28,7 +28,7 @@ class ClusterTlsSettings(Table):
     """Mutual TLS for the TCP connections between members.
 
     Either all members have this table or none has. The connections then use TLS 1.3. The cluster's
-    secrets are still required: they encrypt datagrams and cookies, and a connection needs both a
+    secrets are still required: they encrypt gossip and sticky cookies. A connection needs both a
     secret and a certificate. [Renew](tls.md#renew-a-certificate) it in time: when a certificate
     expires, open connections stay up, but new ones fail.
     """

@@ -54,7 +54,7 @@ _NOTED: Final = {
     "other headers: name these in `remove_request`",
     "add_after_body add_before_body ssi sub_filter": _BODIES,
     "image_filter js_body_filter xslt_stylesheet": _BODIES,
-    "add_trailer": "only applications can send headers after the body",
+    "add_trailer": "only applications can send trailers",
     "auth_jwt_header_set": "applications do not get this header",
     "charset": "have the applications set it in `Content-Type`",
     "early_hints": "have the applications send early hints",

@@ -66,11 +66,6 @@ def install(release: str, site: Site, terminal: Terminal) -> None:
     site.release = release
 
 
-def go_back(site: Site, terminal: Terminal) -> None:
-    site.traffic.renew_cookies()  # As UPGRADING.md says, 0.4.1 cannot open those of an old secret.
-    install(EARLIER, site, terminal)
-
-
 # Machines
 
 
@@ -224,7 +219,7 @@ CHAINS = [
     [Job("reloading: Changes that need an upgrade", change_file_with_upgrade)],
     [Job("upgrading: All nodes with one command", partial(install, LATER))],
     [
-        Job("upgrading: Downgrade", go_back),
+        Job("upgrading: Downgrade", partial(install, EARLIER)),
         Job("upgrading: With the Debian package", partial(install, THIS)),
     ],
     [Job("operating: Members", only_type)],

@@ -21,7 +21,7 @@ from tests.peers.harness.network import Host, Network
 from tests.peers.harness.package import built_package, later_version
 from tests.peers.runbooks.traffic import Credentials, Traffic
 
-EARLIER, THIS, LATER = "0.4.1", "0.5.0", "0.5.1"
+EARLIER, THIS, LATER = "0.5.1", "0.6.0", "0.6.1"
 """The releases that the pages name. The first is the real one; the others are this checkout."""
 
 LIBRARIES = "libraries.tar"

@@ -135,11 +135,6 @@ class Traffic:
             users = random.sample(self.users, len(self.users))
             return all(map(self._visit, users, itertools.cycle(addresses)))
 
-    def renew_cookies(self) -> None:
-        for user in self.users:
-            user.keeps_cookie_until = 0.0
-        assert self.visit_all(), self.last_error
-
     def _disconnect(self) -> None:
         while self._clients:
             self._clients.popitem()[1].close()
