@@ -1,8 +1,8 @@
 """Regular expressions of users, which RE2 matches in linear time.
 
-Owns which expressions are accepted, their limits, and how they read a path. An expression is
-searched for in bytes, as nginx does, so a text need not be UTF-8. Must not know routes. Decision 63
-has the reasons.
+With backtracking, one crafted URL could stall a node on an expression such as `(a+)+$`. An
+expression is searched for in bytes, as nginx does, so a text need not be UTF-8. Decision 63 has the
+reasons.
 """
 
 import re
@@ -82,7 +82,7 @@ def _compile(source: bytes, memory_bytes: int) -> _Program:
 
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1
-    options.dot_nl = True  # Otherwise `%0A` would lead past a guard with `.*`.
+    options.dot_nl = True  # Otherwise `%0A` would bypass an access rule with `.*`.
     options.log_errors = False
     options.max_mem = memory_bytes
     return (_compile_directly if _has_binding() else _compile_publicly)(source, options)

@@ -86,7 +86,7 @@ ARRAY_ITEMS_MAX = max(
 
 KEYRING_SECRETS_MAX = VALUES_PER_FIELD_MAX
 KEY_OVERRIDES_MAX = 32
-"""The removed secrets that are remembered. With one more, the oldest removal is forgotten."""
+"""The removed secrets, and the cookie keys, in one KeyringState."""
 
 REPLAY_WINDOW_BITS = 2_048
 """How far a datagram may be behind the newest one of its sender."""

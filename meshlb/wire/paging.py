@@ -1,4 +1,4 @@
-"""Cuts the rows of a report into pages that each fit a payload. Must not know what they mean."""
+"""Cuts the rows of a report into pages that each fit a payload."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, TypeVar

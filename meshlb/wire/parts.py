@@ -1,7 +1,6 @@
 """Splits messages with large values into parts that fit into a frame, and joins them again.
 
-Owns the sizes, and the parts of a message that have arrived so far. Must not know what the messages
-mean.
+A value may have 1 MiB, but a frame only 256 KiB, so its message travels in parts of 128 KiB.
 
 Spec: protocol/spec/values.md, "Parts and common answers".
 """

@@ -1,6 +1,4 @@
-"""The reasons why a node refuses another one.
-
-Owns the reasons, and their names on the wire. Must not know who refuses whom.
+"""The reasons why a node refuses another one in the handshake.
 
 Spec: protocol/spec/handshake.md.
 """

@@ -1,10 +1,10 @@
 """Generates the functions that read and write messages, from the annotations of their fields.
 
-Owns the source of these functions, for dataclasses and for named tuples, which msgpack writes as
-they are. For each class, one function checks all fields in one expression and makes the value, and
-another one takes the value apart. They are generated once, as `dataclass` generates a constructor:
-a loop over the fields would take three times as long, and a node does nothing more often. Must not
-know batches, or what a message means.
+For `Ack(seq: int)`, for example, the reader checks that `seq` is an unsigned integer. Named tuples
+need no writer. For each class, one function checks all fields in one expression and makes the
+value, and another one takes the value apart. They are generated once, as `dataclass` generates a
+constructor: a loop over the fields would take three times as long, and a node does nothing more
+often.
 
 Spec: protocol/spec/messages.md.
 """

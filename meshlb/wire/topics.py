@@ -1,9 +1,8 @@
 """Topics: what members tell each other in addition to the messages of the protocol.
 
-A topic has a name, and the type of its payloads. Owns the form of a payload between members:
-MessagePack, in which a named tuple or a dataclass is an array of its fields. A payload of another
-type is refused here, so the handlers of a topic get values of its type. Must not know how a payload
-is sent, or what it means.
+`Topic("fitness", WireReport)`, for example, names a kind of broadcast and the type of its payload.
+A payload is MessagePack, in which a named tuple or a dataclass is an array of its fields. A payload
+of another type is refused here, so handlers need not check types.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -90,8 +89,8 @@ class Topic(PayloadCodec[T]):
 
     Attributes:
         name: the name that identifies the topic on the wire.
-        in_lockdown: whether it is sent and handled while a thief may be a member. Such a topic must
-            neither reveal nor change a file or a credential.
+        in_lockdown: whether it is sent and handled while a stolen secret may let an attacker in.
+            Such a topic must neither reveal nor change a file or a credential.
     """
 
     def __init__(self, name: str, form: type[T], *, in_lockdown: bool = False) -> None:

@@ -1,8 +1,8 @@
 """The versions and features of the protocol, and what two or more nodes have in common.
 
-Owns which messages belong to a feature, and how a common dialect is found. Every node of a version
-understands all of this version, while a node may have a feature or lack it. Must not know who the
-peers are, or how they learn about each other.
+During a rolling upgrade, a node must send only what its peer understands. So they use a *dialect*:
+their highest common version, and the optional features that both have. `SettingOverride`, for
+example, is sent only to a peer with `Feature.SETTINGS`.
 
 Spec: protocol/spec/messages.md, "Versions and features".
 """

@@ -1,8 +1,8 @@
 """The destinations open to clients of a forward proxy: `allow` entries, and public addresses.
 
-This module owns both halves of that decision. A request names a host and a port, which an entry has
-to allow. A host name then leads to addresses, each of which has to be public or allowed as an
-address. Otherwise the owner of a public name could lead clients into the network around the proxy.
+The check has two steps. A request names a host and a port, which an entry has to allow. A host name
+then leads to addresses, each of which has to be public or allowed as an address. Otherwise the
+owner of a public name could lead clients into the network around the proxy.
 
     control.example:443      this name
     *.control.example:443    one label before it
@@ -11,8 +11,7 @@ address. Otherwise the owner of a public name could lead clients into the networ
     10.0.0.0/8:443           a network of addresses
     *:443                    every host with a public address
 
-The port may be `*`, or a range such as `8000-8999`. An IPv6 address is written in brackets. This
-module must not know how names are looked up, nor who asks: `core.access.forward_access` does.
+The port may be `*`, or a range such as `8000-8999`. An IPv6 address is written in brackets.
 """
 
 import re

@@ -3,7 +3,8 @@
 The first rule that matches decides. A rule may depend on the address to which a name resolves, and
 a refused name must not even be looked up. So there are two steps: `clearance_of` checks all that
 the request says, and the resulting `Clearance` checks the addresses. Clients with equal clearances
-may share connections to a destination. Must not know passwords, nor how names are looked up.
+may share connections to a destination. For example, a rule that denies `10.0.0.0/8:*` can judge
+`db.example:443` only in the second step.
 """
 
 from collections.abc import Iterable, Sequence
@@ -51,7 +52,7 @@ class AccessRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessCondition:
-    """Tests that a request has to pass all of; an empty one is skipped."""
+    """Tests that a request must all pass, unless empty; `among` tests the client's address."""
 
     among: Networks | None = None
     not_among: Networks | None = None
@@ -63,7 +64,7 @@ class AccessCondition:
     to: AllowList | None = None
 
     def test(self, asked: AccessRequest) -> bool | AllowList:
-        """Return whether `asked` passes, or the list in which its name's address has to be."""
+        """Return whether the request passes, or the list that its resolved address must be in."""
         if not (self._takes_client(asked) and self._takes_request(asked)):
             return False
         to, host, port = self.to, asked.destination.host, asked.destination.port

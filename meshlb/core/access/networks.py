@@ -1,7 +1,7 @@
 """Lists of IP networks, in which an address is found by bisection.
 
-A list may have all networks of a country, and many routes may share it. So it holds only texts, and
-makes its ranges once. Must not know what the networks are allowed to do.
+A list may have all networks of a country, and many routes may share it. So it holds only strings,
+such as `10.0.0.0/8`, and turns them into sorted ranges at the first look-up.
 """
 
 import ipaddress
@@ -70,7 +70,7 @@ class Networks(tuple[str, ...]):
 
     @cached_property
     def _bounds(self) -> list[int]:
-        """The numbers at which the addresses begin and cease to be in a network, in turn."""
+        """The merged ranges as one list, [start, end, start, end, ...]; ends are exclusive."""
         bounds: list[int] = []
         for first, end in sorted(_usual_range(text) or _range(text) for text in self):
             if bounds and first <= bounds[-1]:

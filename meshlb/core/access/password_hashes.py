@@ -1,9 +1,8 @@
 """The password hashes that `htpasswd`, `mkpasswd` and `openssl passwd` write.
 
-This module owns which formats there are, how much each may cost, and whether a password matches a
-hash. Bcrypt is computed in C. The others are loops over a digest, and exist for the files that
-people have: `apr1` and `1` are Poul-Henning Kamp's, `5` and `6` are Ulrich Drepper's SHA-crypt,
-version 0.6. This module must not know who the users are.
+Checks a password against a hash such as `$2y$05$...`, and refuses hashes that are too slow. Bcrypt
+is computed in C. The others are loops over a digest, and exist for the files that people have:
+`apr1` and `1` are Poul-Henning Kamp's, `5` and `6` are Ulrich Drepper's SHA-crypt, version 0.6.
 """
 
 import base64

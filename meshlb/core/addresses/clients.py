@@ -1,12 +1,12 @@
-"""The clients at floating addresses: those that a member reports, and those that others reported.
+"""Replicates the list of connections to a floating address, for use after a failover.
 
-When the machine of an address fails, all connections are lost, and a client that only listens does
-not notice. So the member that takes the address over has to know them. This module owns what has
-changed since a member's last report, and for how long others remember it. It must not know how
-connections are listed, nor how messages travel.
+Suppose the machine that holds the address loses power. A client that only listens never notices
+that its connection is lost, so the member that takes over has to notify it. Each holder therefore
+reports which connections have opened and closed (`OwnClients`), and its peers keep the list
+(`OthersClients`).
 
-A connection is the address and port of the member and those of the client, as they are in packets.
-Its *client* is the same without the member's address.
+A *connection* is a byte string: the floating address and port, and the client's, as in packets (12
+bytes for IPv4). A *client* is the same without the floating address.
 
 Spec: protocol/spec/addresses.md, A8 and A9.
 """
@@ -29,7 +29,7 @@ KEPT_S: Final = 900.0
 """How long the clients of an address that nobody has are remembered."""
 
 TAKEN_S: Final = 60.0
-"""How long they are remembered once another member has the address.
+"""How long the clients are remembered once another member has the address.
 
 The new holder notifies them, but it may fail while it does so.
 """

@@ -1,9 +1,8 @@
 """Chooses the nodes that a DNS name leads to: those that serve clients best at the moment.
 
-Each node reports how far it can serve, and the others report how well they can reach it. Only the
-best of all known nodes are named. So a lesser one is named if there is no better one, and the
-answer is never empty while any node serves. This module must not know DNS, nor how nodes hear of
-each other.
+Nodes are ranked by how well this node reaches them (`ObservedNode`), and then by the state that
+they report (`NodeStanding`). Only the best rank is named. Suppose A is ready, B is unfit and C is
+draining: the answer has only A. If A dies, it has B, so it is never empty while any node serves.
 """
 
 import enum

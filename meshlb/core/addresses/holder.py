@@ -1,4 +1,4 @@
-"""A member's part in floating addresses: those that it has, seeks and gives back.
+"""Acquires, renews and releases this member's floating addresses (virtual IPs).
 
 A majority of the voters has to lease an address to this member again and again. Each time the
 member renews the address at its interface, for a limited time after which the kernel removes it
@@ -6,8 +6,8 @@ automatically. So a member that is killed, hangs or is cut off loses its address
 run any code, and before the voters lease them to anybody else. If there are only two voters, the
 network is a third one (see `network_vote`).
 
-This module owns the lease requests and their answers, and decides when this member gives an address
-to another one. It must not know interfaces, nor how messages travel.
+A member *seeks* a free address that it wants to take, and is *able* to have one that it could
+serve. The caller runs `Holder.step` periodically, and passes the voters' replies to `answered`.
 
 Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13 and A16.
 """
@@ -68,8 +68,8 @@ ORPHANED_S: Final = 5.0
 """How long a member waits for another one to take a free address; a lease ends sooner."""
 
 STAND_IN_S_MAX: Final = 3_600.0
-"""The longest time for which it then keeps the address. It begins with `MOVE_EVERY_S`, and doubles
-with each attempt that leaves the address without a holder."""
+"""The longest time for which a member keeps such an orphaned address from fitter members. The time
+begins with `MOVE_EVERY_S`, and doubles whenever a release leaves the address without a holder."""
 
 QUESTIONS_MAX: Final = 8
 """The most requests that are remembered; answers to older ones come too late."""
@@ -81,7 +81,7 @@ After that, another member is assumed to seek the same address, and to have the 
 """
 
 REST_ROUNDS_MAX: Final = 6
-"""The longest pause, in requests, that each of the two then makes; its length is random."""
+"""The longest random back-off, counted in lease requests, after such a split vote."""
 
 
 @dataclass(slots=True)
@@ -153,7 +153,7 @@ class Holder:
         """Start with the addresses that are `present`.
 
         Args:
-            place: where this member is, see `leases`.
+            place: the id of this member's kernel and network namespace; see `leases`.
             draw: returns a random number from 0 to its argument, inclusive.
             present: the addresses that an earlier process has left at the interfaces. They are held
                 until they are given up, because no voter may consider them free.

@@ -1,12 +1,10 @@
-"""Tells whether a silence in an interface's network proves anything, by neighbours that do answer.
+"""Tells whether an unanswered ARP or neighbour discovery probe proves that an address is free.
 
-An address is free if no machine answers for it, but only if one could have answered: behind a
-closed switch port or a pulled cable everybody is silent. So known neighbours are asked for their
-own addresses at the same time: the machine of the other voter, the gateway, and machines that were
-heard before.
-
-This module owns which neighbours to ask, and whose answers prove a silence. It must not know how
-they are asked.
+Suppose this node probes for a floating address and gets no reply (a *silence*). The holder may be
+dead, or this node's own cable may be pulled. To tell which, it probes known neighbours at the same
+time: the other voter's machine, the gateway, and machines that it has heard before. Their replies
+show that the holder could have replied too. Only clusters of two voters need this; see
+`network_vote`.
 
 Spec: protocol/spec/addresses.md, A14.
 """

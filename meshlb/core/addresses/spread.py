@@ -1,7 +1,7 @@
 """Spreads floating addresses evenly over the members that can have them.
 
 Each member computes this on its own, from what the others report about themselves. Different
-results do no harm, because the voters lease an address only once. This module must not know leases.
+results do no harm, because the voters lease an address only once.
 """
 
 import hashlib

@@ -1,14 +1,15 @@
-"""A whole IP address in the stick table, for a node to which DNS has never given that address.
+"""Stores a whole IP address in the stick table, as a chain of pins.
 
-A pin cannot name an address, because a store has room for only 65,535 names, ever. So the pin of a
-forward proxy's client has the address's short code, and further pins have the other bits, in
-pieces: two for IPv4, and ten for IPv6. Nodes that do not know of pieces store and spread them too.
+Suppose a forward proxy pins a client to one address of a destination, and the client's next request
+reaches a node to which DNS gives other addresses. That node needs the address itself. But a pin
+holds only a backend name, and a store has room for only 65,535 names. So the pin of a forward
+proxy's client has the address's short *code*, such as `@0201` for 192.0.2.1, and further pins have
+the other bits, in pieces: two for IPv4, and ten for IPv6. Nodes that do not know of pieces store
+and spread them too.
 
 The key of each piece is a hash of the key and the name before it. So even if several nodes claim at
 the same time, a complete chain spells an address that one of them has proposed, and never a
 mixture. All keys of a chain have the same slot.
-
-Must not know which address a client should get.
 """
 
 import hashlib

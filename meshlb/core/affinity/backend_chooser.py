@@ -1,10 +1,13 @@
-"""The backend chooser, which decides on a backend from a request head, the stick table and a pool.
+"""Chooses the backend for a request, from its session, the stick table and the pool's policy.
 
-Owns what the session that `sessions` has found means for a request: follow its pin, move it, or
-make one. The chooser never waits. If the cluster has to agree first, the decision carries a
-`proposal`; the caller claims it and comes back with `apply_pin`. When a backend turns out to be
-unusable, `redirect` finds another one. A session by the load-balancer cookie gets its pin only when
-that cookie comes back (decision 52). Must not know sockets or tasks.
+Suppose a request has the cookie `JSESSIONID=abc`. If that key has a *pin* (a stick-table entry) to
+a usable backend, `route` returns that backend. Otherwise the cluster has to agree on a pin. The
+chooser never waits, so the decision carries a `proposal`; the caller *claims* it (asks the cluster)
+and passes the result to `apply_pin`. If a backend turns out to be unusable, `redirect` finds
+another.
+
+A key for the load-balancer cookie is *minted* (drawn at random), and normally gets its pin only
+when that cookie comes back (decision 52). A *turn* is one pick of the balancing policy.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
@@ -61,8 +64,7 @@ from meshlb.records import dataclass
 from meshlb.wire.messages import Rank
 
 FRESH_S: Final = 30.0
-"""The age below which a cookie is not sealed again, even if its client may be about to leave the
-site."""
+"""The age below which `refreshed` does not seal a cookie again."""
 
 UNRECORDED_S_MAX: Final = 5.0
 """The age of a first request from which `renew` stores its pin. Most requests end earlier, and
@@ -90,8 +92,7 @@ class Decision(Generic[B]):
     """The decision on one request."""
 
     backend: B | None
-    """The backend to send the request to; None while a claim is due, or if no backend can take
-    it."""
+    """The chosen backend; None while a claim is due, or if no backend can take the request."""
     rule: KeyRule | None = None
     """The rule that gave the session key; None with plain balancing."""
     key: SessionKey | None = None
@@ -144,7 +145,8 @@ class BackendChooser(Generic[B]):
         learns: whether applications issue the keys with which clients come back.
         key_fields: the lower-case names of the fields in which a response may issue a key.
         key_cookies: the lower-case names of the cookies in which it may.
-        lent_turns: puts back the turns that its owner has taken ahead of time; see `put_back`.
+        lent_turns: a callback that undoes the picks that a caller has made in advance; see
+            `put_back`.
         knows_handed_out: whether clients come back with a session id that a server issued; see
             `issued_session_ids`.
         splits: the names of the splits that the pool is in.
@@ -190,8 +192,8 @@ class BackendChooser(Generic[B]):
                 after a `cookie` rule applies only to them.
             hash_by: the part of a request that the policy gets if no rule finds a key.
             old_cookie, old_hash: find the backend at which another proxy has a session.
-            owner: the one of the `KeyRule.related` pools whose name all of them use for new keys
-                and cookies, so that one claim decides for all. None: each uses its own name.
+            owner: the pool whose name all `KeyRule.related` pools use for new keys and cookies, so
+                that one claim decides for all. None: each uses its own name.
             find_unknown: called with the backend of a pin if it is not among `backends`, and with
                 the table time at which the pin was made. It returns a stand-in for a backend that
                 other nodes may already know, or None if the backend is gone and the pin has to
@@ -275,7 +277,7 @@ class BackendChooser(Generic[B]):
     def follow(
         self, request: RequestHead | None, client: bytes, now: float, *, may_begin: bool = False
     ) -> Decision[B] | None:
-        """Do as `route` if a pin leads to a backend; else take no turn, and return None.
+        """Decide like `route` if a pin leads to a backend; else return None without balancing.
 
         With `may_begin`, a key that has no pin gets a proposal, which the caller has to claim.
         """
@@ -335,12 +337,12 @@ class BackendChooser(Generic[B]):
         return self._unrecorded(rule, chosen, now)
 
     def put_back(self, backend: B) -> None:
-        """Return the turn of `backend`, which `begin_unrecorded` has chosen and nobody has used."""
+        """Undo the policy's pick of `backend`, because the caller has not used that decision."""
         if self._hash_by is None:  # A hash takes no turn.
             self._policy.put_back(backend)
 
     def take_back_turns(self) -> None:
-        """Get back the turns that were taken ahead of time, so that choices keep their order."""
+        """Undo the picks that were made in advance, so that choices keep their order."""
         put_back, self.lent_turns = self.lent_turns, None
         if put_back is not None:
             put_back()
@@ -369,7 +371,7 @@ class BackendChooser(Generic[B]):
         return hash_key(self._key_secret, PoolName(f"+{split}"), rule.by, rule.name, value)
 
     def can_keep(self, name: BackendName, since: float) -> bool:
-        """Return whether the backend that has had a session `since`, or another, can serve it."""
+        """Return whether this pool can serve a session that was pinned to `name` at `since`."""
         if self.takes_sessions:
             return True
         backend = self._backends.get(name)
@@ -518,7 +520,7 @@ class BackendChooser(Generic[B]):
     def reuse_terms(
         self, decision: Decision[B], now: float, *, with_id: bool = False
     ) -> tuple[float, float, int] | None:
-        """Return how long requests with the same session keys need no decision of their own.
+        """Return how long `decision` may be cached for requests with the same session keys.
 
         `with_id`: those keys include the one issued id that the request has.
 

@@ -1,9 +1,8 @@
 """The load-balancer cookie: an encrypted copy of a pin that the client keeps for the cluster.
 
-Owns the cookie's value and its attributes. The value is sealed with AES-256-GCM, so that a client
-can neither read nor forge it. It is bound to the pool and the cookie's name, so that it opens
-only there and in `KeyRule.related` pools. What a node does with an opened cookie is up to
-`meshlb.core.affinity.backend_chooser`.
+The value is sealed with AES-256-GCM, so that a client can neither read nor forge it. It is bound to
+the pool and the cookie's name, so that it opens only there and in `KeyRule.related` pools. What a
+node does with an opened cookie is up to `meshlb.core.affinity.backend_chooser`.
 
 Browsers keep one cookie per name and host, whatever the port. So if another pool of the host may
 use the same name, the cookie gets a longer one: `NAME+POOL` if another pool has `NAME`, and
@@ -51,8 +50,7 @@ COOKIE_BYTES_MAX: Final = 256
 """The longest cookie value that is opened; a longer one is ignored."""
 
 OPENED_MAX: Final = 16_384
-"""The maximum number of opened values remembered. Beyond that, all of them are forgotten at
-once."""
+"""The most decrypted values that are cached; beyond that, the cache is emptied."""
 
 LINES_REMEMBERED_MAX: Final = 256
 """The maximum number of forms of Set-Cookie lines remembered; a rule has only a few."""
@@ -86,8 +84,7 @@ class LbCookie:
     refreshed_at: float
     """When the cookie was sealed, in table time."""
     sealed_by_older_key: bool = False
-    """Whether the secret that sealed the cookie is being replaced, so that it has to be sealed
-    again."""
+    """Whether the cookie has to be sealed again, because its secret is being replaced."""
     is_of_related_pool: bool = False
     """Whether it was sealed for one of `KeyRule.related`."""
 
@@ -253,7 +250,7 @@ def around_value(
 
 
 def without_replacing(own: bytes, lines: bytes) -> bytes:
-    """Return `own` Set-Cookie lines without the first of two, if the backend's `lines` set it."""
+    """Drop the first of two `own` Set-Cookie lines if the backend's `lines` set that name too."""
     first, _, rest = own.partition(b"\r\n")
     if (
         rest

@@ -1,7 +1,5 @@
 """Session ids that a server issues in a response, and that no other server knows.
 
-Owns which responses issue such an id, how it is found in them, and where clients send it.
-
 A client of Socket.IO or SignalR learns its session id from the first response, and sends it in the
 query of each further request. A client of the Model Context Protocol gets it in a header field, or,
 with the older transport, in the first event of a stream. Many of these clients keep no cookies.
@@ -48,7 +46,7 @@ class SessionProtocol(NamedTuple):
     hint: bytes
     """A text that occurs in each target that `begins` matches."""
     continues: bytes = b""
-    """The start of a parameter with whose value `begins` matches no target; or empty."""
+    """The parameter, such as `sid=`, whose value marks an existing session; empty if none does."""
 
 
 def _json(key: bytes) -> re.Pattern[bytes]:

@@ -1,8 +1,8 @@
 """Turns the text that a sticky rule has found into its key: `regex`, `ignore_case` and `shared`.
 
-Two spellings that an application may take for one room must give one key, or the room splits. Two
-rooms with one key merely share a backend. So where applications differ, as on `+` and `%2F`, the
-spellings give one key. Must not know requests or pins.
+Suppose a `shared` rule keeps all clients of a chat room at one backend. `?room=a%20b` and
+`?room=a+b` must give one key, or the room splits. Two rooms with one key merely share a backend. So
+where applications differ, as on `+` and `%2F`, both spellings give the same key.
 
 Spec: protocol/spec/sealing.md.
 """

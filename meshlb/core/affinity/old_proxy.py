@@ -1,10 +1,12 @@
-"""Finds the backend at which another proxy has a client, by that proxy's cookie or address hash.
+"""Keeps existing sessions at their backends during a migration from HAProxy or nginx.
 
-Owns the forms of the cookie, the hashes of nginx and HAProxy, and which backends a client may reach
-through them. Must not know pins: `backend_chooser` decides when a pin outranks them.
+Suppose a client arrives with HAProxy's cookie `SERVERID=web2`, and has no pin yet. `OldCookie`
+finds web2, whose name may be the `whole` value, a `prefix` (`web2~abc`) or a `suffix` (`abc.web2`).
+`OldHash` reproduces the old proxy's hash instead. `backend_chooser` decides when a pin overrides
+them.
 
-A node that cannot reach the named backend pins the session to another one. Only a whole cookie
-tells the old proxy that a session has moved. It also reaches backends, and outlasts `ttl` and
+A node that cannot reach the named backend pins the session to another one. Only a `whole` cookie
+tells the old proxy of that move. That cookie also reaches backends, and outlasts `ttl` and
 `max_age`.
 
 docs/stickiness.md describes it for users.
@@ -95,7 +97,7 @@ class OldCookie:
         """Return the backend that `value` names, if it can continue a session.
 
         The cookie has no age, so a draining backend can be named only during the first `ttl_s` of
-        its drain. An order from a clock that is far ahead gives no more time.
+        its drain. A drain that is dated far in the future does not extend that time.
         """
         for backend in filter(None, map(backends.get, self._names_in(value))):
             is_open = not backend.drained_at or abs(now - backend.drained_at) < ttl_s
@@ -104,7 +106,7 @@ class OldCookie:
         return None
 
     def is_stale(self, request: RequestHead, backend: BackendName) -> bool:
-        """Return whether the client needs `line_for` its backend to find that at the old proxy."""
+        """Return whether this node inserts the cookie, and the client's does not name `backend`."""
         if not self.is_inserted or backend not in self._values:
             return False
         return backend not in self._names_in(self.value_in(request))

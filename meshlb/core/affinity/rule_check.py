@@ -1,6 +1,8 @@
 """Judges by samples of a pool's exchanges whether its sticky rules work, and if not, why.
 
-A low share of known sessions proves nothing, because crawlers have none. Evidence is only:
+Suppose a rule names the cookie `JSESSIONID`, but the application sets `PHPSESSID`: users lose their
+sessions, and no request fails. Few sticky requests prove nothing, because crawlers have no
+sessions. Evidence is only:
 
 - a cookie that one backend has set reaches another one, because no rule has recognised it;
 - browsers repeatedly get a rule's cookie in a form that they do not send back;
@@ -8,11 +10,10 @@ A low share of known sessions proves nothing, because crawlers have none. Eviden
 - clients bring a cookie of the old proxy that names no backend;
 - a proxy that is not trusted brings many clients under its one address.
 
-Each session or address is one witness, however many requests it sends. Must not know the words of
-findings, nor which process has taken a sample.
+Each session or address counts once (as one *witness*), however many requests it sends.
 
-The failures must come from three addresses. One in a private network is enough, as it may be your
-proxy, unless sessions have stuck at three others within a day. A cookie that changes with each
+The failures must come from three addresses. One private address is enough, as it may be a proxy in
+front, unless sessions have stuck at three others within a day. A cookie that changes with each
 response, as in Laravel and Rails, counts as lost only if its client is redirected or refused, or if
 the rule has not worked since the node started. TCP, UDP and WebSockets have figures, but raise no
 warning. At a busy site, samples may miss a fault that affects only some sessions.
@@ -41,7 +42,7 @@ RELAYED_SHARE_MIN: Final = 0.8
 """The same for clients behind a proxy; one office among other clients does no harm."""
 
 VISITS_MIN: Final = 4
-"""The requests of an address without a known session that are no longer a first visit."""
+"""After this many requests without a known session, an address counts as a returning client."""
 
 SESSION_S: Final = 20 * 60.0
 """Applications keep idle sessions at least this long; an older one may have ended anyway."""

@@ -1,6 +1,8 @@
-"""The sticky rules of a pool that apply to each kind of client, which follows from their order.
+"""Works out from the order of a pool's sticky rules which of them apply to a client.
 
-Must not know requests, pins or backends: `backend_chooser` applies the rules.
+With the rules `cookie`, `header`, for example, the header decides only on a *first visit*, before
+the client has the cookie. Rules after `source-ip` are never reached. If the pool also has clients
+without HTTP (`takes_connections`), a `source-ip` rule after `cookie` applies only to those.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,7 +29,7 @@ def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> K
 def rules_of_first_visits(
     rules: Sequence[KeyRule], *, takes_connections: bool
 ) -> Iterator[tuple[KeyRule, KeyRule]]:
-    """Yield each rule after a `cookie` rule, with a cookie rule that has its lifetime."""
+    """Yield each rule after the `cookie` rule, and the cookie rule with that rule's lifetime."""
     asked = dropwhile(lambda rule: rule.by is not KeySource.COOKIE, rules)
     cookie = next(asked, None)
     if cookie is not None:
@@ -54,10 +56,7 @@ def given_by_applications(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
 
 
 def rules_handed_out(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Yield the rules for issued session ids.
-
-    One that is not configured gets the lifetime of the cookie.
-    """
+    """Yield the rules for issued session ids; implicit rules get the cookie's lifetime."""
     stated = list(takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules))
     cookie = next((rule for rule in stated if rule.by is KeySource.COOKIE), None)
     known = {(rule.by, rule.token): rule for rule in stated}

@@ -1,7 +1,8 @@
 """Reduces a request and its response to the facts that show whether sessions stick.
 
 A sample has only hashes of values and addresses, and no text that a client has chosen. It never
-leaves the node. Must not know which exchanges are sampled, nor how `rule_check` judges them.
+leaves the node. `rule_check` uses samples to warn of a sticky rule that does not work, as when a
+`Secure` cookie is set over plain HTTP.
 """
 
 import enum
@@ -75,7 +76,7 @@ class KeyCookie(NamedTuple):
     name: str
     value: int
     attributes: int
-    """0 if the request does not show whether they are right."""
+    """A hash of Domain, Path, SameSite and Secure; 0 if this request cannot show a flaw in them."""
     flaw: RuleFlaw | None
     """The reason why a browser would not send it with the same request."""
 
@@ -194,7 +195,7 @@ class SampledExchange(NamedTuple):
         return self.status != 404 and not is_by_address  # Scanners do both.
 
     def _may_have_used_tls(self) -> bool:
-        """Return whether a proxy in front may have ended TLS without saying so."""
+        """Return whether a proxy in front may have terminated TLS without saying so."""
         field = self.request.field
         if field(b"sec-fetch-site"):  # Browsers send it only where they accept Secure cookies.
             return True

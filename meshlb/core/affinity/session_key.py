@@ -1,10 +1,10 @@
 """Session keys: how a rule of the configuration finds the key of a request.
 
-Owns how the raw value is read, from a request or from the response that hands it out, and how it is
-hashed. The elements of a SOAP Header have been read before (see `core.protocols.http.soap`) and are
-only looked up here. The raw value never leaves the node: only its hash, `hash_key`, is stored and
-sent. The load-balancer cookie carries a key of its own and is read in `cookie`, but it has a
-`KeyRule` as well.
+For example, a `query` rule named `sid` finds the raw value `abc` in `/cart?sid=abc`. Values are
+also read from the response that issues them. The elements of a SOAP Header have been read before
+(see `core.protocols.http.soap`) and are only looked up here. The raw value never leaves the node:
+only its hash, `hash_key`, is stored and sent. The load-balancer cookie carries a key of its own and
+is read in `cookie`, but it has a `KeyRule` as well.
 
 Spec: protocol/spec/pins.md.
 """
@@ -30,12 +30,10 @@ HASH_PURPOSE = b"meshlb-key"
 """Separates this use of the cluster's secret from all others (BLAKE2b's `person`)."""
 
 HASHES_BEGUN_MAX = 256
-"""The maximum number of rules whose hash prefix, everything up to the value, is cached. Beyond
-that, the least recently used one is forgotten."""
+"""The size of the LRU cache of hash states, each of which covers a rule up to its value."""
 
 COOKIE_REFRESH_FRACTION: Final = 0.25
-"""The fraction of its ttl after which a load-balancer cookie is sealed again, to record its last
-use."""
+"""The fraction of its ttl after which a load-balancer cookie is resealed, to record its use."""
 
 CERTIFICATE_NAME: Final = "(certificate)"
 """The name in a rule by the client's certificate; no header field can have it.
@@ -108,8 +106,7 @@ class KeyRule:
     partitioned: bool = False
     """Whether browsers keep a separate load-balancer cookie for each site that embeds this one."""
     domain: str | None = None
-    """The domain to whose hosts browsers send a load-balancer cookie; None for only the requested
-    host."""
+    """The Domain attribute of the load-balancer cookie; None for only the requested host."""
     path: str = "/"
     """The path below which browsers send a load-balancer cookie."""
     secure: bool = False

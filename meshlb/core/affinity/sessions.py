@@ -1,8 +1,8 @@
 """Finds the session of a request: one answer for routing, splits, limits, logs and commands.
 
-Owns the order in which the rules of a pool are tried, the forms in which clients send a key, and
-when an id that a backend has issued outranks a cookie. It only reads the stick table. Must not know
-how backends are chosen or pins are made; see `backend_chooser`.
+The pool's sticky rules are tried in order, and the first one that finds a key wins. But suppose a
+request has a cookie for web1, and a Socket.IO `sid` that web2 has issued. Only web2 knows that id,
+so it outranks the cookie. This module only reads the stick table; `backend_chooser` makes pins.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
@@ -49,15 +49,15 @@ class FoundSession:
     pin: Pin | None
     """The live pin of the key, if it has one."""
     place: int = 0
-    """The place of the rule among those that are asked."""
+    """The index of the rule in the order in which rules are tried."""
     position: int = 0
-    """The place of the value among the cookies of its name, and their other forms."""
+    """The index of the value among the cookies of its name, with and without quotes."""
     cookie: LbCookie | None = None
     """The load-balancer cookie that has the key; None if the key is from elsewhere."""
     cookie_rule: KeyRule | None = None
     """The rule of the load-balancer cookie that the client lacks, and is to get with this key."""
     other: "FoundSession | None" = None
-    """The one that does not decide, if the request has both a cookie and an issued id."""
+    """The session that was outranked, if the request has both a cookie and an issued id."""
 
     @property
     def yields_to_ids(self) -> bool:
@@ -288,7 +288,7 @@ class SessionFinder:
         return ids
 
     def ids_to_ask_about(self, request: RequestHead) -> list[tuple[KeyRule, bytes]]:
-        """Return those of `ids_in` that are used as their protocol does."""
+        """Return the ids that look issued by a backend, unlike an ordinary `?id=7`."""
         ids = self.ids_in(request)
         return ids and [
             (rule, value)

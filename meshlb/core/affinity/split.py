@@ -1,8 +1,9 @@
 """Splits: which version of an application gets a request, if each version is a pool.
 
-Owns the choice of the pool; the chooser of that pool then chooses the backend. A session belongs to
-the pool that has its pin or has sealed its cookie. So it needs no record of its own, and stays
-where it is when a route begins or ends to split. Only a new session is drawn by weight.
+Suppose a route sends 90 % of new sessions to `stable` and 10 % to `canary`. The split picks the
+pool, and that pool's chooser the backend. A session belongs to the pool that has its pin or has
+sealed its cookie. So it needs no record of its own, and stays where it is when a route begins or
+ends to split. Only a new session is drawn by weight.
 
 Pools share no keys, so their claims cannot keep two nodes from choosing two versions. A *version
 pin* does that. It names a pool in place of a backend, and is claimed first:
@@ -11,7 +12,7 @@ pin* does that. It names a pool in place of a backend, and is claimed first:
 - for a session that leaves its version, in place of its pin there. That pin therefore cannot take
   the session back, and the decisions that are remembered for it end at all nodes.
 
-Like the chooser, a split never waits. Must not know routes, sockets or tasks.
+Like the chooser, a split never waits. A pool is *open* if new sessions can begin in it.
 
 Decision: docs/adr/0061-a-session-belongs-to-the-pool-that-has-its-pin.md.
 """
@@ -133,7 +134,7 @@ class Split(Generic[V]):
         return self._weights if override is None else override.weights
 
     def loses_sessions(self, pool: V) -> bool:
-        """Return whether an operator has ordered the sessions of `pool` to move."""
+        """Return whether an operator's override moves the sessions out of `pool`."""
         override = self._shared.overrides.get(self.name)
         return override is not None and override.moves_sessions and not override.weights[pool.name]
 
@@ -329,7 +330,7 @@ class Split(Generic[V]):
             session.backend,
             session.epoch,
             by_hash=by_hash,
-            is_shared=rule.is_shared and not self.loses_sessions(pool),  # Nothing delays an order.
+            is_shared=rule.is_shared and not self.loses_sessions(pool),  # Overrides never wait.
         )
 
 

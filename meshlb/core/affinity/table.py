@@ -1,8 +1,9 @@
 """The stick table as the proxy sees it, independent of its implementation.
 
-Owns the interface `StickTable`. In a member, it is implemented by the replica and the claim machine
-of the process; in a worker process, by the shared store and a socket to the member; in a test, by a
-dict. The proxy must not know which. `ClosedTable` is for a data plane that serves nobody.
+It maps each session key to a *pin*, which names the backend. In a node's main process, it is
+implemented by the replica and the claim machine of the process; in a worker process, by the shared
+store and a socket to the member; in a test, by a dict. The proxy must not know which. `ClosedTable`
+is for a data plane that serves nobody.
 
 Spec: protocol/spec/pins.md.
 """

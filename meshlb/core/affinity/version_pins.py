@@ -1,6 +1,6 @@
-"""Version pins, which name a pool in place of a backend; `split` says what they are for.
+"""Version pins: stick-table entries that name a pool in place of a backend, as in `@pool:canary`.
 
-Owns that name, and the lifetime of the version pin of a new session.
+They keep two nodes from sending one new session to different pools of a `split`.
 
 Spec: protocol/spec/pins.md, "Version pins".
 """

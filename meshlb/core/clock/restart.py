@@ -1,6 +1,7 @@
-"""How a clock that never jumps continues after a restart.
+"""Resumes a clock that never jumps after a restart, by the downtime that the wall clock shows.
 
-Only the wall clock can tell how long the node was off. Must not know what the clock times.
+If the clock stopped at 12:00, in step with the wall clock, it resumes at 12:05 five minutes later.
+If the wall clock says 11:00 by then, it resumes at 12:00.
 """
 
 from typing import Final

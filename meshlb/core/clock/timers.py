@@ -1,7 +1,4 @@
-"""Timers for a state machine that handles many keys at a time.
-
-This module owns when each key is to be woken. It must not know what for, nor what time it is.
-"""
+"""Timers for a state machine that handles many keys at a time."""
 
 import heapq
 import math

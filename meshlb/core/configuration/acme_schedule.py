@@ -1,10 +1,9 @@
-"""Decides when a certificate is ordered, and which node may order it.
+"""Decides when an ACME certificate is ordered, and which node may order it.
 
-Owns `Issuance`, the value that all nodes share of one certificate, and every decision that follows
-from it and the time: which node holds the lease to order, when to renew, how long to wait after a
-failure, and which names continue without those that have failed. All nodes decide by the same
-value, so only one of them orders, and a failure applies to all. Must not know the authority's
-protocol, nor how nodes share the value: `node.acme.orders` carries the decisions out.
+If every node renewed on its own, the cluster would run into the rate limits of the certificate
+*authority*. So all nodes share one `Issuance` record for each certificate. It says which node holds
+the lease to order, when to renew, how long to back off after a failure, and which failing names
+were split off. The functions here compute the next record; `node.acme.orders` does the I/O.
 
 Times are in milliseconds since 1970, by the clock that all members share.
 """
@@ -128,9 +127,9 @@ class Issuance:
     order_key: bytes = field(default=b"", repr=False)
     """The private key for the order, in PEM format."""
     thumbprint: str = ""
-    """The thumbprint of the account's key, which answers an authority that asks by HTTP."""
+    """The thumbprint of the account's key, which answers HTTP-01 challenges."""
     digests: Mapping[str, bytes] = field(default_factory=dict)
-    """The answers to an authority that asks by TLS, by name."""
+    """The digests that answer TLS-ALPN-01 challenges, by host name."""
     failures: int = 0
     """How many attempts in a row have failed."""
     retry_ms: int = 0
@@ -213,7 +212,7 @@ def next_order_ms(issuance: Issuance) -> int:
 
 
 def held(issuance: Issuance, node: NodeName, now_ms: int) -> Issuance | None:
-    """Let `node` deal with the authority; return None while another node does."""
+    """Give `node` the lease; return None while another node holds it."""
     if issuance.held_until_ms > now_ms and issuance.holder != node:
         return None
     return replace(issuance, holder=node, held_until_ms=now_ms + LEASE_MS)
@@ -240,7 +239,7 @@ def shares(hosts: Sequence[str], issuance: Issuance) -> list[tuple[str, ...]]:
 
 
 def released(issuance: Issuance) -> Issuance:
-    """Let nobody deal with the authority any more."""
+    """Release the lease."""
     return replace(issuance, holder="", held_until_ms=0)
 
 
@@ -354,7 +353,7 @@ def outcasts(names: Sequence[str], blamed: Collection[str]) -> tuple[str, ...]:
     """Return the names that get a certificate of their own after the authority refused an order.
 
     These are the names that it has `blamed`. If it has blamed none, they are half of all names, so
-    that the one that it means is alone in the end. There are none if no name would be left.
+    that bisection isolates the failing name. There are none if no name would be left.
     """
     half = names[(len(names) + 1) // 2 :]
     found = tuple(name for name in names if name in blamed) if blamed else tuple(half)
@@ -393,7 +392,7 @@ def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Iss
 
 
 def stand_ins(names: Iterable[str], others: Iterable[Issuance]) -> list[Issuance]:
-    """Return the certificates to serve for `names` before they have theirs: as few as cover most.
+    """Return few existing certificates that cover `names` until their own one is issued.
 
     So a name that is added to the configuration costs the others nothing.
     """

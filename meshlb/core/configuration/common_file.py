@@ -1,10 +1,8 @@
 """The configuration file that all nodes share, and how they agree on it.
 
-This module owns `AgreedFile`, the value that all nodes share of it, and each step from one file to
-the next: a file is proposed, every node tries it out, and then it is applied or dropped. Whichever
-happens first is final, even if the other is requested later, so a node that dies in the middle
-leaves nothing undecided. This module must not know what a configuration says, nor how nodes share
-the value.
+Suppose an operator pushes a new file to one node. The file is first `proposed` in `AgreedFile`, a
+replicated value. Every node tries it out, and then it is `accepted` or `dropped`. Whichever of
+these happens first is final, so a node that dies in the middle leaves nothing undecided.
 
 Times are in milliseconds since 1970, by the clock that all members share.
 
@@ -154,7 +152,7 @@ class AgreedFile:
     number: int = 0
     """How many files have been applied, including this one."""
     file: PushedFile | None = None
-    """The file in force; None before the first push, and after a theft."""
+    """The file in force; None before the first push, and after `withdrawn`."""
     at_ms: int = 0
     """Since when it has been in force."""
     proposed: PushedFile | None = None
@@ -261,7 +259,7 @@ def is_still_run(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
 
 
 def withdrawn(agreed: AgreedFile, unstolen: bytes | None) -> AgreedFile:
-    """Forget all pushes, as they may be a thief's, unless the secret `unstolen` signed the last."""
+    """Forget all pushes after a secret was stolen, unless the secret `unstolen` signed the last."""
     file = agreed.file
     if file and unstolen and hmac.compare_digest(file.signed(unstolen).ident, file.ident):
         return agreed

@@ -1,8 +1,9 @@
-"""The cluster's secrets on which all members converge: which are held, and which one seals.
+"""Lets an operator rotate the cluster's secret while all members keep running.
 
-This module owns the merge of operators' overrides (deliveries in any order, repeated or late, give
-the same keyring), the order of a node's secrets, and the key of the session-key hash. It must not
-know how overrides travel, where they are stored, or which members exist.
+A rotation is three *overrides*: install the new secret, use it to *seal* (encrypt), and remove the
+old one. Members merge them into the same keyring, even if they arrive repeated, late or out of
+order. The *hash key*, which hashes session keys, outlasts rotations. It is *born* when a member
+first serves with it, and the oldest one wins.
 
 Of two overrides of one secret, the one with the greater (stamp, name of the member that took it)
 wins, and removal wins a tie. A configured secret is held unless an override has removed it, so a

@@ -1,8 +1,11 @@
-"""The agreement on replicated values: one state machine for all that a member does with them.
+"""The state machine that replicates values, such as the keys of Redis clients, by CASPaxos.
 
-This module owns which part handles which event, and ensures that the state is written before any
-effect is carried out. It must not know sockets, clocks or what a value means.
-`meshlb.core.consensus.events` describes how to drive it.
+A SET, for example, arrives as `ChangeAsked`. The `proposer` sends it to the `acceptor` of each
+voter, and `ChangeDone` follows once a majority has stored it. `Agreement` dispatches events to
+these parts, and saves their state before it returns effects; `events` describes how to drive it.
+
+A member is *alone* if it reaches no majority, and *abstains* if it stops voting, as when its disk
+fails. It is *whole* once it has caught up with a majority. For *stray* records, see `state`.
 
 Spec: protocol/spec/values.md.
 """
@@ -263,7 +266,7 @@ class Agreement:
     def abstain(self, reason: str, now: float, *, takes_records: bool = True) -> list[Effect]:
         """Stop voting on changes for a `reason` that clients may see; vote again if it is empty.
 
-        Before a member begins to abstain, the carrier drops the messages that wait for its disk,
+        Before a member begins to abstain, the caller drops the messages that wait for its disk,
         except `LeaseEnd`. Until the end, no message or answer waits for the disk.
         """
         member, said = self._member, Abstention(bool(reason), takes_records)

@@ -2,10 +2,8 @@
 
 A member whose disk fails can neither vote nor use a ballot. So it asks a delegate for a value and
 its version, applies the changes of its clients, and has the delegate replace that version with the
-result. To the delegate these are a read and a change like those of its own clients.
-
-This module owns the delegate's side; `Proposer` has the other one. It must not know how members
-agree.
+result. To the delegate these are a read and a change like those of its own clients. `Proposer` has
+the abstaining member's side.
 
 Spec: protocol/spec/values.md, "Sick members".
 """

@@ -1,8 +1,8 @@
 """Keys that need attention later: expiring values, deletions, and changes made by a minority.
 
-This module owns these lists, which are kept in memory only. After a start, and when a list is full,
-a walk through the records finds the remaining keys. This module must not know what is done about a
-key.
+These in-memory indexes spare `upkeep` a scan of the whole store (a *walk*), which is needed only
+after a start and when a list is full. A *deletion* is a tombstone. A *stale* key needs a read
+repair. An *unshared* key was created while this member had no peer, so no peer needs its tombstone.
 """
 
 import math

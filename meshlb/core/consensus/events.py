@@ -1,14 +1,11 @@
 """The events that the agreement on values receives, and the effects that it asks for.
 
-This module owns the events and effects of `Agreement`, which is in
-`meshlb.core.consensus.agreement`. It must not know how they are carried.
-
 `Agreement(name, records, state, rng, mode=...)` is one state machine for all keys of a node, with
 the same interface as the others: `receive(event, now)` and `handle_timer(now)` return effects, and
 `next_deadline()` returns when `handle_timer` has something to do. `now` is the monotonic
 clock in seconds.
 
-The carrier follows these rules:
+The caller does all I/O, and has to follow these rules:
 
 * *Write, flush, then send*: whatever was put into `RecordStore` and `StateStore` before an effect
   is on disk before the effect is carried out. An effect that is `at_once` depends on none of that,

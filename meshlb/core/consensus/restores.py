@@ -1,12 +1,13 @@
 """Notices that the disk of a voter has gone back in time, as after a snapshot was restored.
 
-Such a voter has lost what it confirmed, and has values whose deletion all others have forgotten. So
-voters tell each other the `Progress` of their stores, and remember it. A store that is behind what
-a peer remembers is an earlier copy. Only progress that is on disk is remembered, so neither a crash
-nor a power cut looks like that, and no clock is involved.
+Suppose voter C is restored from yesterday's snapshot. It has lost writes that it acknowledged, and
+has values whose tombstones all others have dropped. So voters tell each other the `Progress` of
+their stores, and remember it. A store that is behind what a peer remembers is an earlier copy. Only
+progress that is on disk is remembered, so neither a crash nor a power cut looks like that, and no
+clock is involved.
 
-This module owns that comparison, and keeps back a peer's messages until it is made. It must not
-know what becomes of a restored voter; `Electorate` decides that.
+A peer's messages are held back until that comparison is made. `Electorate` handles a restored
+voter.
 
 Spec: protocol/spec/values.md, "Restored disks".
 """
@@ -24,7 +25,7 @@ from meshlb.wire.limits import VALUES_PER_FIELD_MAX
 from meshlb.wire.values import NO_PROGRESS, Progress, ValuesMessage, VotersState
 
 COUNT_EVERY_S: Final = 0.5
-"""How often a store counts on while its records change; each time costs every voter a commit."""
+"""How often a store's change counter grows during writes; each step costs every voter a commit."""
 
 REMEMBERED_MAX: Final = 16
 """The most stores whose progress is remembered; the one that was heard of longest ago is dropped.

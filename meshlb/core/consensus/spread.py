@@ -3,8 +3,7 @@
 A *place* is a failure domain: a zone, or a single member that has none. With three places or more,
 none has half of the votes, since the others have to be able to decide without it.
 
-This module owns only that calculation. It must not know which members have a vote now, nor how that
-changes.
+For example, zones with 5, 1 and 1 members get one vote each.
 
 Spec: protocol/spec/values.md, E39.
 """

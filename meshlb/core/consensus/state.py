@@ -1,7 +1,9 @@
 """The state that a member keeps on disk besides its records: the voters, and its own commitments.
 
-This module owns `VoteState` and when it is written, and `LocalMember`, which holds that and
-everything else that the parts of the agreement share. It must not know how members agree.
+A Paxos acceptor has to keep its promises across a restart, so `VoteState` is committed with the
+records. A *store* is one life of a member's database, and has a random id: a wiped disk gets a new
+one. *Stray* records are not covered by the present voters, such as those from a former cluster.
+`LocalMember` holds this state, and all else that the parts of `Agreement` share.
 
 Spec: protocol/spec/values.md.
 """

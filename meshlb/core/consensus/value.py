@@ -1,8 +1,8 @@
 """Stored values, and the interfaces between the agreement, the store and the callers.
 
-This module owns `Value`, `Ballot` and `Record`, the store as an acceptor sees it, and
-`SharedValues`, through which commands read and change values. It must not know how members agree,
-nor what a value means.
+A Redis command such as INCR passes a `Change`, a function from the old value to the new one, to
+`SharedValues`. Each voter keeps the result as a `Record` in its `RecordStore`. An *attempt* is one
+round of Paxos, identified by its ballot.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,1 +1,1 @@
-"""What each node is fit for: readings, the sensors of line and CPU, and the judge."""
+"""Detects nodes that are alive but sick, and moves work to healthy ones. Read `checks` first."""

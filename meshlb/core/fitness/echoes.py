@@ -1,7 +1,7 @@
 """Judges the path to another machine by rounds of small and large pings.
 
-This module owns the thresholds, and how many pings a round needs. It must not know how they are
-sent, nor which end of the path is at fault.
+For example, three rounds in which only small pings return suggest a wrong MTU (`SMALL_ONLY`). A
+good path gets one ping of each size per round, and a doubtful path a burst, to measure its loss.
 """
 
 import enum
@@ -66,7 +66,7 @@ class EchoRound(NamedTuple):
 
     @property
     def fastest_s(self) -> float:
-        """The shortest round trip of a large ping, which also shows a narrow line."""
+        """The shortest round trip of a large ping, which also shows a lack of bandwidth."""
         return min(self.large_s or self.small_s, default=math.inf)
 
     @property

@@ -1,6 +1,6 @@
 """The sensor of a node's CPU: how late its event loop runs, be it starved or flooded.
 
-It must not know other members.
+The *lag* is how late a timer fires. Repeated lags count as starvation; a single pause does not.
 
 Spec: protocol/spec/fitness.md, "Sensors".
 """

@@ -1,7 +1,7 @@
 """The report in which a member tells the others its readings and its duties.
 
-This module owns the report's form on the wire, its limits, and which changes are worth sending. It
-must not know how reports travel, nor what follows from them.
+For example: "my disk is full" (a *reading*), "so I have given up serving Redis clients" (a *duty*);
+see `checks`. Such changes are sent at once, but measured numbers only once they have drifted far.
 
 Spec: protocol/spec/fitness.md, "Reports".
 """

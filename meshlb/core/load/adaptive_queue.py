@@ -1,7 +1,5 @@
 """A queue whose order keeps an overloaded server useful: adaptive LIFO (decision 58).
 
-Owns who is next. Must not know what the clients wait for; time is an argument.
-
 In the order of arrival, an overloaded server reaches each client just as that gives up, and serves
 nobody. Always taking the newest would starve clients that are willing to wait. So the order follows
 what the clients do:

@@ -1,7 +1,7 @@
 """Request limits for each client, counted by all processes of all nodes together.
 
-This module owns a leaky bucket for each client of each limit, and what processes tell each other
-about them. It must not know what a request is, nor how a payload travels.
+Suppose a client may send 10 requests a second, and spreads them over three nodes. Each process has
+its own leaky bucket for that client, decides without waiting, and reports what it has admitted.
 
 The level of a bucket rises by one for each request that any process admits, and falls at the rate
 of the limit. A request is admitted if it fits. The other processes hear of it a moment later, and

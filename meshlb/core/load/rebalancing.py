@@ -1,14 +1,12 @@
 """Decides how many connections each node closes, until all nodes have about equally many.
 
-A node cannot tell a client where to go. The client comes back to a random node, and only one in N
+Suppose a node restarts: its WebSockets move to the other nodes, and stay there. Those nodes can
+close some, but cannot tell a client where to go. It comes back to a random node, and only one in N
 reaches a particular one. So a rebalance works in rounds:
 
     close    the nodes above the mean close a part of their surplus, at the rate
     wait     until those clients are back, or for `RETURN_S_MAX`
     judge    the nodes are even, or the clients do not come back, or do not spread; else repeat
-
-Owns the rounds, every reason to give up, and when an automatic rebalance is due. Must not know how
-the numbers are collected, nor which connections are closed.
 """
 
 import enum
@@ -22,10 +20,10 @@ TOLERANCE: Final = 0.1
 """Nodes are even if each is within this part of the mean, or within one connection of it."""
 
 RATE_MAX: Final = 2_000
-"""The most connections to close in a second; more would be the storm of a node's death."""
+"""The most connections to close in a second; more would cause a reconnect storm like a crash."""
 
 STEP_S: Final = 0.5
-"""How often the nodes report their numbers and get orders."""
+"""How often the nodes report their numbers and learn how many connections to close."""
 
 ROUND_MIN: Final = 20
 FIRST_ROUND_FRACTION: Final = 0.01

@@ -1,6 +1,7 @@
 """The events that membership receives, and the effects that it asks for.
 
-This module owns the events and effects of `Membership`. It must not know how they are carried.
+`Membership` does no I/O. Its caller (the *carrier*) passes in events such as `DatagramReceived`,
+and performs effects such as `SendDatagram`. A *stream* is the TCP connection between two members.
 
 Spec: protocol/spec/membership.md.
 """

@@ -4,10 +4,6 @@
     ping_timeout_s    ping requests through three other members, and a ping on the stream
     probe_interval_s  no answer: the probe has failed, and the next probe begins
 
-This module owns the order of probes, the current probe, the pings relayed for others, the
-suspicions, and the score of this node's own health. It must not know what a failed probe means for
-the view.
-
 *Probes.* The order is random, and every member has its turn once per round, so the time until a
 crashed member is probed is bounded; a suspect is probed next.
 

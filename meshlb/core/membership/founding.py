@@ -1,12 +1,10 @@
 """The size of a new cluster, determined once in its life, before anybody has a vote.
 
-A node that has just started knows nobody, and must not mistake itself for the whole cluster. So
-until there are voters, each join address at which it has met nobody counts as a member that cannot
-be reached. Some of these addresses lead nowhere: they are second addresses of members, or addresses
-of machines without a node.
-
-This module owns that size. It must not know which members are present, nor which ones vote later
-on.
+Suppose three nodes have each other as join addresses, and one starts first. It must not mistake
+itself for the whole cluster. So until there are voters, each join address at which it has met
+nobody counts as an unreachable member. Some addresses lead nowhere: they are second addresses of
+members, or belong to machines without a node. If their port stays closed, they are *vacant*, and
+can be disregarded.
 
 Spec: protocol/spec/membership.md, "Founding".
 """

@@ -1,15 +1,14 @@
 """Gossip: how news of members spreads, and which addresses are dialled to find members.
 
-This module owns the queue of news, the effects of the current event including the packing of
-datagrams, the set of open streams, and the addresses to dial. It must not know why a message is
-sent, how it is encoded, or how to dial.
+It must not know why a message is sent, how it is encoded, or how to dial.
 
-*News* is piggybacked on datagrams that are sent anyway, as far as each has room. The news that was
-sent least often goes first; among equals, the newest. Each piece is sent a fixed number of times,
-which grows with the logarithm of the cluster and is never below 12: with fewer, small clusters miss
-a member too often (a limit of 4 among 8 members misses one in 4.5 % of broadcasts). News that this
-node is the first to have is also sent over all open streams at once, so that every member learns it
-within a round trip. A datagram to a suspect first tells the suspect that it is suspected.
+*News*, such as "B is suspected", is piggybacked on datagrams that are sent anyway, as far as each
+has room. The news that was sent least often goes first; among equals, the newest. Each piece is
+sent a fixed number of times, which grows with the logarithm of the cluster and is never below 12:
+with fewer, small clusters miss a member too often (a limit of 4 among 8 members misses one in 4.5 %
+of broadcasts). News that this node is the first to have is also sent over all open streams at once,
+so that every member learns it within a round trip. A datagram to a suspect first tells the suspect
+that it is suspected.
 
 *Seeds and dead members* are dialled forever, so that a healed partition merges automatically.
 

@@ -1,8 +1,7 @@
-"""The members that this node knows, how reports change them, and which of them own slots.
+"""The members that this node knows, and how SWIM's reports change them.
 
-This module owns `Member`, the merge of reports with its table of transitions, and `View`: the
-bounded collection of members, from which the owners and the view id follow. It must not know
-timeouts, probes or messages other than reports, nor which side has the majority.
+Suppose gossip brings "B is suspect, incarnation 5" after B's refutation "alive, incarnation 6".
+Every node's `View` (its member list) must still end with B alive.
 
 *Reports.* Only the subject of a report raises its incarnation, so a report with a higher
 incarnation is newer, whatever state it names. Within one life, which is a pair (incarnation,

@@ -4,8 +4,8 @@
     handle_timer(now)     probes, suspicions, relayed pings, contacts, push-pull
     leave, set_synced, set_voters, …   decisions of the node, its cluster and its operator
 
-This module owns how the parts of SWIM work together, which reports this node believes, and what it
-tells others. It must not know sockets, seals, clocks or the stick table.
+It joins the parts of SWIM. If B crashes, for example, a probe fails, B is gossiped as suspect, and
+is declared dead unless it refutes in time. `ViewChanged` then gives B's session keys to others.
 
 * `Membership` merges what others report with what this node finds out itself, and decides what
   follows. Only `_announce_me` raises the incarnation of this node. `Membership` sends the whole
@@ -469,7 +469,7 @@ class Membership:
         ):
             self._outbox.announce(told)
         elif change.before is not None and change.before.term != change.after.term:
-            self._outbox.announce(told)  # New pins wait until all know, and its own line is bad.
+            self._outbox.announce(told)  # New pins wait until all know, and its own link is bad.
         elif change.before is not None or told.state is not MemberState.LEFT:
             self._outbox.gossip(told)
 

@@ -1,7 +1,6 @@
 """The timings of membership, which are chosen together, and three profiles to choose from.
 
-This module owns every duration that determines how fast a crash is noticed and how much traffic
-that costs. It must not know which members exist.
+Shorter times detect a crash sooner, but cost more traffic and more false suspicions.
 
 Spec: protocol/spec/membership.md, "Timings".
 """

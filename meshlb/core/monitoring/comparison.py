@@ -1,8 +1,9 @@
 """Decides whether clients fare worse than others, or than before: for status, rollouts and drills.
 
-A release passes if its figures are within the limits, and fails early only if chance cannot
-explain them. In between, it needs more traffic. Times are means of sums, because a histogram's
-buckets cannot tell 1 ms from 4 ms.
+Suppose a canary fails 1 of 20 requests, and the old release 10 of 1,000: that may be chance. A
+release passes if its figures are within the limits, and fails early only if chance cannot explain
+them. In between, it needs more traffic. Times are means of sums, because a histogram's buckets
+cannot tell 1 ms from 4 ms.
 
 Decision: docs/adr/0073-a-rollout-is-a-command.md.
 """

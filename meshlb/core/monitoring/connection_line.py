@@ -1,7 +1,6 @@
 """Describes a connection, flow or tunnel that has ended, for its line in an access log.
 
-Every layer that serves clients may fill one in. Must not know formats or destinations, which are in
-`proxy.logs`.
+Every layer that serves clients may fill in a `ConnectionLine`; `proxy.logs` formats and writes it.
 """
 
 import enum

@@ -1,7 +1,9 @@
 """Decides from counts of served and failed clients whether there is an outage, and where.
 
-Counts arrive every few seconds, from all nodes, for each `TrafficScope`. They are added to each
-wider scope too: its pool, its backend, its route and so on. A scope has three detectors:
+A scanner's 404s must raise no alarm, but a deployment that turns every page into a 404 must. Counts
+arrive every few seconds (a *step*), from all nodes, for each combination of node, listener, route,
+pool and backend (a *place*, or `TrafficScope`). They are added to each wider scope too: its pool,
+its backend, its route and so on. A scope has three detectors:
 
 * Failures that are the fault of the node or a backend begin an `Episode`. It becomes an outage if
   they go on, and is forgotten if clients are served.
@@ -16,7 +18,7 @@ request a minute and thousands a second. An outage is only a warning while the u
 still get what they came for: if only images are missing, a lost page has had only two requests, or
 one part of a quiet TCP or UDP pool ignores what may be a scanner's junk.
 
-Must not know how an outage is worded. protocol/guarantees.md, "Alarms", lists what goes unnoticed.
+A *habit* is a scope's baseline. protocol/guarantees.md, "Alarms", lists what goes unnoticed.
 """
 
 import math
@@ -103,12 +105,12 @@ PROOF_S: Final = 600.0
 """For how long a proof counts; see `ClientCounts.proofs`."""
 
 THRONG: Final = 50
-"""This many clients from a crowd need not fail for long, if none was served since the start."""
+"""This many proven refusals are an outage at once, if no client was served since the start."""
 
 PARTIAL_S: Final = 20.0
 PARTIAL_STEPS_MAX: Final = 60
-"""Refusals among served clients are an outage after this time at the earliest. If they are none
-after this many steps, they have become usual."""
+"""Refusals among served clients are an outage after this time at the earliest. If no outage is
+found within this many steps, they become the baseline."""
 
 LAG_S: Final = 3.0
 """Counts and reloads are noticed up to this much later than they happen."""

@@ -1,15 +1,15 @@
-"""Remembers how a node has served each page, and says what that means for its latest clients.
+"""Tells real failures from scanners' noise, by remembering how each page was served before.
 
-A 404 is news only if the page existed, and a redirect or a wait only if the page had none. The
-connections of a TCP port or a WebSocket route count as one page. Must not know how many clients
-make an outage; see `outages`.
+A 404 for `/cart`, which worked a minute ago, gets the remark `LOST`. A 404 for `/wp-admin`, which
+never existed, gets `STRANGER`. Likewise, a redirect or a delay matters only if the page had none.
+`outages` judges the result. The connections of a TCP port or a WebSocket route count as one page.
 
 A page is a method, a host, a path and the names of its parameters. A 404 shows that it is lost only
 if it was served with the same parameter values. Each process samples up to 16 clients a second at
 each listener, and the file `served` in `data_dir` carries the result through a restart.
 
-* A client counts as nothing if it is refused at a page that was never served, or fails there and
-  calls itself a bot; or if it alone fails a handshake or login, from an address that is new.
+* A client is ignored if it is refused at a page that was never served, or fails there and calls
+  itself a bot; or if it alone fails a handshake or login, from an address that is new.
 * A single address that fails at unknown pages, or at one page if the address is new, counts as one
   moment's trouble, however long it goes on.
 * A client counts as refused if it gets an unusual redirect, waits five times as long as usual and
@@ -53,10 +53,10 @@ SETTLED_IN_OUTAGE_S: Final = 7 * 86_400.0
 CROWD_MIN: Final = 8
 CERTIFICATE_CROWD_MIN: Final = 3
 CROWD_S: Final = 900.0
-"""This many addresses that fail alike within this time are more than strangers."""
+"""If this many addresses fail alike within this time, they are taken for real users."""
 
 LOOP_MIN: Final = 5
-"""A client that gets only redirects in a step, and this many from one URL, goes in circles."""
+"""A client that gets only redirects in a step, and this many from one URL, is in a loop."""
 
 CARRY_S: Final = 5.0
 """For how long samples stand for later clients of their service that have none."""

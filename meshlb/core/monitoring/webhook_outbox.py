@@ -1,8 +1,9 @@
 """Decides which starts and ends of findings are posted to a webhook, and by which node.
 
-Every node queues what it sees, and drops what another one has posted. The sender is the node with
-the lowest ticket. A node takes a ticket behind all others when it starts and when a post fails, so
-the role stays with a node that reaches the receiver. No majority is needed. Must not know HTTP.
+Suppose three nodes see that a pool is down (a *finding*): the operator should get one alert, even
+without a majority. So every node queues a *notice*, and drops it once another node has posted it.
+The node with the lowest *ticket* number posts. A node takes the highest number when it starts and
+when a post fails, so the role stays with a node that reaches the receiver.
 """
 
 import json
@@ -57,7 +58,7 @@ ENDED_MAX: Final = 1_000
 
 
 class Course(NamedTuple):
-    """How an incident goes. It travels within a notice's JSON, which all releases pass on."""
+    """The trend of an incident. It travels within a notice's JSON, which all releases pass on."""
 
     extent: int = 1
     """A figure that grows when the finding gets worse at the same severity."""
@@ -104,7 +105,7 @@ class PostFailure(NamedTuple):
 
 
 class SenderState(NamedTuple):
-    """A node's place in the line of senders; the ticket 0 means that it does not post."""
+    """A node's position in the queue of senders; the ticket 0 means that it does not post."""
 
     ticket: int = 0
     failures: int = 0

@@ -1,7 +1,8 @@
 """Checksums of a table's 4,096 buckets, by which two members find the keys on which they differ.
 
-Owns the hash of a record and the checksum of each bucket, which a store updates with each write.
-Must not know peers, nor how records are stored.
+Suppose a member has missed one pin of a million. Only one checksum then differs from its peer's, so
+they compare some 250 keys in place of the whole table. A store updates the checksums with each
+write.
 
 A bucket is the range of keys that start with the same 12 bits. Its checksum is the XOR of the
 hashes of all its records, so their order does not matter, and a record is removed by the same

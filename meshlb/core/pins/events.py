@@ -1,8 +1,7 @@
 """The events and effects of the claim machine, as values.
 
-Owns the inputs and outputs of `ClaimMachine`. Must not know how events and effects are carried.
-
-The agreement relies on two promises of the carrier:
+`ClaimMachine` does no I/O: its caller passes in events such as `ClaimStarted`, and performs effects
+such as `Send`. The caller has to give two guarantees:
 
 * *Write, commit, then send*: the store is committed before any effect of a batch of events leaves
   the process.

@@ -1,13 +1,13 @@
 """Replication logs: the pins that this node announces, and how far each member has read.
 
-Owns the numbered log entries since this node started, the position of each reader, and the
-positions that members report for each other's logs. Must not know how deltas travel, where pins are
-stored, or how a gap is repaired.
+Each node numbers the pins that it announces, and sends them to its peers in batches (*deltas*).
+Suppose a peer reconnects after entry 40 of 45: it gets 41 to 45, and need not copy (*pull*) the
+whole table. The *origin* of a log is the node that writes it.
 
 *This node's log.* A pin that changes again before a peer has read it is sent once: its older entry
 is dropped. The log is bounded. A peer that falls behind its oldest entry sees a gap in the next
 delta and pulls the table; no other peer waits for it. An entry keeps absolute times, which become
-durations when a delta is cut.
+durations when a delta is built.
 
 *The logs of peers.* This node keeps one position per peer: how far it has merged the peer's log.
 
@@ -51,8 +51,7 @@ DELTA_PINS_MAX = 200
 """The largest number of pins in one delta."""
 
 DELTA_SPAN_MAX = 4_096
-"""The largest range of sequence numbers that one delta covers. It bounds the walk over dropped
-entries."""
+"""The most sequence numbers that one delta covers, which bounds the walk over dropped entries."""
 
 
 @dataclass(slots=True)
@@ -289,8 +288,7 @@ class LogPositions:
 
 
 ORIGIN_LAG_S = 3.0
-"""The longest time that the last entries of an origin may take to arrive; far above the delay of a
-stream."""
+"""How long the last entries of an origin may take to arrive; far above the delay of a stream."""
 
 ORIGINS_MAX = 1_024
 """The maximum number of origins whose positions are remembered of one peer. Beyond that, the one

@@ -1,7 +1,7 @@
 """Pins: the binding of a key to a backend, which of two pins wins, and how long a pin lives.
 
-Owns the values `Pin` and `Proposal`, their conversion to and from messages, and the arithmetic on
-them. Must not know the table, the members of the cluster, or who may make a pin.
+Suppose both sides of a partition pin one session, to web1 and to web2. Afterwards, every node has
+to keep the same one of these pins, in whichever order it learns of them.
 
 *Merge.* The identity of a pin is everything but its lifetime. If two pins of a key have different
 identities, the greater one wins. They are compared by epoch, rank, earliest stamp and claimer, then
@@ -62,15 +62,12 @@ class Pin:
 
     pool: PoolName
     backend: BackendName
-    """The pinned backend. Empty for a tombstone: the key was unpinned, and older pins must not come
-    back."""
+    """The pinned backend; empty for a tombstone, which keeps older pins from coming back."""
     by: KeySource
     epoch: int
-    """The number of times that the key was pinned again. The pin with the higher epoch always
-    wins."""
+    """The version: how often the key was pinned again. The higher epoch always wins."""
     rank: Rank
-    """The strength of the agreement. Primary and backup have agreed on the pin only if it is
-    `Rank.QUORATE`."""
+    """The strength of the agreement; `Rank.QUORATE`: primary and backup agreed in a majority."""
     stamp_ms: int
     """The claimer's hybrid logical clock, which people see as the wall-clock time of the pin."""
     claimer: NodeName

@@ -1,8 +1,7 @@
 """This node's copy of the stick table, and the pins that it makes without agreement.
 
-Owns the rules that depend on the table and the time: the merge with dead pins, pins that need no
-claim, touches, unpins, local pins and provisional pins. Must not know requests, peers, or how pins
-are stored.
+`Replica` answers look-ups without asking any peer, and merges the pins that peers send. `Fallback`
+makes a pin when a *claim*, the request to the key's primary, gets no answer.
 
 A *dead* record (an expired pin, or a tombstone past its grace period) always loses to a live one,
 whatever their epochs: other members may already have forgotten the dead record and made a new pin.
@@ -49,8 +48,7 @@ from meshlb.model import NodeName, SessionKey
 from meshlb.wire.messages import PinRecord, Rank
 
 JITTER_S = 0.1
-"""Lifetimes that differ by less than this are considered equal, because each delivery adds the time
-that it took."""
+"""Lifetimes that differ by less than this count as equal, because each delivery adds its delay."""
 
 
 class PinStore(Protocol):

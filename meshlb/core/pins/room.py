@@ -1,4 +1,4 @@
-"""The room that pins may take on a disk, and the pins that wait in memory for lack of it.
+"""Keeps a flood of new session keys from filling the disk with pins.
 
 Anybody can make up session keys, so the number of records on disk has a bound, which follows the
 free space. Nothing is deleted to meet it, because peers would bring it back. Instead it decides
@@ -11,7 +11,7 @@ what happens to new keys:
 A trial pin is an ordinary pin with a short lifetime. So it ends at every member, of whichever
 release, and the next use anywhere gives it the whole ttl. Trial pins only displace each other.
 
-Must not know how pins are stored. All times are table time.
+All times are table time (see `pin`).
 
 Spec: protocol/spec/pins.md, "Room".
 """

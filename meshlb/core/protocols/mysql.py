@@ -3,10 +3,11 @@
 MySQL and MariaDB block a host whose connections end within the handshake `max_connect_errors` times
 in a row. A login that they refuse does not count.
 
-A standby has no logins that reset the count, so it would refuse the nodes on the day of the
-failover. At port 3306 the default probe waits up to 1 s for the greeting. At other ports, if a TCP
-listener uses the pool, the second probe, and every 32nd after it, waits up to 0.2 s. Once a server
-has greeted, all its probes wait.
+A standby database gets no logins that reset the count, so plain TCP probes would have it block the
+nodes before a failover. A probe that gets MySQL's greeting therefore completes the handshake. At
+port 3306 the default probe waits up to 1 s for the greeting. At other ports, if a TCP listener uses
+the pool, the second probe, and every 32nd after it, waits up to 0.2 s. Once a server has greeted,
+all its probes wait.
 """
 
 import math

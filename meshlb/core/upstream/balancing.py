@@ -1,6 +1,5 @@
 """Balancing: the policies that pick a backend for a new session, and their names.
 
-This module owns the interface `Policy`, its implementations, and their names in the configuration.
 Which backends may be picked at all (up, not draining, not failed already) is decided beforehand: a
 policy only weighs them.
 
@@ -73,7 +72,7 @@ class Routable(Candidate, Protocol):
 
     @property
     def healthy(self) -> bool:
-        """Whether it passes its health checks, whatever operators have ordered."""
+        """Whether it passes its health checks, whatever an operator's override says."""
 
     @property
     def drained_at(self) -> float:
@@ -178,7 +177,7 @@ SKIPPED_MAX: Final = 4_096
 """The most turns that a process skips before its first choice; this takes some milliseconds."""
 
 FindPlace = Callable[[], int]
-"""Returns the place of this process among all that choose, as far as it is known now."""
+"""Returns the index of this process among all that balance, as far as it is known now."""
 
 
 def first_place() -> int:

@@ -1,7 +1,6 @@
 """Rise and fall: how many probe results in a row change the health of a backend.
 
-This module owns the count. It must not know how or when a probe is made, nor what happens to a
-backend that fails requests, which `meshlb.upstream.health.prober` decides.
+The options are those of HAProxy. `meshlb.upstream.health.prober` makes the probes.
 
     state        good result                    failed result
     not probed   UP                             DOWN

@@ -1,11 +1,11 @@
-"""Decides how warm a backend is, from what all nodes have observed of it.
+"""Computes a backend's *warmth*: the part of its full share that it gets during a slow start.
 
 A slow start begins when a node sees the backend start to take new sessions. But it begins no later
 than the time since which some node has used the backend without a failed probe: then the first node
 was merely cut off, or got its configuration late. A node that starts has seen no backend start, and
 so makes none cold. All nodes combine the same observations, and reach the same result.
 
-Must not know how the warmth becomes a share: see `balancing`.
+After 15 s of a slow start of 60 s, the warmth is 0.25; `balancing` turns that into a weight.
 
 Spec: protocol/spec/broadcast.md, B29.
 """

@@ -1,8 +1,9 @@
 """Corrects the head of a CONNECT that a client has written by hand.
 
-Other requests are refused for these faults, because a backend might read them in another way. A
-CONNECT has no body, and its head is never passed on. Owns the faults that are corrected, which are
-those that both Squid and tinyproxy tolerate. The result is parsed as strictly as any head.
+Scripts send bare LFs, extra spaces or `CONNECT host:443/`. Other requests are refused for such
+faults, because a backend might read them in another way. A CONNECT has no body, and its head is
+never passed on. Only faults that both Squid and tinyproxy tolerate are corrected. The result is
+parsed as strictly as any head.
 """
 
 import re

@@ -1,8 +1,7 @@
-"""The cookies of one client, as it sends them back.
+"""A cookie jar for the HTTP clients of the demo and of drills.
 
-Owns the cookies that a client keeps from Set-Cookie fields. To the client, all nodes of a mesh are
-one site, whatever their addresses, so every cookie is sent with every request. Values are not
-decoded or changed, because they may be session keys.
+To the client, all nodes of a mesh are one site, whatever their addresses, so every cookie is sent
+with every request. Values are not decoded or changed, because they may be session keys.
 """
 
 from collections.abc import Iterable

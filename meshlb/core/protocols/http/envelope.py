@@ -1,7 +1,7 @@
 """The start of a body, which is searched for a session key before its message is passed on.
 
-Owns how many bytes are searched, and how they are unpacked. The body itself stays as it is. Must
-not know what a key looks like.
+A SOAP request, for example, may have its session id in a chunked, gzipped body. `Envelope` decodes
+up to 64 KiB of it for a `BodyReader`, which finds the key. The body is forwarded unchanged.
 """
 
 import zlib
@@ -12,8 +12,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 
 ENVELOPE_BYTES_MAX: Final = 64 << 10
-"""How many bytes at the start of a body are searched: as they arrive, and again once they are
-decompressed."""
+"""How many bytes at the start of a body are searched, both before and after decompression."""
 
 EXPANSION_MAX: Final = 32
 """How many bytes are decompressed for each one that has arrived, beyond `SMALL_BODY_BYTES`.

@@ -1,7 +1,7 @@
 """Configured pages that replace the node's own short responses.
 
-Owns which page a client gets, and how the values of its placeholders are escaped. Must not know
-files: `config.values.error_pages` reads them.
+For a 503, for example, the route's pages for `503` and `5xx` are tried, and then the listener's.
+`Accept` chooses among HTML, JSON and text. `config.values.error_pages` reads the files.
 """
 
 import html
@@ -14,8 +14,7 @@ from meshlb.core.protocols.http.placeholders import IN_ERROR_PAGES, ErrorFacts
 from meshlb.records import dataclass
 
 MAINTENANCE: Final = "maintenance"
-"""The key of the page for 503 while all backends of the pool are in maintenance; others are
-statuses."""
+"""The key of the page for a 503 while all backends of the pool are in maintenance."""
 
 HTML: Final = b"text/html"
 JSON: Final = b"application/json"

@@ -1,9 +1,8 @@
-"""The client for whom a request is made, as proxies in front state it and applications see it.
+"""Finds the real client behind proxies, and writes the `X-Forwarded-*` headers for the backend.
 
-Owns the rule of `trusted_proxies`: the statements of a trusted proxy are kept and appended to,
-those of any other client are dropped. Also owns the syntax of the Forwarded field, and the
-canonical text of a client's address, however others write it. The lines themselves are removed from
-the request in `request`.
+Suppose 10.0.0.5 sends `X-Forwarded-For: 192.0.2.1`. If it is in `trusted_proxies`, the client is
+192.0.2.1, and the backend gets `192.0.2.1, 10.0.0.5`. Otherwise the header is dropped, and the
+client is 10.0.0.5. `request` has already taken these headers out of the head.
 
 A proxy writes either `X-Forwarded-For` or `Forwarded` (RFC 7239), seldom both, and passes the other
 field on as its client sent it. So if both fields are present and name different clients, the field
@@ -31,8 +30,7 @@ from meshlb.records import dataclass
 Ip = IPv4Address | IPv6Address
 
 CLIENTS_MAX: Final = 8_192
-"""The maximum number of clients whose facts are remembered. Beyond that, all of them are forgotten
-at once."""
+"""The most clients whose facts are cached; beyond that, the cache is emptied."""
 
 _LISTS: Final = b"x-forwarded-for"
 
@@ -88,14 +86,14 @@ class StatedClient:
 
 
 class ClientFacts(NamedTuple):
-    """The client of a request, as routes, guards, sticky rules, placeholders and the log see it.
+    """The client of a request, as routes, access and sticky rules, placeholders and logs see it.
 
     The C code reads the fields in this order.
     """
 
     address: bytes
     """The address of the client itself; see `Forwarding.origin`. It is a `TlsClient` if the
-    address of its connection is one."""
+    connection was asked for a client certificate."""
     secure: bool
     """Whether the client itself uses TLS."""
     lines: bytes

@@ -1,8 +1,8 @@
 """The forms in which paths are compared, for there are many ways to write one: `/a//b`, `/%61/b`.
 
-Owns these forms, which do not include the query. Servers differ in which paths they consider equal,
-so there is one form that follows RFC 3986 to the letter, and one that reads a path as the most
-lenient servers do.
+A rule for `/admin` must not be bypassed by `/x/../%61dmin`, so paths (without the query) are
+normalised. Servers differ in which paths they consider equal, so there is one form that follows RFC
+3986 to the letter, and one that reads a path as the most lenient servers do.
 """
 
 import re

@@ -1,8 +1,8 @@
 """The placeholders in configured texts, such as `{client}`, each with its value.
 
-Owns one table for each kind of text, and how a value is escaped in each part of a URL. The schema
-accepts, and the importer recognises, only what a table has, so there is no placeholder without a
-value. Must not know where the facts about a request come from.
+Header values, error pages, redirects such as `https://{host}/new/{1}{query}`, and login URLs each
+have a table of placeholders. In a URL, a value is escaped for its position. The schema accepts, and
+the importer recognises, only what a table has, so there is no placeholder without a value.
 """
 
 import re

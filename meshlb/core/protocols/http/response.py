@@ -205,7 +205,7 @@ class ResponseHead:
         return field_value(self._block, name)
 
     def guard(self, added: bytes = b"") -> bytes:
-        """Return the line that keeps caches from giving a cookie to others; it is often empty.
+        """Return a Cache-Control line that keeps caches from sharing a cookie, if one is needed.
 
         `added`: the lines that the client gets in addition, which may let caches store it.
         """

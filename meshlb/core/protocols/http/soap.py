@@ -1,17 +1,17 @@
 """Session keys in a SOAP Header, which are read before a request is decided on.
 
-Owns which bodies are searched, and how much of an envelope (SOAP 1.1 and
-1.2) is read: nothing after its Header. The body itself stays as it is: its next reader forwards the
-same bytes. Must not know rules or pools.
+Some services send the session id in the body, as in `<Header><SessionId>abc</SessionId></Header>`.
+An envelope (SOAP 1.1 or 1.2) is parsed only to the end of its Header, and is forwarded unchanged.
 
 The XML is untrusted, so the features that make XML dangerous are disabled in expat: a document type
 declaration, and with it every entity that the document defines, ends the search. Prefixes are
 resolved here, because expat would copy a namespace, however long, into every name that uses it.
 
-The next rule is tried if the Header ends after the first 64 KiB of the body, compressed or not, as
-it may behind a large attachment; if a Header of more than 2 KiB is compressed to less than a 32nd
-of its size; if the envelope has a document type or is binary (Fast Infoset, WCF's own encoding); or
-if its charset is none of UTF-8, UTF-16, ASCII, ISO-8859-1, -2 and -15, and Windows-1250 to 1252.
+No key is found, and the next sticky rule is tried, if the Header ends after the first 64 KiB of the
+body, compressed or not, as it may behind a large attachment; if a Header of more than 2 KiB is
+compressed to less than a 32nd of its size; if the envelope has a document type or is binary (Fast
+Infoset, WCF's own encoding); or if its charset is none of UTF-8, UTF-16, ASCII, ISO-8859-1, -2 and
+-15, and Windows-1250 to 1252.
 """
 
 from collections.abc import Iterable, Mapping

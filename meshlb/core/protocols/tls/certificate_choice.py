@@ -1,7 +1,7 @@
 """Chooses the certificate for a client, among all that a listener has for its server name.
 
-Owns the order of preference, and which keys a ClientHello can verify (RFC 8446 4.2.3, RFC 8422
-5.1). Must not know files, nor OpenSSL.
+Suppose a name has an ECDSA and an RSA certificate: a client that offers only RSA signatures has to
+get the latter (RFC 8446 4.2.3, RFC 8422 5.1). A valid certificate is preferred to an expired one.
 """
 
 import math
@@ -76,7 +76,7 @@ class Candidate(Generic[T]):
     """A certificate of a listener."""
 
     context: T
-    """What presents it."""
+    """The TLS context that presents the certificate."""
     names: frozenset[str]
     """The server names and patterns that it is for, in lower case."""
     key_type: str

@@ -1,7 +1,7 @@
-"""Turns the values of a route's `certificate`, as people write them, into the texts to match.
+"""Normalises and checks the patterns by which a route's `certificate` matches client certificates.
 
-Owns the other spellings of the texts of `client_identity`, and the explanation for a value that no
-certificate can have: a route that refuses such a value would let everybody pass.
+A fingerprint may be pasted as `SHA256:AB:CD:...`, while `client_identity` has only the digits. A
+pattern that can never match is an error: a route that denies it would let everybody pass.
 """
 
 import re
@@ -24,7 +24,7 @@ _is_alternative_name = re.compile(r"(?i)(?:DNS|IP|email|URI):|[a-z]*\*").match
 
 
 def as_matched(name: str, pattern: str) -> str:
-    """Return a pattern for the text called `name` in the spelling of that text."""
+    """Return `pattern` as `ClientIdentity` spells the field `name`, such as "serial"."""
     if name in _DIGITS or name == "serial":
         digits = _around_digits.sub("", pattern)
         if name == "serial" and digits.isalnum():

@@ -1,8 +1,8 @@
-"""Who a client is by its certificate, as texts for header fields, routes and sticky rules.
+"""Turns a client certificate into strings for headers, routes and sticky rules.
 
-Owns the form of these texts, which is that of nginx where it has one. Each is printable ASCII, so
-nothing in a certificate can end a header field. They depend on the certificate alone, and are
-therefore the same at every node, and after a resumption. Must not know how it was verified.
+A subject becomes `CN=ann,O=Shop`, for example; formats follow nginx where it has one. Each string
+is printable ASCII, so nothing in a certificate can end a header field. They depend on the
+certificate alone, and are therefore the same at every node, and after a resumption.
 """
 
 import hashlib
