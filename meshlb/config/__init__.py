@@ -5,6 +5,9 @@ file and collects its faults, which `checks` finds and `faults` words; `advice` 
 that are allowed but probably a mistake. `certificates` reads all files with certificates and keys,
 for the check and for the node. `changes` compares two configurations for a reload, and `reference`
 describes the options. The packages that the settings configure apply them.
+
+A *document* is parsed TOML before validation, a *place* is an option's path such as
+`pool.app.sticky[0]`, and a *push* (`meshlb push`) distributes a configuration to all nodes.
 """
 
 from meshlb.config.loader import load, parse

@@ -1,8 +1,7 @@
 """Warnings about a configuration that is allowed but probably a mistake.
 
-Owns the warnings about settings that do less than they seem to, about secrets that all users may
-read, and about the dates of certificates. None of this is a fault, so a node starts all the same.
-Opens no port.
+Examples are a sticky rule that is never reached, a world-readable secret, and a certificate that
+expires soon. A node starts despite these warnings.
 """
 
 import os

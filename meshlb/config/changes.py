@@ -1,8 +1,7 @@
 """Compares two configurations, and tells which differences a reload can apply to a running node.
 
-Owns the list of options that a reload can change, so that a reload refuses a new option until it
-has been added deliberately, and the list of those that not even an upgrade can change. Opens no
-file, and changes nothing itself.
+A reload can add a backend, but cannot change `cluster.bind`. `CHANGEABLE` is an allow list, so a
+reload refuses a new option until it is listed. Not even an upgrade can change those in `IDENTITY`.
 """
 
 from collections.abc import Iterator, Mapping

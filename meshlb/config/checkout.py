@@ -11,7 +11,7 @@ from meshlb.config import paths
 
 
 class Checkout:
-    """Excuses what only a node's machine has.
+    """Suppresses errors about files that exist only on a node's machine.
 
     Attributes:
         absent: the named files that could not be checked.

@@ -1,9 +1,8 @@
 """Finds the faults that only several options together show, such as two listeners at one address.
 
-Owns these checks, except for those about TLS (see `certificates.tls_faults`). They read the
-document and not the settings, so that their faults are reported together with those of single
-values. They ignore values of an unexpected type, which the schema reports. Opens no file and no
-socket.
+The checks read the raw TOML document, so that their faults are reported together with those of
+single values. They skip values of a wrong type, which the schema reports. For TLS, see
+`certificates.tls_faults`.
 """
 
 import ipaddress

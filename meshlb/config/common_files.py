@@ -1,9 +1,8 @@
 """The files that a configuration names and whose content is the same on all nodes.
 
-They are distributed together with the configuration: certificates with their keys, lists of users,
-pages. Owns which files these are, and that only those in the configuration's directory, or below,
-are distributed. A node's own files stay where they are, such as its certificate for members and its
-admin token, and so do the secrets of the cluster, which have a rotation of their own.
+`meshlb push` sends these along with the configuration, if they are in its directory or below:
+certificates and keys, user lists and pages. It leaves out per-node files, such as
+`cluster.tls.cert` and the admin token, and the cluster's secrets, which are rotated separately.
 """
 
 import os

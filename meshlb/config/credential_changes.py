@@ -1,7 +1,7 @@
 """Makes new admin tokens, Redis passwords and CAs, and says which files change with them.
 
-Owns which files meshlb may replace, and that `ca.pem` follows the CA. It writes nothing. Must not
-know how the nodes agree on a new credential: see `meshlb.node.config.rotations`.
+Rotating the CA, for example, changes `issuer_file`, its history, and the `ca.pem` for clients. The
+caller writes the files; `meshlb.node.config.rotations` coordinates the nodes.
 """
 
 import hmac
@@ -128,7 +128,7 @@ def changed_files(
 
 
 def _like(path: Path, content: bytes) -> NewFile:
-    """Return a file that all can read who can read `path`, although only root can give one away."""
+    """Return a new file with the same readers as `path`, even if this user may not chown it."""
     about, user = path.stat(), os.geteuid()
     mode = about.st_mode & 0o777
     if user == 0:

@@ -1,9 +1,8 @@
 """The files of admin tokens, the Redis password and the CA, and what each has contained before.
 
 A file holds only the present credential, so releases up to 0.4.1 and other programs can read it.
-Its history lies next to it, and has digests only. From that a node knows which earlier credential
-still works, and which ones are revoked: their replacement is finished, so they must never work
-again. Must not know who replaces a credential.
+`FILE.replaced` has a line for each rotation: the old and the new SHA-256, then `overlap` while the
+old credential still works, or `finished` once it is revoked for good.
 """
 
 import hashlib

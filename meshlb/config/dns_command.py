@@ -1,7 +1,7 @@
 """Keeps `node.dns_command`, the only option that runs a program, under the machine's control.
 
-Owns the rules by which neither a push nor an invitation can name the program or alter it. Must not
-know how it is run: see `meshlb.node.acme.dns_records`.
+The right to push a configuration or to invite a node must not become the right to run code. So only
+a node's `own_file` may name the program, and a push cannot overwrite it, even by a log.
 """
 
 import os

@@ -1,9 +1,9 @@
 """Replaces several files together: all of them, or none.
 
-Owns the state of the disk meanwhile. The new contents are first written next to the files, as
-drafts, so that the disk has room for all of them and everything can be checked: a path that is
-`DraftPath` is read with its future content. Then the drafts are renamed to the files. If that is
-interrupted, `recover` completes it. Must not know what the files are for.
+A crash must not leave a new certificate with the old key. So each new content is first written to a
+hidden *draft* next to its file, which proves that the disk has room, and can be checked through a
+`DraftPath`. `commit` then writes a journal and renames the drafts; `recover` finishes after a
+crash.
 """
 
 import json
@@ -18,8 +18,7 @@ from meshlb.files.foreign_paths import is_trusted, open_to_read, target_to_write
 
 NEW: Final = ".meshlb-new"
 DRAFT: Final = f".{os.urandom(4).hex()}{NEW}"
-"""The ending of all drafts' names, and that of this process's drafts: a draft that a killed process
-has left is not one of this process."""
+"""The suffix of all drafts, and that of this process's drafts, which tells them from leftovers."""
 
 GONE: Final = f".gone{DRAFT}"
 """The ending of an empty draft, which says that its file will be set aside."""

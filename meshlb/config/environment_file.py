@@ -1,6 +1,7 @@
 """Keeps the file `environment`, by which commands find the local node, in step with `[admin]`.
 
-Only the node knows when other settings come into force, so it does this, and not a command.
+It has lines such as `MESHLB_ADMIN=http://HOST:PORT`. The node updates it, and not a command,
+because only the node knows when new settings take effect.
 """
 
 import re

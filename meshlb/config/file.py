@@ -1,6 +1,7 @@
 """The configuration file of a node: which content is in force, and how it is replaced.
 
-Owns the file as a whole; `loader` reads its content.
+A push replaces the file by a rename if possible. A bind-mounted file must be overwritten in place,
+so a *spare* copy of the new content is written first, which `recover` applies after a crash.
 """
 
 import errno

@@ -1,7 +1,7 @@
 """Finds the files that `include` names, and adds their routes and pools to the main file.
 
-Owns the order of these files, and what they may contain. They only add, so no file changes what
-another one says. Must not know how a push distributes them.
+With `include = ["conf.d/*.toml"]`, the files are read in the order of their names. They may only
+add pools and routes, so no file overrides another one.
 """
 
 import os

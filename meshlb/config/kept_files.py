@@ -1,10 +1,8 @@
 """Settings whose files keep the contents that they had when the settings were applied.
 
-Settings are applied again long after that: by a worker that replaces another one, and when a
-certificate or a credential is replaced. By then other files may be gone, or be staged for the next
-reload.
-
-Owns which files are kept. Must not know what they contain.
+A restarted worker applies the settings again, and so does a node that replaces one certificate or
+credential. By then other files may be gone, or be staged for the next reload. So the paths of
+certificates and credentials become `KeptPath`s, which are read from memory.
 """
 
 import io

@@ -1,8 +1,7 @@
 """Reads a configuration file into `Settings`, or reports all of its faults at once.
 
-Owns the conversion of text to settings, and the reading of tokens and secrets from separate files.
-`values.kinds`, `checks` and `tls_faults` define what is allowed. Opens no port, so a file can be
-checked next to a running node.
+It parses the TOML, merges in included files and the node's `own_file`, validates the result, and
+reads the named tokens and secrets. It opens no port, so it can run next to a live node.
 """
 
 import os

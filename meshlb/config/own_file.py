@@ -1,7 +1,8 @@
-"""Merges the settings of a single node into those that all nodes of a cluster share.
+"""Merges a node's `own_file` into the configuration that all nodes of a cluster share.
 
-Owns how two documents are merged, and finds the origin of a place in the second one. Must not know
-what any option but `join` means, nor read a file.
+Suppose the second listener of the shared file is `web`, and the own file lists only `web`, with
+another `bind`. That value wins, and the listener keeps its other options. The merge records where
+each value came from, so that an error names the right file and line.
 """
 
 import re
@@ -15,7 +16,7 @@ NAMED: Final = ("listener", "backend")
 """Lists of tables that are identified by their `name`."""
 
 LAST_PART: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])$')
-"""The last part of a place in its displayed form."""
+"""Matches the last key or index of an option's path, such as `.bind` or `[1]`."""
 
 ADDED_SEEDS: Final = "# some of the members at the time of joining"
 """The comment after a `join` list that a command has written, and not an operator."""
@@ -27,16 +28,15 @@ _added_seeds = re.compile(
 
 
 class OwnFile(NamedTuple):
-    """A file that was merged into another one."""
+    """A node's own file, after it was merged into the shared configuration."""
 
     path: Path
     text: str
     origins: Mapping[str, str]
-    """The place of each of its values in this file, by the place in the merged document; both in
-    their displayed form."""
+    """Maps merged paths to paths in this file: `{"listener[1].bind": "listener[0].bind"}`."""
 
     def place_of(self, shown: str) -> str | None:
-        """Return where this file sets the value at a place of the merged document, or None."""
+        """Return this file's path for the merged option `shown`; None if it is not set here."""
         rest = ""
         while shown:
             if shown in self.origins:
@@ -49,7 +49,7 @@ class OwnFile(NamedTuple):
 def lay_over(common: dict[str, Any], own: Mapping[str, Any]) -> dict[str, str]:
     """Merge `own` into `common`, table by table; return the `origins` of an `OwnFile`.
 
-    A list replaces the other one, except for those whose tables have names.
+    Listeners and backends are merged by `name`; any other list in `own` replaces the shared list.
     """
     origins: dict[str, str] = {}
     _merge(common, own, (), (), origins)
@@ -57,7 +57,7 @@ def lay_over(common: dict[str, Any], own: Mapping[str, Any]) -> dict[str, str]:
 
 
 def keep_common_seeds(common: Mapping[str, Any], own: Mapping[str, Any], own_text: str) -> None:
-    """Extend a `join` that `meshlb join` has written, so that it does not hide the common one."""
+    """Append the shared seeds to the own `cluster.join`, if `meshlb join` wrote that list."""
     for (_, ours), (_, shared) in zip(
         find(own, "cluster.join"), find(common, "cluster.join"), strict=False
     ):

@@ -1,8 +1,6 @@
-"""Places in the configuration: how a place is written, and which option the schema has there.
+"""Paths of options: formats them, and looks them up in the schema or in a parsed TOML document.
 
-A place is a tuple of keys and indices, for instance `("pool", "app", "backend", 1, "address")`.
-Owns the traversal of the schema's annotations, and the search in a document. Must not know what any
-option means.
+Such a path, or *place*, is a tuple of keys and indices: `("pool", "app", "backend", 1, "address")`.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Writes a `secrets_file`: the copy of the keyring from which a node with an empty disk starts.
 
-Owns the comments that meshlb puts there, which releases up to 0.4.1 skip like any other. Must not
-know why secrets come and go.
+It has one base64 secret on each line. A comment records a pending `keys rotate --stolen`; releases
+up to 0.4.1 skip it like any other comment.
 """
 
 import base64

@@ -1,8 +1,8 @@
-"""A digest for each table of a configuration, by which nodes find out whether theirs are alike.
+"""Hashes each table, such as `pool.app`, so that nodes can detect configuration drift.
 
-Owns what is left out: the options of a single node, the way in which a file is written, and every
-value that may be a secret, so that none can be guessed from a digest. The result depends on the
-defaults of this release. Must not know how digests reach other nodes.
+A digest ignores per-node options such as `bind`, and notation: `"60s"` equals `"1m"`. It also omits
+every value that may be a secret, so that none can be guessed from it. The result depends on the
+defaults of this release.
 """
 
 import hashlib
@@ -95,7 +95,7 @@ def _fixed_part(route: object) -> list[str]:
 
 
 def _essence(kind: Any, stated: Any, key: str, many: str = "") -> Any:
-    """Return what is compared of a value; one that the node's own file replaces may be faulty."""
+    """Normalize a value for hashing. It may be invalid, if the node's own file overrides it."""
     if isinstance(stated, list):
         items = [_essence(kind, each, key) for each in stated]
         return items if key in ORDERED else sorted(items, key=ascii)

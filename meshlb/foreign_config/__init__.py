@@ -5,6 +5,6 @@ options of that proxy mean and fills a `draft`; `routing` helps with their rules
 what cannot be served, and `toml_text` writes the rest as TOML. An option without a counterpart in
 meshlb becomes a note that names its line (`notes`).
 
-Must not know who asks: `migration` for whole files, or `kubernetes` for annotations and snippets.
-Nothing in this package opens a port.
+`migration` uses the readers for whole files, and `kubernetes` for annotations and snippets. In this
+package, `place` usually is a line of the old file, and `instead` is the advice in a note.
 """

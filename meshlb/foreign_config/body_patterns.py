@@ -1,4 +1,4 @@
-"""Converts the expressions of health checks, which unlike paths meet line feeds.
+"""Adapts PCRE patterns of health checks to RE2: `OK$` must still match `OK` plus a line feed.
 
 It is not in `routing.expressions`: a node up to 0.3.1 has its own version of that module loaded
 when it imports the readers late.

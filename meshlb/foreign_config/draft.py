@@ -1,9 +1,9 @@
-"""Holds the new configuration while a reader fills it: its listeners and pools.
+"""The meshlb configuration that an import is building: its listeners, routes and pools.
 
-Options have the names of meshlb's configuration. Durations are in seconds; a value out of range is
-clamped when the file is written. This module owns what the files of all proxies have in common: it
-makes names valid, and handles missing certificates, and listeners and routes that lead nowhere.
-Must not know any other proxy.
+Each reader fills a `Draft` with dicts of meshlb's options, such as `{"connect_timeout": 5.0}`.
+Durations are in seconds, and are clamped to their range when the file is written. `Draft.finish`
+then repairs what would be invalid: a route to an empty pool answers 503, for example, and a
+listener without its certificate is commented out.
 """
 
 import functools
@@ -277,7 +277,7 @@ class Draft:
         self._mark_open_routes()
 
     def _share_buffers(self, option: str) -> None:
-        """Move an option from routes to their pools; the routes that differ then say so."""
+        """Move a buffering option from routes to their pools; routes without it get `false`."""
         routes = [
             (row, pools, bool(row.options.get(option)))
             for listener in self.listeners

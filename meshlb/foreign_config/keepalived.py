@@ -1,6 +1,6 @@
 """Reads `keepalived.conf` into a draft: floating addresses, and listeners for virtual servers.
 
-Owns the syntax of the file, and the notes on what is lost. See keepalived.conf(5).
+See keepalived.conf(5). Features that meshlb lacks, such as `track_script`, become notes.
 """
 
 import os

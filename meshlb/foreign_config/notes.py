@@ -1,4 +1,7 @@
-"""Collects notes on what was not carried over: the line of the old file, and what to do instead."""
+"""Collects notes on what an import could not convert, printed as `FILE:LINE: OPTION: ADVICE`.
+
+`OPEN NOW` marks a lost access rule, and `NOT STICKY` lost session affinity.
+"""
 
 import re
 from collections.abc import Callable, Iterator, Mapping

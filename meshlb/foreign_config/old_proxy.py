@@ -1,6 +1,6 @@
-"""Writes a pool's `old_proxy`, by which sessions keep their backends when a site moves.
+"""Writes a pool's `old_proxy`, so that sessions keep their backends after a migration to meshlb.
 
-Owns what is the same for HAProxy and nginx. Their readers decide which cookie or hash applies.
+With it, a client that still has the old proxy's cookie `SERVERID=web1` is sent to `web1`.
 """
 
 from collections.abc import Sequence

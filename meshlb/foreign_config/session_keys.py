@@ -1,10 +1,9 @@
-"""Describes a key that another proxy computes by the part of the request that it comes from.
+"""Turns the key by which another proxy pins or hashes clients into sticky rules or `hash_by`.
 
-Other proxies copy a key into fields and variables, and convert it on the way. A sticky rule reads
-the request itself, so the readers follow these steps back. The value need not be the same, as long
-as the same clients share it: a checksum or a constant prefix makes no difference.
-
-Owns which keys become `shared` or `hash_by`. Must not know the syntax of any proxy.
+Suppose HAProxy copies `?room=` into a variable, and sticks on its checksum. A sticky rule reads
+only the request itself, so the readers trace the key back to `ForeignKey("query", "room")`. The
+value need not be the same, as long as the same clients share it: a checksum or a constant prefix
+makes no difference.
 """
 
 import re
@@ -44,7 +43,7 @@ _TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(\?P?<(?P<name>\w+)
 
 @dataclass(frozen=True, slots=True)
 class ForeignKey:
-    """One place that a key may come from.
+    """A part of a request from which a key may come, such as one header or cookie.
 
     Attributes:
         by: as in a rule, or `target` for the path with its query; empty if no rule can read it.

@@ -1,7 +1,6 @@
 """Reads the files of other proxies as text, and recognises for which proxy they are.
 
-Owns encodings, line endings and limits of size. Reads only regular files and standard input,
-because an `include` can name anything.
+Only regular files and standard input are read, because an `include` can name anything.
 """
 
 import codecs

@@ -5,6 +5,9 @@
                            ├─▶ gateway           the same for the Gateway API
                            └─▶ reports ─▶ api    the status of Ingress objects, and Events
 
-Each node has its own watches. Must not know the data plane or the cluster: `node.kubernetes`
-connects them. Decision: docs/adr/0055-each-node-watches-kubernetes.md.
+Each node has its own watches, and `node.kubernetes` passes the results to the data plane. Decision:
+docs/adr/0055-each-node-watches-kubernetes.md.
+
+In this package, a *site* is the routes and certificates of one host name. A *guard* is an access
+rule, such as a login or an address list. `kept` is an object as `kinds` has trimmed it.
 """

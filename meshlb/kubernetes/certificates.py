@@ -1,8 +1,7 @@
-"""Which Secrets are the certificates of an Ingress, and whether they can be used.
+"""Chooses and checks the TLS Secrets for the hosts of an Ingress.
 
-Owns the order in which a host's Secrets are tried, and their check. A listener reads a certificate
-only when a client asks for it, so routes never wait for the check: it finds the faults to report,
-and the dates. Must not know routes.
+A listener reads a certificate only when a client asks for it, so routes never wait for the check.
+The check only finds faults and expiry dates to report.
 
 A host gets the certificate that `tls` names for it, or else another one of its object that is valid
 for it, or else the default one. A Secret that is missing, broken, larger than 64 KiB or has a key
@@ -88,7 +87,7 @@ class CertificateChecks:
     """The results of checking the files of Secrets.
 
     Attributes:
-        lifetimes: those of the usable ones. It is replaced, so another thread may read it.
+        lifetimes: the dates of usable certificates. It is replaced whole, for other threads.
         issuers: the dates of the CAs in their chains; it is replaced too.
         faults: why the others cannot be used.
         trust: the facts about each `client_ca` with its `client_crl`; it is replaced too.
@@ -108,7 +107,7 @@ class CertificateChecks:
         return bool(self._due)
 
     def add(self, path: Path, secret: Name) -> None:
-        """Have the file of a Secret checked, unless it has been."""
+        """Queue the file of a Secret for a check, unless it has already been checked."""
         if path not in self.lifetimes and path not in self.faults:
             self._due[path] = secret
 

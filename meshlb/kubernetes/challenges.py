@@ -1,7 +1,7 @@
 """Recognizes the objects that answer ACME challenges, such as the solvers of cert-manager.
 
-A solver comes and goes with each renewal, often in another namespace than the site. So it gets its
-tokens, and changes nothing else: it neither claims its host nor hides a wildcard.
+A solver is a temporary Ingress or route for `/.well-known/acme-challenge/TOKEN`, often in another
+namespace than the site. It gets only those paths: it neither claims its host nor hides a wildcard.
 
 With `shared_hosts` off, it must be in the namespace of the host or of the Gateway.
 """

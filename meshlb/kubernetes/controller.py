@@ -1,8 +1,7 @@
 """The Ingress controller of one node: keeps its routes equal to the objects in the mirror.
 
-Owns when objects are translated, applied and reported. Changes that arrive meanwhile are handled
-together in the next round, in limited portions; certificates are checked when nothing else is due.
-Must not know how settings are applied, nor which node is to write.
+Each round translates the changed objects and applies the routes. Changes that arrive meanwhile are
+batched for the next round, up to a limit. Certificates are checked when nothing else is due.
 """
 
 import math
@@ -77,7 +76,6 @@ def _without_addresses(kept: Object | None) -> Object | None:
 
 
 def _is_served(kind: Kind, kept: Object, classes: Collection[str | None]) -> bool:
-    """Return whether an object belongs to the `ClusterObjects`."""
     return kind is not INGRESSES or kept["class"] in classes
 
 

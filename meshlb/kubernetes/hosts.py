@@ -370,7 +370,7 @@ def _for_all_paths(pool: PoolSettings) -> PoolSettings:
 
 
 def unmet_wishes(name: PoolName, wanted: PoolSettings, shared: PoolSettings) -> str:
-    """Return a note on what an object asks of a pool and `add_pool` has dropped; empty if none."""
+    """Return a note on the `wanted` settings that the `shared` pool lacks; empty if none."""
     if wanted == shared:
         return ""
     asked = wanted.model_fields_set & {"backends", "balance", "hash_by", "sticky", "tls"}

@@ -1,10 +1,10 @@
 """Turns Ingress objects and those of the Gateway API into sites and pools, one change at a time.
 
-Owns which objects are served, their order, and which object gets a host name. Objects affect each
-other only through a host or a pool, so a change is followed from the object to its hosts, and from
-there to their aliases and pools; all other results stay the very same objects. All nodes get the
-same result: the oldest object comes first, as with ingress-nginx. Must not know how settings are
-applied.
+Editing one Ingress must not retranslate thousands. Objects affect each other only through a host or
+a pool, so a change is followed from the object to its hosts, and on to their aliases and pools; all
+other results keep their identity. The oldest object wins a conflict, as with ingress-nginx, so all
+nodes agree. Below, a *route* is an HTTPRoute or GRPCRoute, a *guard* is an access rule, and
+*wishes* are the settings that each object requests for a shared pool.
 
 An Ingress is rejected if an older route of another namespace has its host, even one that added the
 host later. If that Ingress has a guard, the routes of its namespace are refused there too. A route
@@ -119,7 +119,7 @@ class IngressFindings:
 
 
 class _Reading(dict[Name, Object]):
-    """Stands for some objects, and records which of them are asked for."""
+    """A view of `objects` that records in `asked` which names are looked up."""
 
     def __init__(self, objects: Mapping[Name, Object]) -> None:
         self._objects, self.asked = objects, set[Name]()
@@ -151,7 +151,7 @@ class _Host:
     """Its own site, and one for each alias; none if it has no routes."""
     has_only_solvers: bool
     guards: Sequence[Age]
-    """Its objects with guards, if it has other names than one: it is a wildcard, or has aliases."""
+    """The ages of its objects with access rules; empty unless it is a wildcard or has aliases."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,7 +334,7 @@ class IngressTranslator:
             del counts[name]
 
     def _limit(self, namespace: str) -> None:
-        """Leave out the objects beyond the limit; have those read for which that has changed."""
+        """Drop the objects beyond the path limit; queue those that are newly dropped or back."""
         counts = self._paths.setdefault(namespace, Counter())
         beyond, room = set(), NAMESPACE_PATHS_MAX
         if counts.total() > room:

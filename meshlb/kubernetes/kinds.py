@@ -1,8 +1,8 @@
 """The kinds of objects that a node watches, and the part of each that it keeps.
 
-Owns their paths in the API. The node ignores changes to any other part of an object. The
-kept parts are saved, so changing their form needs a new `saved_copy.FORMAT`. A new key
-does not, if its readers can do without it.
+To save memory and work, each object is trimmed to the fields that meshlb reads; changes to other
+fields are ignored. Trimmed objects are saved, so changing their form needs a new
+`saved_copy.FORMAT`. A new key does not, if its readers can do without it.
 """
 
 import base64

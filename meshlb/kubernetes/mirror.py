@@ -1,8 +1,8 @@
 """A node's copy of objects in Kubernetes, kept current by a list and a watch for each collection.
 
-Owns the rules that keep a node serving while the API server is away: a failed request changes
-nothing, a list replaces a collection only once it is complete, and the copy is saved so that a node
-can start from it. Must not know what the objects mean.
+A collection is one kind of object, in one namespace or in all. A node must keep serving while the
+API server is down. So a failed request changes nothing, a list replaces a collection only once it
+is complete, and the copy is saved on disk so that a node can start from it.
 """
 
 import math
@@ -65,7 +65,7 @@ WatchScope = tuple[Kind, str]
 """A kind of object in a namespace; the empty namespace stands for all."""
 
 Listener = Callable[[Kind, Name, Object | None, Object | None], None]
-"""Is told of a changed object: its kind, its name, what it was and what it is."""
+"""A callback for a changed object: (kind, name, old version, new version)."""
 
 _DENIALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
 

@@ -1,8 +1,8 @@
 """The names of the pools that objects ask for, and which of these pools share their sessions.
 
 Cookies and session keys are bound to the name of their pool, so a name must never change between
-releases. It has the port as an object spells it. A session belongs to the pods, so each pool is
-also told the other names under which they may be reached. Must not know hosts or routes.
+releases. If one Ingress names a port `80` and another `http`, two pools lead to the same pods. Each
+then lists the other as *related*, and *follows* its sessions: it sends them to the same pod.
 
 Pools are named `NAMESPACE_SERVICE_PORT`, plus the session key and protocol if there are any, and
 `follows` if they only follow another object's cookie. A pool of that name in the file takes its

@@ -1,4 +1,4 @@
-"""Collections with which a translator follows a change, and leaves all other results untouched."""
+"""Dependency tracking for incremental translation, such as which Ingresses use which Secrets."""
 
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from typing import Generic, TypeVar
@@ -36,6 +36,6 @@ class Relation(Generic[K, V]):
 
 
 def updated(old: Mapping[K, T], wanted: Mapping[K, T | None]) -> Mapping[K, T]:
-    """Return `old` with the `wanted` values, of which None removes one; equal ones stay."""
+    """Return `old` with `wanted` applied; None deletes a key, and equal values keep identity."""
     changes = {key: each for key, each in wanted.items() if old.get(key) != each}
     return patched(old, changes) if changes else old

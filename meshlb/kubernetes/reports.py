@@ -1,8 +1,7 @@
 """Tells Kubernetes what became of objects: their status, and Events about their faults.
 
-Owns what is written, and how often. Writing twice does no harm, as the status is the same at all
-nodes and an Event is named after its content; so the nodes need no lock to choose the one that
-writes. Must not know how they choose it.
+Writing twice does no harm, as the status is the same at all nodes and an Event is named after its
+content. So the nodes need no lock to choose the one that writes.
 
 Each write is repeated on its own, and each namespace has its own queue. So a policy that refuses
 one object, or a webhook that hangs for one namespace, holds up no other.

@@ -1,8 +1,8 @@
 """The files from which a node gets a collection of objects while the API server is away.
 
-Owns their format. One file has all objects; a second one has those that have changed since, so that
-a change among thousands writes little. Each is replaced in one step, and the second applies only to
-the first file whose id it names. Must not know which objects are saved, nor when.
+One file, such as `services.json`, has all objects. `services.changes.json` has those that have
+changed since, so that one change among thousands writes little. Each file is replaced atomically,
+and the changes apply only to the full file whose id they name.
 """
 
 import json

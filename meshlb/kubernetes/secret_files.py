@@ -1,7 +1,7 @@
-"""Files with the certificates and the users of Secrets, as listeners read those from files.
+"""Writes the certificates and password hashes in Secrets to files, where listeners expect them.
 
-Owns one folder that only the node may read. A file is named after its content, so it never changes
-while a listener or a worker may read it. Must not know which Ingress asks for a Secret.
+Only the node may read the folder. A file's name has a hash of its content, as in
+`shop_tls_DIGEST.pem`, so the file never changes while a listener or a worker may read it.
 """
 
 import base64

@@ -1,7 +1,4 @@
-"""Adds the translation of all objects to the settings of a node.
-
-Owns what the objects change about listeners. Must not know how objects are translated.
-"""
+"""Adds the sites, pools and Gateway listeners from Kubernetes to the settings of a node's file."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
@@ -94,7 +91,7 @@ class ServingListeners:
     def of(
         self, settings: Settings, gateways: Mapping[Name, Gateway]
     ) -> tuple[ListenerSettings, ...]:
-        """Return the listeners; the very same ones as before tell that only sites have changed."""
+        """Return the listeners. Unchanged ones keep their identity, which avoids a full reload."""
         if settings.listeners is not self._given:
             self._given, self._of_ports = settings.listeners, {}
             self._made = tuple(

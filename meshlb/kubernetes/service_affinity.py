@@ -1,8 +1,8 @@
-"""The affinity of Ingress objects that reaches beyond their own hosts.
+"""Finds the sticky-session settings that an Ingress passes on to other hosts of its Service.
 
-As in ingress-nginx, a cookie with a domain is followed at all hosts of that domain, and
-`upstream-hash-by` by all newer objects with the same port of the Service. All follow a shared key.
-`translation.shared_affinity` applies it. Must not know routes or pools.
+As in ingress-nginx, a cookie for the domain `example.com` is honored at all hosts of that domain,
+and `upstream-hash-by` by all newer objects with the same Service and port. `meshlb.io/shared-key`
+applies to objects of any age. `translation.shared_affinity` applies the result.
 """
 
 from collections.abc import Iterable, Mapping

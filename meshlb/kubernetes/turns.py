@@ -1,6 +1,6 @@
-"""The work that a translator still has to do. Namespaces take turns, one step each.
+"""A fair work queue for the translator: namespaces take turns, one step each.
 
-So a change does not wait for thousands in another namespace. Must not know what the steps do.
+So a change in one namespace does not wait for thousands of changes in another.
 """
 
 from collections.abc import Callable, Hashable
@@ -24,7 +24,7 @@ class Turns:
         return bool(self._due)
 
     def add(self, namespace: str, step: Callable[[T], float], subject: T) -> None:
-        """Make a step due, unless it is."""
+        """Queue `step(subject)`, unless it is already queued."""
         self._due.setdefault(namespace, {}).setdefault(step, {})[subject] = None
 
     def take(self) -> float:

@@ -1,7 +1,7 @@
 """Converts the file of another proxy into the text of a configuration for meshlb.
 
-Owns the order of the steps, and the errors that end an import. Must not know the options of any
-proxy: the readers do.
+It detects the proxy, lets that proxy's reader fill a `Draft`, writes the draft as TOML, and
+validates the result as `meshlb check` would.
 """
 
 import os

@@ -1,7 +1,8 @@
 """Lets imported pools share their sessions where the old proxy kept a client at one machine.
 
-It did so if they have the same stick table, or the same machines and the same cookie or hash. Owns
-which backends are one machine. Must not know the syntax of any proxy.
+Suppose HAProxy's backends `web` and `ws` share a stick table, so both send a client to the same
+machine. Pools pin separately, so `ws` gets `sessions_of = "web"` and the same backend names. This
+also applies to pools with the same machines and the same cookie or hash.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Warnings about certificates with which a node starts, but which its peers will refuse.
 
-Owns these warnings, except for those about a certificate's own dates (see `dates`).
-They are not faults, because only the peers know what they trust. Opens no port.
+An example is a chain without its intermediate CA. These are not errors, because only the peers know
+what they trust. `dates` warns about a certificate's own expiry.
 """
 
 import functools

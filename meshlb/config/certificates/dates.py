@@ -1,14 +1,12 @@
 """The validity periods of certificates, and the warnings about them.
 
-Owns the comparison with a time, which is an argument. Imports the code that reads certificates only
-if there are any: many nodes have none.
+The code that reads certificates is imported only when needed, as many nodes have none.
 
-Whatever expires is reported 14 days ahead by the log and `meshlb status`: certificates with their
-chains, CAs, revocation lists, and JSON Web Tokens that the node sends. What is renewed regularly is
-reported only in the last fifth of its lifetime, and a token in the last tenth. That applies to
-lists, to certificates from ACME and of backends, to those that were renewed while the node ran, and
-to certificates and tokens that last at most 12 hours. The system's CAs, and files with more than
-50, are not watched.
+The log and `meshlb status` warn 14 days before a certificate, chain, CA, revocation list or
+outgoing JSON Web Token expires. For regularly renewed items they warn only in the last fifth of the
+lifetime (a tenth for tokens). These are revocation lists; certificates from ACME, of backends, or
+renewed while the node ran; and certificates and tokens that last at most 12 hours. The system's
+CAs, and files with more than 50 CAs, are not watched.
 """
 
 import contextlib

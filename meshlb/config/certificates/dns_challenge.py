@@ -1,7 +1,4 @@
-"""The settings of the DNS-01 challenge: where its records go, the TSIG key, and their faults.
-
-Must not know DNS messages.
-"""
+"""Checks the settings of ACME's DNS-01 challenge, reads its TSIG key, and names its TXT record."""
 
 import re
 from base64 import urlsafe_b64encode

@@ -1,8 +1,8 @@
 """Finds certificates and private keys in the formats in which people have them.
 
-Owns PEM in any layout and encoding, DER, PKCS#7, PKCS#12 without a password, and all of them in
-base64; and the explanation of every other content, with the command that converts it. Opens no
-file, never shows a key, and must not know what the certificates are for.
+It reads PEM in any layout and encoding, DER, PKCS#7, PKCS#12 without a password, and all of these
+in base64. For other content, such as a Java key store, the error says what to do. No message shows
+a key.
 """
 
 import base64

@@ -1,10 +1,8 @@
 """The CA with which nodes sign their own certificates: the content of `issuer_file`.
 
-Owns how that CA and its certificates are made. Must not know where they are presented.
-
-Neither expires, and no clock is read. The key of a certificate exists only in the memory of a node
-that also has the key of the CA, so a short life would protect nothing. It would only lock operators
-out of a machine whose clock is wrong.
+Neither the CA nor its certificates expire. A certificate's key exists only in the memory of a node
+that also has the CA's key, so a short life would protect nothing. It would only lock operators out
+of a machine whose clock is wrong.
 """
 
 import hashlib

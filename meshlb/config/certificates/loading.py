@@ -1,9 +1,8 @@
 """Reads certificates, private keys and CAs from files, and loads them into TLS contexts.
 
-Every part of meshlb reads such files here, so `meshlb check` and a node cannot disagree: OpenSSL
-gets only what this module has read, in the form and order that it needs. Owns that order, and all
-checks of a single file or pair, except for the validity period (see `dates`). Never
-shows a key, and must not know the tables that name the files (see `tls_faults`).
+Every part of meshlb reads such files here, so `meshlb check` and a node cannot disagree. Each chain
+is converted to PEM, ordered leaf first and checked against its key before OpenSSL gets it. `dates`
+checks the validity period. No message shows a key.
 """
 
 import hashlib

@@ -1,8 +1,8 @@
 """Decides which replaced certificates, CAs and revocation lists a node may use without a reload.
 
-No operator has said that these files are complete, so the rules are stricter than those of a
-reload: each file is also compared with the one in use. Reads only contents that are in memory, and
-must not know how a change is noticed or applied. The time is an argument.
+Suppose a renewal tool has written a new certificate, but not yet its key. No operator has said that
+the files are complete, so the rules are stricter than for a reload: each new file is also compared
+with the one in use. The caller passes in the contents and the time.
 
 A certificate that becomes valid later is used within 40 s of that. If a file of revocation lists is
 held back, new revocations by its other CAs apply all the same.

@@ -1,8 +1,7 @@
 """The faults of all tables about TLS: `tls` of the cluster, of listeners and of pools, and `sni`.
 
-Owns the checks of several of their options together, and whether the files that they name can be
-used. Reads files, opens no port, and never shows a key. Cannot tell whether other members, clients
-or backends trust a certificate, nor whether it has expired (see `advice`).
+Examples are a `key` that does not match its `cert`, and `client_crl` without `client_ca`. The named
+files are read as a node would read them; no message shows a key. `advice` warns about expiry.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The warnings about CAs, revocation lists, tokens, and certificates that are not in files.
 
-Owns the comparison of what `trust_reading` has found with a time, which is an argument. None of
-this keeps a node from starting.
+A `TrustFact` is a date or a defect, such as those that `trust_reading` finds. `trust_warnings`
+turns facts into the warnings that apply at a given time. None keeps a node from starting.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

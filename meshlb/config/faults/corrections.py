@@ -1,7 +1,7 @@
 """Proposes corrections for values of a wrong type or notation.
 
-A correction is proposed only if the option accepts it, so none leads to another fault. Owns the
-typical mistakes in TOML. Must not know any single option, nor propose anything for a secret.
+For example, `"30 seconds"` becomes `"30s"`, and `"yes"` becomes `true`. A correction is proposed
+only if the option accepts it, and must never be proposed for a secret.
 """
 
 import contextlib

@@ -1,7 +1,6 @@
-"""Finds the line of a place in a configuration file, for its faults.
+"""Finds the line number for an error about an option, such as `pool.app.backend[1].address`.
 
-`tomllib` keeps no positions. So the text, which it has already accepted, is scanned again, but only
-if there is a fault to report. Must not know what any option means.
+`tomllib` keeps no positions, so the text is scanned again if there is an error to report.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Makes faults and warnings name the included file that they are about, and the place in it.
 
-The checks only know the merged document, in which routes have other numbers than in their files.
+The checks see only the merged document, whose `routes[7]` may be `routes[0]` of an included file.
 """
 
 import re

@@ -1,8 +1,6 @@
-"""The wording of faults: the place, the value found, and the values allowed. Never a secret.
+"""Turns validation errors into messages of the form `OPTION = VALUE: expected …`, and sorts them.
 
-Owns the sentence and the order of the faults. The option's kind says what is allowed
-(`values.kinds`), and `checks` and `tls_faults` find the faults of several options together. Opens
-no file.
+The option's `ValueKind` describes the allowed values. A value that may be a secret is never shown.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The kinds of value that an option can have: how each is read, written, and described.
 
-A kind is part of an annotation, for instance `Annotated[float, duration("1s", "7d")]`. Owns the
-description of the allowed values, so that faults and the reference use the same words, and the
-notations of durations (`ms`, `s`, `m`, `h`, `d`) and sizes (`B`, `KiB`, `MiB`, `GiB`). Must not
-know the options (see `schema`), nor open the file that a path leads to.
+A kind is part of an annotation, for instance `Annotated[float, duration("1s", "7d")]`. It describes
+its allowed values once, so that error messages and the reference use the same words.
 """
 
 import base64

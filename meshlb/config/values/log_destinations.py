@@ -1,6 +1,6 @@
 """The option `access_log`: a file, a standard stream, a syslog server, or nothing.
 
-Owns the words for these, including those of nginx, HAProxy and Caddy. Opens nothing.
+The spellings of nginx, HAProxy and Caddy work too, such as `syslog:server=…`, `fd@1` and `discard`.
 """
 
 import re

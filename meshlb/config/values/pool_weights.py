@@ -1,8 +1,4 @@
-"""The value of a route's `split`: pools, each with a weight.
-
-Owns what a valid split is, for the file and for operators' overrides, and its name. Must not know
-whether the pools exist.
-"""
+"""Parses and names a `split`, such as `{ stable = 95, canary = 5 }`, in a file or an override."""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path

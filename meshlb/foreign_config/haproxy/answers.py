@@ -1,7 +1,6 @@
 """Converts what HAProxy answers without a server: errors, fixed texts, redirects, statistics.
 
-The statistics page becomes the dashboard, for the users in `stats auth`. Must not know to which
-requests a rule applies.
+The statistics page becomes the dashboard, for the users in `stats auth`.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Finds the lines of `haproxy.cfg` that are in force, and fills in environment variables.
 
-Owns `.if` and the other directives of conditional blocks; see "Environment variables" and
-"Conditional blocks" in HAProxy's configuration manual. Must not know what any other keyword does.
+For example, lines between `.if defined(TLS)` and `.endif` are kept only if `TLS` is set. See
+"Environment variables" and "Conditional blocks" in HAProxy's configuration manual.
 """
 
 import re

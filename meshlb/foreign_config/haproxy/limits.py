@@ -1,8 +1,7 @@
 """Converts HAProxy's rate limits: the counters of `track-sc`, and the tests of their rates.
 
 A test such as `sc_http_req_rate(0) gt 100` becomes a limit if a stick table counts requests or
-connections by the client's address, or requests by a header. Must not know what a rule does when
-the test holds.
+connections by the client's address, or requests by a header.
 """
 
 import re

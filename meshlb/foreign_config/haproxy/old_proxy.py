@@ -1,4 +1,7 @@
-"""Reads which server HAProxy gives a client: by its `cookie`, a `jvmRoute`, or `balance source`."""
+"""Fills a pool's `old_proxy`, so that existing clients keep the server that HAProxy gave them.
+
+HAProxy chose it by its `cookie`, by a `jvmRoute` suffix of a session id, or by `balance source`.
+"""
 
 import re
 import struct

@@ -72,8 +72,8 @@ def add_pool(
 ) -> PoolDraft:
     """Add the pool of a `backend` or `listen`.
 
-    `lines` are those of its `defaults` and its own. `fronts` has what each frontend that leads
-    there has stored.
+    `lines` are those of its `defaults` and its own. `fronts` has the variables and headers set by
+    each frontend that uses this backend.
     """
     pool = draft.add_pool(section.place, section.name, f"{section.kind} {section.name}")
     reader = _Reader(draft.notes, pool, lines, known, fronts)

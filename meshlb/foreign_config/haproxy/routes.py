@@ -1,7 +1,7 @@
 """Converts the rules of HAProxy into the routes of one listener, in the same order.
 
-Owns which backend answers a request, and how the request is changed on the way there. A rule that
-no route can express becomes a note, which says `OPEN NOW` if the rule kept clients out.
+Denials and redirects come first, then each `use_backend`, then `default_backend`. A rule that no
+route can express becomes a note, which says `OPEN NOW` if the rule kept clients out.
 """
 
 import re

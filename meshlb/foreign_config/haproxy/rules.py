@@ -1,8 +1,8 @@
-"""Describes where HAProxy's rules lead, and how rules that do not end a request change that.
+"""The `Target` of an HAProxy rule (a backend or a direct response), and the edits made to it.
 
-Such rules are logins, limits and changed paths: `http-request auth unless { http_auth(staff) }`
-does not end a request of `staff`, which goes on to the next rule. Must not know how HAProxy writes
-a rule.
+Some rules let a request continue: after `http-request auth unless { http_auth(staff)
+}`, members of `staff` reach the next rule. A request takes only one route in meshlb, so such a
+login, limit or path change is added to the targets of later rules.
 """
 
 from collections.abc import Callable, Sequence

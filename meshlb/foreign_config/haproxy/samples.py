@@ -1,7 +1,7 @@
 """Finds where the value of a sample, such as `var(txn.room),lower`, comes from in a request.
 
-Owns the fetches and converters that make session keys, and the rules that store them in fields and
-variables. Must not know what a key is used for.
+After `http-request set-var(txn.room) urlp(room)`, that sample is the query parameter `room`,
+ignoring case. A sticky rule can read this directly; see `session_keys`.
 """
 
 import re
@@ -54,7 +54,7 @@ _CHANGED: Final = NOT_STICKY + "rules read the request as the client sent it, be
 
 
 def stored_by(lines: Sequence[Line], before: Stored) -> Stored:
-    """Return what is stored once a request has passed the rules in `lines`."""
+    """Return the variables, headers and path as the rules in `lines` leave them."""
     stored, acls = dict(before), acls_of(lines)
     for line in lines:
         if line.words[0] not in ("http-request", "tcp-request"):

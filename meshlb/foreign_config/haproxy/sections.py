@@ -199,7 +199,7 @@ class _Reader:
                 if "".join(rest[:1]).startswith(REFUSING):
                     notes.about(line, REFUSED, exposes=is_open)
                 elif rest[:2] == ("expect-proxy", "layer4") and not rest[2:]:
-                    continue  # `routes` reads this.
+                    continue  # `frontends` reads this.
                 elif words[:2] == ("http-response", "redirect"):
                     notes.about(line, "meshlb passes the responses of backends on unchanged")
                 elif instead := advice_for(ACTIONS, "".join(rest[:1]).partition("(")[0], line.text):
@@ -216,7 +216,7 @@ class _Reader:
 
 
 def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:
-    """Return what the frontends of each backend store; under `""` if they compute its name."""
+    """Return each backend's `stored_by` results of its frontends; `""` is any computed name."""
     found: dict[str, list[Stored]] = {}
     for section, lines in proxies:
         if section.kind != "backend" and _is_enabled(lines):

@@ -1,6 +1,6 @@
 """Parses the output of HAProxy's `show table`, and of `show servers state` in the same text.
 
-Errors name a line but never quote it, because keys are session ids. Must not know pools or pins.
+`meshlb restore --haproxy-table` uses it. Errors never quote a line, because keys are session ids.
 """
 
 import re

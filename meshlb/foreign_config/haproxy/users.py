@@ -1,7 +1,7 @@
 """Converts the sections `userlist` of `haproxy.cfg` into files for the `users_file` of routes.
 
-Owns which users are in which list and group, and the files with their hashes. A password in plain
-text is hashed. Must not know which requests need a login.
+Each set of users that a route admits gets one htpasswd file, such as `staff.users`. Plain-text
+passwords are hashed with bcrypt.
 """
 
 import re

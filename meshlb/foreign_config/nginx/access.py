@@ -1,7 +1,7 @@
 """Converts `allow`, `deny` and `limit_except` of nginx into the conditions of routes that refuse.
 
-A block has its own rules, or those of the nearest block around it that has any. Owns the question
-whose address nginx checks if there are proxies in front. Must not know which location answers.
+`allow 10.0.0.0/8; deny all;` becomes the condition "not from 10.0.0.0/8". A block without such
+rules inherits those of the nearest enclosing block that has any.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,7 @@
 """Converts conditions of nginx into those of routes: `if`, `map`, `geo`, and names of servers.
 
-Owns their syntax, and the variables with one value for all requests of a listener. Must not know
-locations.
+`if ($request_method = POST)` becomes a test of `method`. Variables that are constant for a
+listener, such as `$scheme`, are evaluated during the import.
 """
 
 import ipaddress

@@ -1,7 +1,7 @@
 """Reads the `http` blocks of nginx into a draft: addresses, servers and upstreams.
 
-Owns which server answers for which host, and TLS on both sides. `routes` converts what a
-server does to a request, `pools` the upstreams, and `stream` TCP and UDP.
+Each `listen` address becomes one listener, with the routes and certificates of all its servers.
+`routes` converts what a server does to a request, `pools` the upstreams, and `stream` TCP and UDP.
 """
 
 import os

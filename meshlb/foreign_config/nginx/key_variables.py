@@ -1,7 +1,7 @@
 """Finds where the variables in a key, such as `hash $room`, come from in a request.
 
-Owns the built-in variables that make session keys, and follows `set`, `map` and the groups of
-regular expressions. Must not know what a key is used for.
+After `set $room $arg_id`, that key is the query parameter `id`, which a sticky rule can read.
+Variables are traced back through `set`, `map` and the groups of regular expressions.
 """
 
 import re

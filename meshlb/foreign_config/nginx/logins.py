@@ -1,7 +1,7 @@
 """Converts the logins of nginx: `auth_basic` with a file, and `auth_request` with a service.
 
-Owns which parts of a login a route can have, and the warnings about what is open without the
-others. Must not know who answers the requests that are let in.
+They become a route's `users_file` and `auth`. If a login cannot be converted, a note warns that the
+route is now open; if only its password file is unreadable, the route refuses everybody.
 """
 
 import re

@@ -1,7 +1,6 @@
 """Converts the backends of nginx into pools: those of an `upstream`, or the one in `proxy_pass`.
 
-Owns `server`, how nginx balances and hashes, `sticky`, its notation of durations, and TLS to
-backends.
+This covers `server`, balancing, `sticky` and TLS. `HttpBlock` keeps the pools of one `http` block.
 """
 
 import hashlib

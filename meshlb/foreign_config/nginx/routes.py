@@ -126,7 +126,7 @@ _BY_SCOPE: Final = (*LOGINS, "deny")
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RouteDraft:
-    """What happens to requests that match no earlier answer.
+    """One route of a server: `options` apply if `where` matches and no earlier route does.
 
     Attributes:
         place: the line from which it comes, with the `comment` above it.

@@ -1,6 +1,6 @@
 """Converts what nginx and HAProxy read from a client's certificate.
 
-Only texts that have the same form in meshlb are listed: applications compare them.
+Applications compare these values, so only those that meshlb formats identically are listed.
 """
 
 import re

@@ -1,9 +1,8 @@
 """Expresses the conditions of other proxies as what a route of meshlb can match.
 
-A condition is a list of cases, at least one of which has to hold. A case is a set of criteria, all
-of which have to hold, so each case becomes a route. This module owns how cases are combined and
-negated, drops those that no request can match, and turns a case into the options of a route. Must
-not know how a proxy writes its conditions.
+Conditions are in disjunctive normal form: a `Condition` is an OR of cases, and a `Case` is an AND
+of criteria. Each case becomes a route, so "host a, and path /x or /y" becomes two routes. Cases
+that no request can match, such as "host a and host b", are dropped.
 """
 
 import ipaddress
@@ -283,9 +282,9 @@ _RELATED: Final[dict[str, Callable[[Criterion, Criterion], list[Criterion]]]] = 
 
 
 def options_of(case: Case, lead: Options | None = None) -> Options:
-    """Return the options by which a route matches the requests of a case, and those of its `lead`.
+    """Return a route's options: the conditions of `case`, plus the action in `lead`.
 
-    A `path_regex` in `lead` has the groups to which it refers, so other paths go to `also`.
+    A `path_regex` in `lead` supplies groups such as `{1}`, so other path tests go to `also`.
     """
     options: Options = {}
     lead = lead or {}

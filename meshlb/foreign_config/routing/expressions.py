@@ -1,7 +1,7 @@
 """Converts the regular expressions of other proxies into conditions and rewrites of routes.
 
-Owns the few differences between PCRE and RE2 that have an exact translation. Must not know from
-which proxy an expression comes.
+Those proxies use PCRE, and meshlb uses RE2, which has no lookahead. Forms with an exact translation
+are converted: `^/api/(?!public)` becomes "`^/api/`, unless `^/api/public`".
 """
 
 import re

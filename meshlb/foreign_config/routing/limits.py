@@ -1,7 +1,7 @@
 """Converts the limits on requests and connections of other proxies into options of meshlb.
 
-Owns their notations. The old limits applied to each node and the new ones apply to the whole
-cluster. People have to know that, because no value is adjusted.
+Values are copied unchanged, although the old limits applied to each machine and the new ones apply
+to the whole cluster. Operators have to know that.
 """
 
 import re

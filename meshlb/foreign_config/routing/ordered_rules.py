@@ -1,7 +1,8 @@
 """Converts rules in their order into the routes of a listener with `first_route_wins`.
 
-Some rules do not end a request, but change what later rules do with it. A later rule therefore has
-a route for the requests that are changed, and one for all others. Must not know where rules lead.
+Suppose one rule requires a login for `/admin`, and a later one sends everything to the pool `app`.
+A request takes only one route, so the later rule becomes two: `/admin` to `app` with the login,
+then the rest to `app`. `modify` records rules of the first kind, and `add` those of the second.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -83,7 +84,7 @@ class OrderedRules(Generic[Target]):
 
 
 def _in_capitals(case: Case) -> Case:
-    """Return what is left of a case if other routes take its paths as they are written."""
+    """Switch a case's exact paths to their other spelling, such as `/ADMIN` for `/admin`."""
     return frozenset(
         replace(each, value=each.counterexample, counterexample=each.value)
         if each.holds and each.is_exact and each.counterexample

@@ -1,7 +1,4 @@
-"""Compares the patterns of routes, in which `*` stands for any characters, such as `*.php`.
-
-Owns what two patterns both match.
-"""
+"""Matches and intersects path globs: `/app/*` and `*.php` have `/app/*.php` in common."""
 
 import re
 from typing import Final

@@ -1,7 +1,6 @@
-"""Recognises regular expressions and rewritten paths that mean no more than a prefix, as most do.
+"""Recognises rewrites that only remove a prefix from the path, as most do.
 
-Owns the ways in which people write "this path and all below it", and "without its first segments".
-They become `strip_prefix`; for all others, see `expressions`.
+A rewrite of `^/api/(.*)` to `/$1` becomes `strip_prefix = "/api"`. For others, see `expressions`.
 """
 
 import re
@@ -33,7 +32,7 @@ _BELOW: Final = {
     "(/.*)?$": 1,
     "(?:/.*)?$": 0,
 }
-"""What may follow a literal beginning that ends with a segment, and the group for the rest."""
+"""Regex endings that mean "this path and below", each with the group for the rest (0: none)."""
 
 _AFTER: Final = {
     "": 0,
@@ -45,10 +44,10 @@ _AFTER: Final = {
     "(/)?(.*)": 2,
     "(/?)(.*)": 2,
 }
-"""What may follow a beginning that can end within a segment, and the group for the rest."""
+"""The same for endings after which the prefix may stop mid-segment, as in `/api(.*)`."""
 
 _OPTIONAL: Final = {"*": 0, "?": 0, "?.*": 0, "?(.*)": 1}
-"""What may follow a beginning whose last letter is optional, and the group for the rest."""
+"""The same for endings that make the prefix's last character optional, as in `/api/?(.*)`."""
 
 
 @dataclass(frozen=True, slots=True)

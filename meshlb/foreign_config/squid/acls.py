@@ -1,7 +1,4 @@
-"""Converts the lines `acl` into the sets of requests that they match at one port.
-
-Must not know what is done with these requests.
-"""
+"""Converts Squid's `acl` lines into the sets of requests that they match at one listening port."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence

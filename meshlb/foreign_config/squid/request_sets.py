@@ -1,7 +1,8 @@
 """Combines the sets of requests that Squid's ACLs match, also if some cannot be converted.
 
-A set has two bounds: the requests that are certainly in it, and those that may be. An import allows
-only the former and denies the latter, so it never allows more than Squid. Must not know ACL types.
+meshlb cannot test a `time` ACL, for example. So a set has two bounds: requests that certainly
+match, and those that may. `allow` uses the first and `deny` the second, so an import never allows
+more than Squid did.
 """
 
 from typing import Final, NamedTuple

@@ -1,7 +1,4 @@
-"""Splits a `squid.conf` into directives, and finds the files that it names.
-
-Must not know what any directive means, apart from `include` and `if`.
-"""
+"""Splits a `squid.conf` into directives, follows `include`, and finds the files that it names."""
 
 import glob
 import os

@@ -1,4 +1,4 @@
-"""Finds the users of `auth_param`. Must not know access rules."""
+"""Turns the password file of Squid's `auth_param` into the listener's `users_file`."""
 
 from pathlib import Path
 from typing import Final

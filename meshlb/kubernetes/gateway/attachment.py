@@ -1,7 +1,7 @@
 """Attaches a route to the listeners of Gateways, and finds the hosts at which it is served.
 
-Host names have the form of sites here: the API's `*.` covers any number of labels, so it is `**.`.
-Must not know rules, nor other routes.
+A route for `a.example.com` at a listener for `*.example.com` is served at `a.example.com`. The
+API's `*.` covers any number of labels, which meshlb writes as `**.`.
 """
 
 import re
@@ -32,9 +32,9 @@ class Attachment:
     """A route with its parents.
 
     Attributes:
-        sites: by the key of each site, whether its clients have TLS, and the port that they use.
-        matches_count: what it takes of the limit at each host; see `_weight_of`.
-        paths_count: what it takes of the limit of its namespace.
+        sites: maps a site to {has TLS: port}, such as `{"a.example": {False: 80, True: 443}}`.
+        matches_count: its cost against the limit of each host; see `_weight_of`.
+        paths_count: its cost against the path limit of its namespace.
     """
 
     kept: Object
@@ -72,7 +72,7 @@ def _weight_of(match: Object) -> int:
 
 
 class Scope(NamedTuple):
-    """The listeners that serve the same sites, by whether they have TLS and by their host."""
+    """The listeners of a Gateway that share a set of sites, keyed by (has TLS, host)."""
 
     gateway: Name
     listeners: dict[tuple[bool, str], GatewayListener]
@@ -111,12 +111,12 @@ def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
 
 
 def host_of(hostname: str) -> str:
-    """Return the host of the site for a `hostname` of the API."""
+    """Convert a `hostname` of the API: `*.example.com` to `**.example.com`, and "" to `**`."""
     return f"*{hostname}" if hostname.startswith("*.") else hostname or ANY_HOST
 
 
 def hostname_of(host: str) -> str:
-    """Return a host as objects spell it, which is also the site of an Ingress; see `host_of`."""
+    """Undo `host_of`. Sites of Ingress objects use this spelling too."""
     return "" if host == ANY_HOST else host.removeprefix("*") if host.startswith("**.") else host
 
 

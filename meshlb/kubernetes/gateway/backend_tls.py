@@ -1,8 +1,7 @@
 """Translates BackendTLSPolicy (GEP-1897) into the `tls` of a pool.
 
-Owns which policy applies to a port of a Service. If that policy is invalid, or policies cannot be
-listed, the port gets no requests: neither plain text nor a weaker policy takes its place. Must not
-know routes.
+If the policy for a Service's port is invalid, or policies cannot be listed, the port gets no
+requests: meshlb falls back neither to plain text nor to a weaker policy.
 """
 
 from pathlib import Path
@@ -39,7 +38,7 @@ class BackendTls:
 
 
 def unlisted_in(namespace: str) -> ObjectId:
-    """Return what a `Lookup` has while the policies of a namespace are unknown; "" means all."""
+    """Return the id of the marker that a namespace's policies are unknown; "" means all."""
     return ObjectId("Unlisted", Name(namespace, _KIND))
 
 

@@ -1,8 +1,5 @@
 """Turns the `backendRefs` of a rule into a pool, or into a split between pools.
 
-Owns which references are valid, what becomes of the share of an invalid one, and which
-`sessionPersistence` applies. Must not know hosts or matches.
-
 The share of an invalid reference gets 500 (`UNAVAILABLE` with gRPC), and that of a Service without
 ready pods 503; its sessions move to another Service of the rule. The `appProtocol` of a port may be
 `kubernetes.io/h2c`, `kubernetes.io/ws` or `kubernetes.io/wss`.

@@ -104,7 +104,7 @@ def headers_of(of_rule: Options, by_pool: Mapping[PoolName, Options]) -> HeaderS
 
 
 def _combined(*levels: Options) -> HeaderSettings:
-    """Return the changes that have the effect of these, one after the other."""
+    """Merge header edits into one set that has the effect of applying `levels` in order."""
     made: Options = {}
     for level in levels:
         read = HeaderSettings.model_validate({k: v for k, v in level.items() if k != _COOKIE})

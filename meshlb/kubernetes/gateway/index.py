@@ -1,7 +1,7 @@
-"""The objects of the Gateway API with their translations, and what each of these depends on.
+"""Caches the translations of Gateways and routes, and records which objects each has read.
 
-Owns which Gateways and routes a change affects, and the findings. Must not know Ingress objects,
-nor whose turn it is: `ingresses` calls each step.
+When a Service changes, for example, only the translations that looked it up become stale.
+`ingresses` fetches these with `take_stale`, and decides when to redo them.
 """
 
 from collections import Counter

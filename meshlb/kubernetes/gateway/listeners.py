@@ -1,7 +1,6 @@
 """Reads Gateways: which of their listeners are served, with which certificates, and where.
 
-Whatever meshlb lacks is refused, as it may be meant to keep clients out. Must not know routes, nor
-how a Gateway's Service is written.
+An unsupported field is refused and not ignored, because it may be meant to keep clients out.
 """
 
 import re

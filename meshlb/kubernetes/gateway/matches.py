@@ -44,7 +44,7 @@ class Match:
     """The requests that a match selects.
 
     Attributes:
-        place: the options for their path.
+        place: the route options that match the path, such as `{"path": "/a", "exact": True}`.
         conditions: all other options.
         prefix: its `PathPrefix` without a final slash; None if it has another type.
         rank: the part of the precedence that depends on `place`.
@@ -95,7 +95,7 @@ def outranks_patterns(precedence: Precedence) -> bool:
 
 
 def below(prefix: str) -> Options:
-    """Return the place of the paths below `prefix`, at which `{1}` is the rest behind its slash."""
+    """Return options that match the paths below `prefix`, and capture the rest as `{1}`."""
     if "*" in prefix:
         return {"path_regex": f"^{_literal(prefix)}/(.*)"}
     return {"path": f"{prefix}/*"}

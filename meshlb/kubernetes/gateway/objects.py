@@ -1,6 +1,6 @@
-"""What the translation of the Gateway API reads, and what it finds.
+"""The input and result types of the Gateway API's translation.
 
-An object is kept as `uid`, `created`, `generation`, `annotations` and its whole `spec`.
+`kept` is a trimmed object, with its `uid`, `created`, `generation`, `annotations` and whole `spec`.
 """
 
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute")
 
 
 class ObjectId(NamedTuple):
-    """An object of any kind, which is spelled as in a manifest."""
+    """The kind and name of an object, such as `HTTPRoute shop/cart`."""
 
     kind: str
     name: Name

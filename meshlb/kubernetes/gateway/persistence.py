@@ -1,8 +1,7 @@
 """Translates `sessionPersistence` (GEP-1619) into sticky rules.
 
-Owns both forms of that field: `sessionName` and `cookieConfig` up to version 1.6, and `cookie` or
-`header` since. Also owns the annotation that stands in for it, and XBackendTrafficPolicy. Must not
-know pools.
+The field has `sessionName` and `cookieConfig` up to version 1.6, and `cookie` or `header` since.
+The same settings may also come from `ANNOTATION`, or from an XBackendTrafficPolicy.
 
 Unlike in GEP-1619, rules with the same Service and name share their sessions, and a pod that its
 Service no longer selects loses them. Cookies are `HttpOnly`, and `Secure` over TLS, but not
@@ -62,7 +61,7 @@ def rules_of_policies(
 ) -> tuple[StickyRules, list[PolicyFindings]]:
     """Return the rules of the oldest policy for one of `services`, and what became of each policy.
 
-    It applies to all of them, or else all clients would end up at the Service that keeps them.
+    The rules apply to all `services`; otherwise all clients would end up at the sticky one.
     """
     found, applied = [], {}
     for service in services:
@@ -79,7 +78,7 @@ def rules_of_policies(
 
 
 def _of_policy(spec: Object) -> tuple[StickyRules, Fault | None]:
-    """Return the rules of a policy even if it has other fields, so that these end no sessions."""
+    """Return a policy's rules and fault. An unsupported extra field must not end its sessions."""
     rules: StickyRules = ()
     try:
         if "sessionPersistence" in spec:

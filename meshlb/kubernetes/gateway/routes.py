@@ -1,7 +1,6 @@
 """Turns one HTTPRoute or GRPCRoute into the settings of routes and pools, for all of its hosts.
 
-Owns that a rule which cannot be served answers 500: if it were left out, a broader rule would get
-its requests. Must not know other objects of these kinds.
+A rule that cannot be served answers 500: if it were dropped, a broader rule would get its requests.
 
 Each match counts as a path for the limits of a namespace. So does each of its expressions, header
 fields and parameters, and again for every 64 characters. A match also counts again for each KiB of
@@ -127,7 +126,7 @@ def _add_rule(
 def _routes_of(
     rule: Rule, backends: RuleBackends, sides: Iterable[tuple[bool, int]]
 ) -> list[tuple[tuple[bool, int], RankedRoute]]:
-    """Return the routes for each side; they are the very same unless the rule redirects."""
+    """Return the routes for each (has TLS, port); these differ only if the rule redirects."""
     made, before, routes = [], None, []
     common, by_pool = rule.filters.options.get("headers", {}), backends.headers
     edits = {}

@@ -1,7 +1,7 @@
 """Translates the rules of an HTTPRoute or a GRPCRoute into the options of routes.
 
-A rule with anything that meshlb lacks answers 500: it is neither served without that, nor does it
-leave its requests to a broader rule. Must not know hosts, Services or other objects.
+A rule with an unsupported feature, such as a `RequestMirror` filter, answers 500. Ignoring the
+feature would change the rule's meaning, and dropping the rule would let a broader one match.
 """
 
 import math

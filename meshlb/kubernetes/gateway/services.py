@@ -1,8 +1,8 @@
 """Gives each Gateway a Service, which leads from an address of its own to ports of the nodes.
 
-Owns which port a Gateway gets, and when its Service is deleted. The Service is the only record of
-these ports, so all nodes agree on them. Each round begins with a fresh list of Services, and a
-Service is deleted only after the API server has been asked for its Gateway. Must not know routes.
+Two Gateways may both want port 443, so each one's Service maps 443 to a different port of the
+nodes. The Service is the only record of that port, so all nodes agree on it. Each round lists the
+Services again, and deletes one only after asking the API server for its Gateway.
 """
 
 import hashlib
@@ -30,7 +30,7 @@ PORT_RESTS_S: Final = 3_600.0
 would send the clients of one Gateway to the other."""
 
 RESTING_PORTS_MAX: Final = 128
-"""With this many resting ports a namespace gets its own back, so that it cannot use up all."""
+"""A namespace with this many resting ports reuses them, so that it cannot exhaust the range."""
 
 ROUND_EVERY_S: Final = 1.0
 """The shortest time between two rounds."""

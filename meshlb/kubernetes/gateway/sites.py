@@ -1,7 +1,7 @@
 """Turns the routes of one host into its site, together with the paths of its Ingress objects.
 
-Owns the order of routes, and the limit at a host. The routes of a wildcard are not copied into the
-sites below it, which only name it. So changing them costs the same however many these are.
+The site of `a.example.com` refers to the routes of `*.example.com` and does not copy them. So the
+cost of changing a wildcard's routes does not depend on the number of hosts below it.
 
 A request that no route of its host matches goes on to the routes of wildcards at the same listener,
 which are merged with the Ingress objects for that wildcard. Any namespace that the listener allows
@@ -199,7 +199,7 @@ def _in_order(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> Iterator[lis
 
 
 def _only_for_calls(rank: Precedence, entry: RouteEntry) -> tuple[Precedence, RouteEntry]:
-    """Let a gRPC match that names no service leave the pages to HTTPRoutes, and win their ties."""
+    """Limit a gRPC match without a service to gRPC's Content-Type; it wins ties with HTTPRoutes."""
     fields = entry.settings.header_regex
     if entry.beginning != "/" or any(name.lower() == _IS_CALL[0] for name, _ in fields):
         return rank, entry

@@ -1,8 +1,7 @@
 """The status of each kind of object, and how it is merged with the one that the object has.
 
-Owns the conditions, and the rules that let controllers share an object: entries and conditions of
-others stay where they are, and a condition keeps its time until it changes between true and false.
-Must not know when a status is written.
+Several controllers may write to one status. The entries and conditions of the others stay where
+they are, and a condition keeps its timestamp until it changes between true and false.
 """
 
 from collections.abc import Iterable, Mapping

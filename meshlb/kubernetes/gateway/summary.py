@@ -1,6 +1,6 @@
 """Sums up what became of the objects of the Gateway API, for `meshlb status`, Events and the log.
 
-Owns which faults make an object rejected, and which make it partly applied.
+An object with faults is *partly applied* if some of it is still served, and otherwise *rejected*.
 """
 
 from collections.abc import Iterable, Mapping

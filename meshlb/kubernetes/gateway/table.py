@@ -1,8 +1,8 @@
 """Merges the routes of a host into the paths of its Ingress objects (decision 80).
 
-A route goes directly before the first path that would get all of its requests, if that path yields
-to it; otherwise it goes last. So it takes requests from that one path only, and passes no guard.
-Must not know other hosts.
+Suppose an Ingress has `/` and an HTTPRoute `/api`. The route goes directly before the first path
+that covers it, here `/`, unless `_why_kept` objects; otherwise it goes last. So it takes requests
+from that one path only, and bypasses no access rule.
 """
 
 import re

@@ -6,7 +6,7 @@
 - `host` runs the steps that fill `drafts`: `placement`, `passthrough`, `canary_paths`, `routes`.
 - `fields` has the header fields for a whole listener.
 
-The result is routes and pools as plain options, in the notation of the configuration file. Must not
-know where objects come from, nor what becomes of the options: `objects.Surroundings` stands for
-both. No pattern of an object is ever run by Python's `re`.
+The result is routes and pools as dicts in the notation of the configuration file. Throughout,
+`asked` is an object's `Annotations`, a *location* is a path with its backend, and to *close* a path
+is to answer 503 there. No pattern of an object is ever run by Python's `re`.
 """

@@ -1,7 +1,7 @@
-"""The closed table of the annotations of ingress-nginx, and the reading of their values.
+"""Lists all annotations of ingress-nginx, and parses their values.
 
-Each annotation is served, not needed, noted, or rejected because it guards something. The table is
-the source of docs/annotations.md. Must not know how a served annotation is translated.
+Each is served, not needed, noted (ignored with a warning), or rejected because ignoring it would
+let in clients that nginx refused. The table is the source of docs/annotations.md.
 """
 
 import re
@@ -243,7 +243,7 @@ _CHOICES: Final = {
     "proxy-ssl-verify": ("off", "on"),
     "proxy-ssl-server-name": ("off", "on"),
 }
-"""The values of annotations that take any other value for the first one."""
+"""The valid values of some annotations; an invalid value is treated as the first one."""
 
 AS_IN_NGINX: Final = "as in ingress-nginx"
 """The end of a note on something that the old controller has ignored too."""
@@ -347,5 +347,5 @@ class Annotations:
 
     @property
     def unenforced(self) -> Finding | None:
-        """The first finding about a guard."""
+        """The first finding about an access rule that meshlb cannot enforce."""
         return next((each for each in self.findings if each.is_guard), None)

@@ -1,8 +1,8 @@
 """Translates the annotations of a canary into the routes that replace one route of its primary.
 
-A canary only names other pods. Guards, limits and fields are those of the primary, whose route is
-copied. As in ingress-nginx, a session's cookie comes first, then the header, the cookie for
-testers, and the weight. Must not know which paths a canary belongs to.
+The primary is the ordinary Ingress for the same path. Its route is copied, with its access rules,
+limits and headers; the canary only supplies other pods. As in ingress-nginx, a session's cookie
+decides first, then `canary-by-header`, `canary-by-cookie` and `canary-weight`.
 """
 
 import re

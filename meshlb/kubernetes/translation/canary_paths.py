@@ -1,8 +1,11 @@
-"""Finds the locations whose Services each canary splits; `canaries` says how it splits them.
+"""Pairs each canary Ingress with the paths whose traffic it shares; `canaries` builds the split.
 
-A canary splits the Service that another object of its namespace has at the same host, path and
-`pathType`, at all of that host's paths. A canary without pods gets nothing. The least share is
-0.1 %. After a promotion, sessions stay with their pods until neither Service selects these.
+Suppose the Ingress `shop` sends `/` and `/cart` to the Service `v1`, and a canary sends `/` to
+`v2`. If namespace, host, path and `pathType` agree, `shop` is the canary's *primary*, and `v2` gets
+a share at every path of that host that leads to `v1`, including `/cart`.
+
+A canary without pods gets no traffic. The smallest share is 0.1 %. After a promotion, a session
+stays with its pod until neither Service selects that pod.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +21,7 @@ from meshlb.kubernetes.translation.objects import (
 
 
 def add_canaries(host: Host) -> None:
-    """Give each canary its part of the Services at its paths, or else reject it."""
+    """Attach each canary to its primary's paths; reject a canary that has no usable path."""
     served = [e for e in host.locations if "pool" in e.target and e.owner.rejected is None]
     by_path = {(each.path.text, each.path.kind == EXACT): each for each in reversed(served)}
     by_service: dict[object, list[Location]] = {}

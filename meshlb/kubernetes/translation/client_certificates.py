@@ -1,7 +1,6 @@
 """Translates the annotations `auth-tls-*`, which apply to all paths of a host.
 
-As in nginx, a client without a certificate completes its handshake, and then gets an error or a
-redirect. Must not know which object of a host has the say.
+As in nginx, a client without a certificate completes the handshake, then gets an error or redirect.
 """
 
 from typing import Final

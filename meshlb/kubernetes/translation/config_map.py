@@ -1,7 +1,7 @@
-"""The ConfigMap of ingress-nginx: defaults of annotations, and guards that apply to all objects.
+"""Reads the ConfigMap of ingress-nginx: defaults of annotations, and global access rules.
 
-Every key is applied, not needed, or named. If one guards something that meshlb cannot enforce, all
-objects are rejected. Must not know where the ConfigMap comes from.
+Each key is applied, not needed, or reported in a note. An access rule that meshlb cannot enforce,
+such as `block-user-agents`, causes all Ingress objects to be rejected.
 """
 
 from collections.abc import Mapping

@@ -1,7 +1,4 @@
-"""A host while it is translated: its objects, its locations, and the routes made so far.
-
-The steps of `host` share these. Must not know the steps.
-"""
+"""The working state that the steps of `host.translate_host` share: objects, paths and routes."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -146,7 +143,7 @@ class Location:
 
     @property
     def service(self) -> object:
-        """The namespace, name and port of its Service; with sessions, however that is spelt."""
+        """(namespace, (Service, port)); for a sticky pool, a named port becomes its number."""
         owner, key = self.owner, service_of(self.path)
         with suppress(RejectedError):  # An object that only redirects needs no valid pool.
             if key is not None and "sticky" in owner.pool_at(self.path):
@@ -204,7 +201,7 @@ def service_of(path: IngressPath) -> tuple[str, str] | None:
 
 
 def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
-    """Return all ways to name one port of a Service, beginning with its number."""
+    """Return the number, name and `targetPort` of a port, such as ["80", "http", "8080"]."""
     ports, targets = service.get("ports", ()), service.get("targets", {})
     numbers: dict[str, str] = {}
     for name, number in ports:

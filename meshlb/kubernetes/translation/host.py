@@ -1,6 +1,6 @@
 """Translates the objects of one host: reads them, and runs the further steps in order.
 
-Owns the settings that apply to the whole host, such as TLS and aliases, and the limits on sizes.
+Host-wide settings, such as TLS and aliases, are read here, and size limits are checked.
 """
 
 import re
@@ -51,7 +51,7 @@ def translate_host(
     config: ControllerConfig,
     rejected: Mapping[Name, Finding],
 ) -> HostDraft:
-    """Return the routes of a host, which is empty for any host.
+    """Return the routes of the host `name`; an empty name stands for any host.
 
     Args:
         objects: the oldest one first.
@@ -146,7 +146,7 @@ def _read_tls(host: Host) -> None:
 
 
 def _read_client_certificates(host: Host) -> None:
-    """Read the demands of the oldest object with any, if it is of the host's namespace."""
+    """Read `auth-tls-*` from the oldest object that has it, in the host's first namespace."""
     oldest, owner = host.objects[0].name, None
     for each in (each for each in host.objects if each.asked.has(SECRET)):
         if each.name.namespace != oldest.namespace and not host.surroundings.is_reviewed:

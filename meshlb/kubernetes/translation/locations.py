@@ -1,8 +1,7 @@
 """The paths of a host, as ingress-nginx matches and orders them.
 
 `ImplementationSpecific` is `Prefix`. If one object of a host has `use-regex` or rewrites, all paths
-of that host are regular expressions that ignore case, and the longest one is tried first. Must not
-know what answers a request.
+of that host are regular expressions that ignore case, and the longest one is tried first.
 """
 
 import re

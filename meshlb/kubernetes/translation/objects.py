@@ -1,4 +1,9 @@
-"""What the translation reads and finds: the objects of one host, and the findings about them."""
+"""The input and result types for translating Ingress objects.
+
+Each host is translated separately, so an Ingress with two hosts becomes two `HostIngress` values.
+Anything that meshlb cannot reproduce, such as `limit-rate`, becomes a `Finding` for the user.
+`Surroundings` creates pools and files, which a running node and `meshlb import` do differently.
+"""
 
 import functools
 import re
@@ -13,13 +18,13 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.records import dataclass
 
 Options = dict[str, Any]
-"""The options of a route or a pool, as the configuration file has them."""
+"""A route or a pool in the file's notation, such as `{"path": "/api", "pool": "shop"}`."""
 
 OTHER_TLS: Final = "otherTls"
-"""The key in the `spec` of a `HostIngress` that is true if its `tls` is only for other hosts."""
+"""An extra key in `HostIngress.spec`: true if the Ingress has `tls`, but not for this host."""
 
 SERVICE_UPSTREAM: Final = "service_upstream"
-"""The key among the options of a pool that asks for the Service's address in place of its pods."""
+"""An extra pool option: connect to the Service's cluster IP and not to its pods."""
 
 SHOWN_CHARACTERS_MAX: Final = 120
 """The most characters of an object's text that a finding quotes."""
@@ -36,12 +41,12 @@ class HostIngress:
     """The part of an Ingress that is about one host, with all that its translation depends on.
 
     Attributes:
-        annotations: those of ingress-nginx, and of other controllers if it is for one of these.
+        annotations: with their prefixes; a node drops other controllers' if the class is nginx.
         spec: its `spec`, with only the rules and the `tls` that can matter for this host.
         services: the Services that it names, by their names, as far as they exist.
         secrets: the Secrets that it names, by their names; None for those that do not exist.
         fault: why the object is rejected as a whole; empty if it is not.
-        affinity: the options for pools that objects of other hosts ask for, by Service and port.
+        affinity: sticky options inherited from other hosts, by keys such as ("shop", "80").
     """
 
     name: Name
@@ -59,7 +64,7 @@ class Finding(NamedTuple):
     Attributes:
         subject: the name of an annotation, `path /a`, or `service app`.
         value: the value of the annotation, if it matters.
-        is_guard: ingress-nginx refused clients by it, so ignoring it would let them in.
+        is_guard: it is an access rule, so ignoring it would let in clients that nginx refused.
         line: the line within a snippet; 0 for anything else.
     """
 
@@ -80,7 +85,7 @@ class Finding(NamedTuple):
 
 
 class RejectedError(Exception):
-    """An Ingress cannot be served at all, so its paths are closed."""
+    """An Ingress cannot be served at all, so its paths answer 503."""
 
     def __init__(self, subject: str, advice: str, value: str = "") -> None:
         """Take the parts of a `Finding`."""
@@ -89,13 +94,13 @@ class RejectedError(Exception):
 
 
 class Surroundings(Protocol):
-    """What differs between a node that watches Kubernetes, and `meshlb import`."""
+    """The caller of the translation: a node that watches Kubernetes, or `meshlb import`."""
 
     @property
     def is_reviewed(self) -> bool:
         """Whether an operator reads the findings before the routes are used.
 
-        Otherwise an object is rejected if one of its guards cannot be enforced.
+        Otherwise an Ingress is rejected if one of its access rules cannot be enforced.
         """
 
     @property

@@ -1,8 +1,7 @@
-"""Notes what annotations of controllers other than ingress-nginx refused, and what else is lost.
+"""Reports annotations for other controllers, such as Traefik or Kong, which meshlb ignores.
 
-Each controller has its own names for a login, a list of addresses or a firewall. They are
-recognised by the words in them, so a controller that is not listed here gets its notes too.
-`annotations` owns the annotations of ingress-nginx.
+Ignoring a login, an address list or a firewall would expose the application. These are recognized
+by words such as `auth` or `allowlist` in their names, which also works for unlisted controllers.
 """
 
 import re

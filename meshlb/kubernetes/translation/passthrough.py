@@ -41,7 +41,7 @@ def add_passthrough(host: Host) -> None:
 
 
 def _note_passthrough(host: Host, root: Location) -> None:
-    """Name all that clients with TLS no longer meet."""
+    """Note the paths and annotations that no longer apply to TLS clients."""
     advice = f"{root.owner.name} gets all TLS for the host, so only plain HTTP gets here"
     for each in host.locations:
         if each.target != root.target and not host.is_exempt(each, "no-tls-redirect-locations"):

@@ -1,6 +1,6 @@
-"""Gives each path of a host to one object, and finds out who answers there.
+"""Assigns each path of a host to one Ingress, and finds the pool or redirect for that path.
 
-The oldest object gets a path, and the host's other requests. Must not know routes.
+If two objects both have `/api`, the older one wins. The oldest one also gets unmatched requests.
 """
 
 from collections.abc import Iterator
@@ -106,7 +106,7 @@ def target_of(
     *,
     rewrites: bool = True,
 ) -> Options:
-    """Return the options that say who answers at a path; `pools` has the object's own."""
+    """Return the pool or redirect options for a path; `pools` caches the object's pool names."""
     if each.rejected is not None or each.policy.redirect:
         return {}
     if "options" in path.backend and host.surroundings.is_reviewed:
@@ -127,7 +127,7 @@ def target_of(
 
 
 def _settle_wildcards(host: Host) -> None:
-    """Name each path with a `*`, which ingress-nginx takes literally, and keep it harmless."""
+    """Note each path with a `*`, a literal in ingress-nginx; drop it if a wildcard is unsafe."""
     for location in list(host.locations):
         owner, path = location.owner, location.path
         if "*" not in path.text or path.kind in (EXACT, locations.WILDCARDS):
@@ -151,7 +151,7 @@ def _settle_wildcards(host: Host) -> None:
 
 
 def _widen_guards(host: Host) -> None:
-    """Apply the guard of `/admin` to `/admin.php` too, if its type is left open.
+    """Apply the access rule of an `ImplementationSpecific` `/admin` to `/admin.php` too.
 
     ingress-nginx reads such a path as a `Prefix`, but many people expect the plain beginning
     that a location of nginx is. The requests still go to the pool that ingress-nginx chooses.

@@ -1,7 +1,6 @@
-"""Translates the annotations that apply to each path of an object: guards, limits and fields.
+"""Translates the annotations for each path of an Ingress: access rules, limits and headers.
 
-Owns their order, which is that of nginx' phases: a redirect, the redirect to HTTPS, lists of
-networks, the login. Must not know paths, or other objects.
+They apply in the order of nginx's phases: redirect, redirect to HTTPS, address lists, login.
 """
 
 import functools

@@ -1,10 +1,10 @@
-"""Turns the locations of a host into routes.
+"""Turns the paths of a host (its locations) into ordered routes, for HTTP and for HTTPS.
 
-A rejected object closes its paths. If these were left out, a broader path could lead to the same
-application without its login.
+The paths of a rejected Ingress are *closed*: they answer 503. If `/admin` were simply left out,
+another object's `/` could lead to the same application without its login.
 
-If it restricted the whole host, the other objects of that host are closed too, except older ones of
-other namespaces. Paths below `/.well-known/acme-challenge` need neither a login nor HTTPS.
+If the rejected Ingress restricted the whole host, the host's other objects are closed too, except
+older ones of other namespaces. Paths below `/.well-known/acme-challenge` need no login or HTTPS.
 """
 
 import re
@@ -228,7 +228,7 @@ def _close_neighbours(host: Host) -> None:
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:
-    """Yield the routes of a location, with those for its canary in place of each to its pool."""
+    """Yield a location's routes; each route to its pool is replaced by the canary's routes."""
     for route in routes:
         if location.canary is None or route.get("pool") != location.target["pool"]:
             yield route

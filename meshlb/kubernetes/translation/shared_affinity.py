@@ -1,9 +1,9 @@
-"""Gives an object without affinity that of another one which leads to the same pods.
+"""Lets an Ingress without sticky sessions inherit them from another one with the same pods.
 
-Affinity belongs to a port of a Service in ingress-nginx. All paths that lead there follow the
-cookie, but only those with the annotation set it. Must not know the names of pools.
+In ingress-nginx, affinity belongs to a port of a Service. If `/app` has `affinity: cookie` and
+another object's `/api` uses the same port, both honor the cookie, but only `/app` sets it.
 
-A client whose very first requests reach two spellings of a port at once may get a session for each.
+If a client's first requests reach the port by name and by number at once, it may get two sessions.
 """
 
 from contextlib import suppress

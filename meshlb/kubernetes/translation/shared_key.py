@@ -1,6 +1,6 @@
-"""Reads the annotation by which an Ingress says that its clients share a key, as in a room.
+"""Reads `meshlb.io/shared-key`, which sends all clients with one key (a chat room) to one pod.
 
-Its value has the options of a sticky rule, as the file has them between the braces.
+Its value is a sticky rule as an inline TOML table without braces: `by = "query", name = "room"`.
 """
 
 import tomllib

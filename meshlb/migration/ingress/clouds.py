@@ -1,4 +1,4 @@
-"""Reads what the load balancers of clouds make of an Ingress: their paths, and AWS' actions."""
+"""Interprets Ingress objects for the load balancers of AWS, Azure and Google: paths and actions."""
 
 import json
 import re

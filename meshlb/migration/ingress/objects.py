@@ -1,7 +1,7 @@
 """Reads Ingress objects of Kubernetes into a draft, by the translation that nodes use for them.
 
-Owns what differs in a file: Services are names in DNS, Secrets are mounted, and notes have lines.
-A guard that cannot be enforced becomes a warning, as an operator reads the result.
+The result is a static file, so Services become DNS names, and Secrets become mounted files. An
+access rule that cannot be enforced only causes a warning, as an operator reviews the result.
 """
 
 import re

@@ -1,6 +1,7 @@
-"""The reader of nginx, where a running node of 0.3.0 or 0.3.1 looks for it at its first snippet.
+"""A compatibility alias of `foreign_config.nginx.http`, for running nodes of 0.3.0 and 0.3.1.
 
-Such a node has already loaded a part of `foreign_config`, under the name `migration`. The reader
+Such a node imports this module at its first nginx snippet, possibly after a newer release was
+installed. It has already loaded a part of `foreign_config` under the name `migration`. The reader
 must use those modules, or it would raise errors of classes that the node does not catch.
 """
 
