@@ -1,7 +1,4 @@
-"""Finds the control groups of this process, in both versions of cgroups(7).
-
-Must not know what they limit.
-"""
+"""Finds the control groups of this process, in both versions of cgroups(7)."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,8 @@
 """Keeps a command from reading or writing a file on behalf of a user who may not do so.
 
-Root runs commands on the node's folder, which the node's user may write to. A node that was taken
-over can put links there, and name any file in its configuration. So if another user has chosen a
-path, it is only used as far as that user could use it. File modes decide that, not ACLs.
+Root runs commands in a folder that the node's user may write to. A compromised node could put a
+link to /etc/shadow there, or name that file in its configuration. So a path that another user has
+chosen is used only if that user has the same access. File modes decide that, not ACLs.
 
 Imports no other module of meshlb: every command needs this.
 """

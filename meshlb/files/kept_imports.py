@@ -1,8 +1,8 @@
 """Imports modules from a node's copy of its program, because an installation replaces the files.
 
-Owns the format of the copy, which `kept_program` writes: the place of the index, the code of this
-module, the content of the files, and the index. The place of the index is written last; until then
-modules come from the disk. Modules keep their paths, so tracebacks look as usual.
+The copy is one file, written by `kept_program`. It holds the location of its index, the code of
+this module, the content of the files, and the index. The index's location is written last; until
+then modules come from the disk. Modules keep their paths, so tracebacks look as usual.
 
 A child process runs this module before any other, so it imports only the standard library.
 """

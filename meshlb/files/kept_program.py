@@ -1,11 +1,12 @@
 """Makes a node's own copy of its program, so that an installation changes nothing that runs.
 
-Owns which files are kept, and how child processes get them. The copy is one file without a name,
-which ends with the last process that has it open. Compiled modules are large, so they are only held
-open: installers replace files, and do not write into them. `kept_imports` reads the copy.
+Otherwise, after `pip install --upgrade`, a lazy import or a new worker would mix two releases. The
+copy is one unnamed file, which disappears with the last process that has it open. Compiled modules
+are large, so they are only held open: installers replace files, and do not write into them.
+`kept_imports` reads the copy.
 
 `begin` opens all descriptors before there is a child to inherit them. `complete` does the work,
-once clients are served. Must not know what the modules are for.
+once clients are served.
 """
 
 import marshal

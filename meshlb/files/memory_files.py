@@ -1,7 +1,4 @@
-"""Files in memory, which the processes of a node share, or which libraries can only open by path.
-
-Owns the substitute for systems without such files. Must not know their content.
-"""
+"""Files in memory, for processes to share, or for libraries that can only open a path."""
 
 import os
 import tempfile

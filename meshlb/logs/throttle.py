@@ -1,7 +1,6 @@
 """Limits how often the log repeats an event whose rate others decide, such as clients or peers.
 
-Owns the rule: an event is logged when it first occurs, and then at most once in each interval. Must
-not know the log, or a clock.
+An event is logged when it first occurs, and then at most once in each interval.
 """
 
 import math

@@ -54,7 +54,7 @@ NS_TTL_S: Final = 3_600
 """The TTL of NS records, which only change with the configuration."""
 
 TXT_TTL_S: Final = 1
-"""The TTL of TXT records, which change with each attempt at an order."""
+"""The TTL of TXT records, which change with each attempt to get a certificate by ACME."""
 
 TCP_BYTES_MAX: Final = 65_535
 """The longest message over TCP, where its length has two bytes."""

@@ -1,9 +1,8 @@
 """Answers DNS questions over UDP and TCP, at any number of addresses.
 
-Owns the sockets' turns, limits and time-outs, the counts, and what is logged: one line per kind of
-trouble and hour, because anybody can cause trouble as often as they like. Questions are answered
-one after the other, in small batches, so a flood of them delays the rest of the process only for
-the time of one batch. Must not know what the answers are.
+Each kind of error is logged at most once an hour, because anybody can provoke errors at will.
+Questions are answered one after the other, in small batches, so a flood of them delays the rest of
+the process only for the time of one batch.
 """
 
 import contextlib

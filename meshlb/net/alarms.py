@@ -1,8 +1,8 @@
-"""Timers that call a function at an exact time, without a pass of trio's loop.
+"""Cheap timers for periodic work: they call a function without a pass of trio's loop.
 
-Owns who rings them: the reactor while it waits for the whole process (`direct_poll`), and otherwise
-the task of each alarm. A task that sleeps and wakes costs some sixty calls, an alarm three. A
-process has some twenty alarms; the time-outs of connections are in `deadlines`.
+A task that sleeps and wakes costs some sixty function calls, an alarm three. The reactor fires
+("rings") the alarms if it polls for the whole process (`direct_poll`); otherwise each alarm's `run`
+task does. A process has some twenty alarms; the time-outs of connections are in `deadlines`.
 """
 
 import math

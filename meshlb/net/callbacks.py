@@ -1,7 +1,4 @@
-"""Lets a task wait for functions that deliver their result through a callback.
-
-Must not know what these functions do.
-"""
+"""Lets a task wait for functions that deliver their result through a callback."""
 
 from collections.abc import Callable, Sequence
 from functools import partial

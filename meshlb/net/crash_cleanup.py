@@ -21,7 +21,7 @@ import sys
 import time
 
 WILL_BYTES_MAX = 1 << 17
-"""The largest set of instructions; the kernel refuses a longer message (net.core.wmem_default)."""
+"""The largest `will` (the instructions); the kernel refuses more (net.core.wmem_default)."""
 
 TOLD_TIMES = 3
 """How often each datagram is sent, as datagrams get lost; receivers ignore repetitions."""

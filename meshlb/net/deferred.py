@@ -1,7 +1,7 @@
-"""Collects calls that no client waits for, and makes them in a row.
+"""Batches calls that no client waits for, such as the formatting of access log lines.
 
 Code that runs once between two waits finds the processor's caches cold, and takes several times as
-long as in a loop. Must not know what the calls do, nor when their results are needed.
+long as in a loop.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from typing import Final
 from meshlb.net.deadlines import end_failed
 
 CALLS_MAX: Final = 32
-"""This many calls are made without waiting for `run`, which takes about a millisecond."""
+"""At this many queued calls, `add` runs them all, which takes about a millisecond."""
 
 
 class DeferredCalls(list[Callable[[], None]]):
@@ -19,7 +19,7 @@ class DeferredCalls(list[Callable[[], None]]):
     __slots__ = ()
 
     def add(self, call: Callable[[], None]) -> None:
-        """Make `call` by the next `run`."""
+        """Queue `call` until the next `run`."""
         self.append(call)
         if len(self) >= CALLS_MAX:
             self.run()

@@ -1,8 +1,8 @@
-"""How many descriptors this process may have open, and how many of them are kept from clients.
+"""Divides the limit on open files among clients, backend connections, probes and UDP flows.
 
-Owns the shares. Each client takes two descriptors, so a node accepts as many clients as its limit
-allows, and refuses to start if that is too few to be useful. Some are reserved, so that clients
-cannot cut a node off: members, health probes and the admin API need descriptors at any time.
+Each client takes two descriptors, so a node accepts as many clients as its limit allows, and
+refuses to start if that is too few to be useful. Some are reserved, so that clients cannot cut a
+node off: members, health probes and the admin API need descriptors at any time.
 
 The kernel gives out the lowest number that is free, so the number of a new descriptor tells how
 many are in use.

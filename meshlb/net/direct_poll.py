@@ -1,9 +1,9 @@
 """Lets the reactor wait in the kernel for the whole process, without passes of trio's loop.
 
-Owns the knowledge of when trio has work. Waiting through trio costs a pass of its loop, many times
-as much as handling an event. So the reactor *leads*: trio's epoll descriptor is one of those that
-it watches, and it waits no longer than until trio's next deadline. An event then costs one system
-call, however long the pause before it, and no task is delayed.
+Waiting through trio costs a pass of its loop, many times as much as handling an event. So the
+reactor *leads*: it watches trio's epoll descriptor along with its own sockets, and blocks no longer
+than until trio's next deadline. An event then costs one system call, however long the pause before
+it, and no task is delayed.
 
 Only one reactor of a process leads. None does with a test's clock, or while a test waits for all
 tasks to block. A reactor that does not lead waits through trio.
@@ -37,7 +37,7 @@ class _Ready(trio.abc.Instrument):
 
 
 class DirectPoll:
-    """The lead of one reactor. Made inside trio; its `with` block tracks which tasks are ready.
+    """Lets one reactor poll for trio too. Make it inside trio; its `with` block tracks tasks.
 
     Attributes:
         leads: whether the reactor waits for the whole process, and rings the `alarms`.

@@ -1,11 +1,10 @@
 """Sends messages with open descriptors to another process, over a Unix stream socket.
 
-Owns the frame and its limits. Must not know what the messages mean. A message is a `Parcel`. Its
-frame has a header with the size of the content and the number of descriptors, and then the content.
-The kernel delivers descriptors with the first byte that they were sent with, and a read never
-continues past the message of that byte. The kernel takes a few hundred descriptors at a time: the
-first ones are sent with the header, and each further batch with an empty byte between header and
-content.
+An upgrade passes sockets to the new process this way. A message is a `Parcel`. Its frame has a
+header with the size of the content and the number of descriptors, and then the content. The kernel
+delivers descriptors with the first byte that they were sent with, and a read never continues past
+the message of that byte. The kernel takes a few hundred descriptors at a time: the first ones are
+sent with the header, and each further batch with an empty byte between header and content.
 """
 
 import array
@@ -39,7 +38,10 @@ _READ_BYTES: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Parcel:
-    """A message with descriptors. The receiver owns those that arrive; the sender keeps its own."""
+    """A message: its name (`what`), its payload (`facts`), and any open descriptors.
+
+    The receiver has to close the descriptors that arrive; the sender keeps its own.
+    """
 
     what: str
     facts: Any = None

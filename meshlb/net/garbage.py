@@ -1,8 +1,8 @@
 """Keeps the pauses of Python's garbage collector short in a process whose heap grows as it runs.
 
 A full collection looks at every object, and stops all clients meanwhile: half a second with 20,000
-pods. So the survivors of a slow one are exempt from the next ones. Some of them become garbage
-later, which is why all are looked at again from time to time. Must not know what the objects are.
+pods. So the survivors of a slow collection are exempted from later ones (`gc.freeze`). Some of them
+become garbage later, which is why all are looked at again from time to time.
 """
 
 import gc
@@ -10,11 +10,11 @@ import time
 from typing import Final
 
 PAUSE_S_MAX: Final = 0.02
-"""The CPU time of a full collection from which on its survivors are exempt."""
+"""If a full collection takes more CPU time than this, its survivors are frozen."""
 
 EXEMPT_S_MAX: Final = 3.0
-"""How many objects may become exempt before all are looked at again, as the time that it took to
-look at them. They take some 500 MB, which is the most that garbage can then keep."""
+"""All objects are unfrozen once the collections that froze them add up to this CPU time. That is
+some 500 MB of objects, which bounds the uncollected garbage."""
 
 FULL_EVERY: Final = 1
 """How many collections of the middle generation pass between two full ones, once objects are

@@ -1,7 +1,7 @@
-"""Lets clients through between the long steps of a large change.
+"""Pauses between the steps of long work, such as a large Kubernetes update, to serve requests.
 
-A request needs several turns of the event loop. If a step followed each turn, the request would
-wait for as many steps. Must not know what the steps do.
+A request needs several passes of the event loop. If the work merely yielded, a step would run in
+each pass: a request that needs five passes would wait for five steps.
 """
 
 from typing import Final
@@ -9,10 +9,10 @@ from typing import Final
 import trio
 
 LONG_S_MIN: Final = 0.01
-"""The duration from which on a step is followed by a pause."""
+"""A step that takes at least this long is followed by a pause."""
 
 PAUSE_S_MAX: Final = 0.03
-"""The longest pause; a shorter step gets one of its own length."""
+"""The longest pause; up to this, the pause is as long as the step was."""
 
 
 async def pause_after_step(began_at: float) -> None:

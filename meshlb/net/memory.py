@@ -1,7 +1,7 @@
-"""Lets the memory of a process follow its load, also downwards.
+"""Makes a process shrink again after a peak of load.
 
-Owns the size of the caches' budget, when they are tidied, and when free memory goes back to the
-kernel. It works at ticks at which the process is awake anyway. Must not know what is cached.
+It sets the caches' budget from the available memory, evicts old entries ("tidying"), and returns
+free memory to the kernel when the process is quiet. It runs only when the process wakes anyway.
 """
 
 import contextlib
@@ -21,8 +21,8 @@ from meshlb.files.cgroups import CGROUPS, PROC, own_groups
 from meshlb.net import alarms
 
 CACHES_BYTES_MAX: Final = 192 << 20
-"""The most that the caches of a process take: enough for 100,000 sessions that take turns. Beyond
-it, Python decides again on some of their requests."""
+"""The most that the caches of a process take: enough for 100,000 sessions in active use. Beyond it,
+Python has to route some of their requests."""
 
 CACHES_FRACTION: Final = 0.25
 """The part of a machine's or container's memory that the caches of all processes may take."""

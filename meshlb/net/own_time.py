@@ -1,12 +1,12 @@
-"""Time-outs of tasks that measure the other side, and not this process.
+"""Time-outs for tasks that do not count the time in which this process itself was stalled.
 
-Owns a clock that stands still while this process does, or while its event loop is behind, and the
-time-outs that follow it. They are used like those of trio, wherever their expiry would blame a
-backend, a member, a worker or a client. Leases and promises about real time use trio's.
+Suppose a backend has 2 s to answer, and this process is frozen for 5 s. Trio's time-out would blame
+the backend; these do not. Use them like trio's wherever expiry would blame a backend, a member, a
+worker or a client. Leases and promises about real time use trio's.
 
-While there are time-outs, a task looks at trio's clock `STEPS` times within the shortest of them.
-The time by which it is late does not count. So a pause of any length uses up one step at most. And
-each pass of the loop, however slow, uses up one step, so a real failure is still found.
+A task wakes `STEPS` times within the shortest running time-out, and any time by which it wakes late
+is not counted. So a stall of any length uses up one step at most. Each pass of the loop, however
+slow, still uses up a step, so a real failure is found.
 """
 
 import math

@@ -1,6 +1,6 @@
-"""How Python sees the clients that the C code owns: it can count them, and ask for their objects.
+"""Python's handle on clients that the C fast path serves ("owns") as plain structs.
 
-`proxy/native/owned/clients.h` implements this (decision 76). Must not know protocols.
+Python can count them, or take them over. See `proxy/native/owned/clients.h` and decision 76.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from meshlb.net.deadlines import Abortable
 
 
 class OwnedClient(Abortable, Protocol):
-    """A connection, flow or tunnel without objects. Its methods do nothing after its end."""
+    """A connection, UDP flow or tunnel in the C code. Its methods do nothing once it has ended."""
 
     @property
     def began_at(self) -> float:
@@ -18,11 +18,11 @@ class OwnedClient(Abortable, Protocol):
         ...
 
     def to_python(self) -> Any:
-        """Make its objects, unless that has been done; return the `Tunnel`, if it is one."""
+        """Move it to Python, unless that has been done; return the `Tunnel`, if it is one."""
         ...
 
 
 def take_from_c(clients: Sequence[OwnedClient]) -> None:
-    """Make the objects of all `clients`, which is empty afterwards."""
+    """Move all `clients` from the C code to Python, which empties the sequence."""
     for client in list(clients):
         client.to_python()

@@ -89,10 +89,7 @@ is due again whenever it ends, and would leave them one step for each round."""
 A = TypeVar("A", bound=Abortable)
 
 Handler = Callable[[int], None]
-"""Called with the event mask.
-
-If it raises, the handler is aborted, or the object that it is a method of.
-"""
+"""Called with the event mask. If it raises, it is aborted, or the object whose method it is."""
 
 
 class FastPath(Protocol):
@@ -123,7 +120,7 @@ class FastPath(Protocol):
         ...
 
     def leave(self, fd: int) -> None:
-        """Leave the exchange in progress on the descriptor to its handler."""
+        """Hand the exchange in progress on `fd` back to its Python handler."""
         ...
 
     def owned_clients(self) -> Sequence[OwnedClient]:
@@ -131,17 +128,17 @@ class FastPath(Protocol):
         ...
 
     def accept(self, acceptor: object, fd: int, /) -> int | None:
-        """Accept clients on the `acceptor`'s credit. Return how many; None: no other one waits."""
+        """Accept clients up to the `acceptor`'s allowance. Return how many; None: no more wait."""
         ...
 
     def begin(self, plan: object, fd: int, peer: bytes, ends: object = None, /) -> bool:
-        """Own a new connection, as a listener's `opening_plan` says; False: Python keeps it."""
+        """Serve a new connection in C, by a listener's `opening_plan`; False: Python keeps it."""
         ...
 
     def connect(
         self, plan: object, sock: object, key: object, origin: object, attempt: object, at: float, /
     ) -> None:
-        """Own a client that came `at`, and connect it to a backend; see `listeners.tcp_plan`."""
+        """Connect a client that arrived at the time `at` to a backend; see `listeners.tcp_plan`."""
         ...
 
     def own_flow(self, plan: object, ends: object, client: bytes | None, state: object, /) -> None:
@@ -167,7 +164,7 @@ class FastPath(Protocol):
         ...
 
     def check(self, fd: int, now: float, /) -> float:
-        """Leave the client's exchanges whose time-outs are due; return when to check the others."""
+        """Hand the client's timed-out exchanges to Python; return when to check the others."""
         ...
 
 
@@ -368,7 +365,7 @@ class Reactor:
                 await poll.checkpoint()
 
     def _serve(self, until: float) -> int:
-        """Handle one batch, for which it waits at most `until` then.
+        """Handle one batch, waiting for events until the time `until` at the latest.
 
         Returns:
             The number of its events and of the callbacks after them.

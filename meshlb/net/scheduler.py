@@ -1,11 +1,11 @@
-"""Makes work that a crowd can multiply take turns with everything else that a process does.
+"""Rations expensive work, such as TLS handshakes, so that connected clients are still served.
 
-Owns how much of that work is done between two batches of the reactor, and which kind comes first.
-Must not know what the work is. Decision 58 has the reasons.
+Suppose 10,000 clients connect at once. Doing all their handshakes first would stall every open
+connection. So such steps are queued, and the most advanced `Stage` goes first (decision 58).
 
-A *round* follows each batch for as long as work is waiting. It is limited by time, because one
-signature may cost as much as a hundred connects. While nothing waits, work is done on the spot
-(`try_now`), so a node that keeps up pays only for reading a clock.
+A *round* of steps follows each batch of the reactor's events for as long as work is waiting. It is
+limited by time, because one signature may cost as much as a hundred connects. While nothing waits,
+work is done on the spot (`try_now`), so a node that keeps up pays only for reading a clock.
 """
 
 import select
@@ -50,13 +50,13 @@ Step = Callable[[], None]
 class Stage(IntEnum):
     """How far the work for a client has come. The further, the sooner it gets its turn.
 
-    So a crowd is served one after the other, rather than all of it at the end.
+    So the clients of a burst finish one after the other, instead of all finishing late.
     """
 
     BEGUN = 0
     """The next step of a handshake, or the end of a connection."""
     ADMITTED = 1
-    """A new connection to a backend, or a password, for a request that has been read."""
+    """A new backend connection, or a password check, for a request that has been read."""
     NEW = 2
     """A client for which nothing has been done yet."""
 

@@ -156,7 +156,7 @@ class ReactorStream:
         return None
 
     def check_at(self, at: float) -> None:
-        """Check the time-outs also at `at`, unless the stream is spent before."""
+        """Check the time-outs also at `at`, unless the stream has closed or been taken over."""
         self._tick = self._reactor.schedule(self, at)
 
     def check_by(self, at: float) -> None:
@@ -189,7 +189,7 @@ class ReactorStream:
         self._reactor.hand_over(self.fd, self.handler)
 
     def spend(self) -> None:
-        """Leave the socket and its registration to a successor."""
+        """Retire ("spend") this object, leaving the open, registered socket to a successor."""
         self.closed = True
         self._reactor.deadlines.forget(self, self._tick)
 

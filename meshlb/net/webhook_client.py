@@ -1,4 +1,4 @@
-"""Posts or mails one message. No reason that it gives contains the URL, which is a secret.
+"""Sends one notification by webhook or mail. Errors never contain the URL, which is a secret.
 
 Every call blocks, so it belongs in a thread. Loads many modules: import it where it is needed.
 """

@@ -1,8 +1,4 @@
-"""Opens a WebSocket as a client, for commands and the demo.
-
-Owns the connection and its end, which takes a bounded time whatever the other side does. Must not
-know what is sent over the WebSocket.
-"""
+"""Opens a WebSocket as a client, for commands and the demo; closing it takes a bounded time."""
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager

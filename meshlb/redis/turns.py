@@ -1,8 +1,8 @@
-"""Runs long work in turns, so that it does not block the other tasks of the node.
+"""Splits long work into time slices (*turns*), so that it does not block the node's other tasks.
 
-This module owns the order of a hub's work: what is started first ends first. So every subscriber
-gets publications in one order, and subscriber counts arrive before the messages that are published
-after them. This module must not know what the work is.
+An example is a PUBLISH to 100,000 subscribers. `Turns` runs such jobs first in, first out, so every
+subscriber gets publications in one order, and subscriber counts arrive before later messages.
+`TaskPace` and `in_turns` make any other long task yield regularly.
 """
 
 import time
@@ -19,10 +19,7 @@ STEPS_PER_TURN: Final = 500
 """Steps before other tasks get their turn. Most take as long as a message to a subscriber."""
 
 TURN_S_MAX: Final = 0.005
-"""Processor time after which a turn ends with fewer steps.
-
-Steps with unusual patterns take longer.
-"""
+"""The CPU time after which a turn ends early, as steps with unusual patterns take longer."""
 
 BRIEF_STEPS_MAX: Final = 8
 BRIEF_S_MAX: Final = 0.0002

@@ -1,4 +1,4 @@
-"""Words a measured time for people."""
+"""Formats a duration for people, such as `12.3 ms` or `4.5 s`."""
 
 
 def duration(seconds: float | None) -> str:

@@ -1,4 +1,4 @@
-"""Reads texts that people have saved with any editor.
+"""Decodes text files that an editor may have saved with a byte order mark, or in UTF-16.
 
 Imports no other module of meshlb: every command needs this.
 """

@@ -1,11 +1,11 @@
-"""Closes the tunnels to a drained backend, or of a room that has moved, so that clients reconnect.
+"""Closes tunnels to a backend that their sessions have to leave, so that the clients reconnect.
 
-Owns which tunnels an order covers, and for how long it is in force. Must not know the pace of the
-orders, nor how a WebSocket is closed (`websocket_closing`).
+This happens when an operator drains a backend, or when the pin of a room moves (`room_register`). A
+drain goes in steps: each session key has a *position* from 0 to 65,535, and `close(web1, 16_384)`
+closes about a quarter of web1's tunnels. Such a call, an *order*, lapses unless it is repeated.
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
-is cut if neither comes in time. Any other tunnel has no such goodbye, and is reset.
-Streams of events are ended too, by the proxy.
+is cut if neither comes in time. Other tunnels are reset, and `end_streams` ends event streams.
 """
 
 import zlib
@@ -27,8 +27,7 @@ from meshlb.tunnel.websocket_closing import QUIET_LATE_S, QUIET_S, SWEEP_S, WebS
 from meshlb.upstream.backend import ALL_ADDRESSES, Backend
 
 ORDER_S: Final = 1.0
-"""How long after the last order its tunnels are still tried, so that nothing goes on for long once
-the operator has stopped."""
+"""How long an order stays in force, so that closing ends soon after the operator stops it."""
 
 INTERRUPT_S: Final = 0.5
 """How long a drain waits for a pause of the backend, in which no message would be lost."""
@@ -80,7 +79,7 @@ class BackendClosing:
         self._order(tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + ORDER_S))
 
     def _order(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
-        """Note an order; a repeated one postpones nothing but its lapse."""
+        """Schedule the closing of a tunnel; a repeated order can postpone only `lapses_at`."""
         earliest = _ClosingTimes._make(map(min, times, self._due.get(tunnel, times)))
         self._due[tunnel] = earliest._replace(lapses_at=times.lapses_at)
         self._has_order.set()

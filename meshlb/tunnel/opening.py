@@ -1,7 +1,8 @@
-"""Judges whether a tunnel's client is served: by its first seconds, and by a WebSocket's end.
+"""Decides whether a tunnel counts as served or as failed, since it has no status code to tell.
 
-The evidence is which sides have sent bytes, and which one has closed first. Frames are not parsed:
-a Close frame is noticed only if a read consists of it.
+For example, a TCP backend that accepts and at once hangs up gives `CLOSED_AT_ONCE`. The evidence,
+`seen`, is a mask of the bits below: which sides have sent bytes, and which has closed first. Frames
+are not parsed: a WebSocket's Close frame is noticed only if a read contains nothing else.
 """
 
 from typing import Final

@@ -1,8 +1,8 @@
-"""The tunnels that the C code owns: their plans, their counts, and their way to a `Tunnel`.
+"""Keeps track of the tunnels that the C fast path relays ("owns") without Python objects.
 
-Such a tunnel is only a struct (`proxy/native/owned/relay.h`). The C code adds its figures to its
-plan, and `sum_up` moves them to the counters, so that metrics make no objects. Must not know how a
-tunnel began.
+Such a tunnel is only a struct (`proxy/native/owned/relay.h`). Tunnels with the same backend and
+settings share a `TunnelPlan`, where the C code reads time-outs and adds up bytes. `sum_up` moves
+those sums to the metrics. Only when Python has to act on a tunnel does `adopt` build a `Tunnel`.
 """
 
 import socket
@@ -28,16 +28,13 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import BackendVerdict
 
 SPLICED_FROM_BYTES: Final = 16 * READ_BYTES
-"""Bulk data beyond this is spliced by Python; less takes no longer to copy than objects to make."""
+"""After this much bulk data Python takes over and splices; less is not worth making objects."""
 
 UNLOGGED_MAX: Final = 32
-"""How many ended tunnels may wait for the next batch of the access log to get their lines.
-
-Lines that are made together take a fraction of the time each.
-"""
+"""The most ended tunnels that wait to be logged; lines are much cheaper to format in a batch."""
 
 SPARE_PLANS_MAX: Final = 128
-"""How many plans without tunnels are kept if nobody reads the counters, or as many as have some."""
+"""The most unused plans kept between reads of the counters, or as many as are in use, if more."""
 
 BareSocket = socket.socket | int
 """A socket as the C code holds it: a `TlsChannel`, or else only the descriptor."""
@@ -48,9 +45,9 @@ class TunnelHistory(NamedTuple):
 
     key: SessionKey | None
     origin: Any
-    """Its admission, or what the plan's `describe` makes that from."""
+    """What access rules know of its client, or the raw form that `TunnelPlan.describe` converts."""
     tally: TunnelTally | None
-    """Its tally when the C code got it, unless `describe` makes one."""
+    """Its figures for the access log when the C code took over, unless `describe` makes them."""
     began_at: float
     wait_s: float
     """For how long the client has waited for its backend since `began_at`."""
@@ -283,7 +280,7 @@ class OwnedTunnels:
         self._plans_max = SPARE_PLANS_MAX
 
     def where(self, applies: Callable[[TunnelTerms], bool]) -> list[OwnedClient]:
-        """Return the tunnels with such terms, oldest first."""
+        """Return the tunnels for whose settings `applies` is true, oldest first."""
         found = [each for plan in self.plans if applies(plan.terms) for each in plan.tunnels]
         return sorted(found, key=attrgetter("began_at"))
 
@@ -293,7 +290,7 @@ class OwnedTunnels:
         return None if fast_path is None else fast_path.key_of(tunnel)
 
     async def give_up_in_turns(self) -> None:
-        """Make the objects of all tunnels, with pauses for other work."""
+        """Convert all tunnels to Python objects, with pauses for other work."""
         for number, tunnel in enumerate(self.where(bool), 1):
             tunnel.to_python()
             if number % ENDS_MAX == 0:

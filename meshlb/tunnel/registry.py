@@ -1,6 +1,7 @@
 """Holds all tunnels of one process: starts them, keeps their pins alive, counts and closes them.
 
-Owns which tunnels are open. Must not know how a tunnel moves its bytes (`tunnel`).
+A tunnel is either a `Tunnel` object or a struct in the C fast path (`owned_tunnels`). Its *terms*
+are its backend and time-outs; its *admission* is what access rules know about its client.
 """
 
 from collections import Counter
@@ -35,10 +36,7 @@ RENEWALS_PER_TTL = 4
 """How often an open tunnel, or a long response, renews its pin within the pin's idle lifetime."""
 
 TERMS_MAX = 128
-"""New tunnels share equal `TunnelTerms`, and equal admissions of clients.
-
-This is how many of each are cached for that.
-"""
+"""How many `TunnelTerms`, and how many admissions, are cached so that tunnels can share them."""
 
 
 def _itself(value: Hashable) -> Hashable:
@@ -123,9 +121,9 @@ class Tunnels:
         return self.where(bool)
 
     def where(self, applies: Callable[[TunnelTerms], bool]) -> Iterator[Tunnel]:
-        """Iterate over the tunnels with such terms that are open now; some may end meanwhile.
+        """Iterate over the open tunnels whose terms satisfy `applies`; some may end meanwhile.
 
-        The oldest come first, but those of the C code last: each gets its objects in its turn.
+        The oldest come first, but those of the C code last: each is converted when it is reached.
         """
         return filter(None, map(tunnel_of, self.find(applies)))
 
@@ -199,10 +197,10 @@ class Tunnels:
     ) -> Tunnel | None:
         """Start a tunnel of two streams, which must not be used afterwards.
 
-        The caller has entered `backend`, which is recorded as working, because a tunnel learns no
-        more. When the tunnel ends, it leaves the backend and notifies `host`. It keeps `admission`,
-        by which the `host` decides whether the client may stay. Its outcome is counted at `place`;
-        `seen` says who has sent bytes before the start, in bits of `opening`.
+        The caller has called `backend.enter()`. The backend is recorded as working now, since no
+        response will tell. At its end the tunnel calls `backend.leave()` and notifies `host`, the
+        listener, which uses `admission` to recheck access. For `place`, see `TunnelTerms`; `seen`
+        says who has sent bytes before the start, in bits of `opening`.
 
         Returns:
             None if the C code owns the tunnel, which `needs_object` rules out.
@@ -254,7 +252,7 @@ class Tunnels:
         seen: int | None,
         renew_at: float,
     ) -> Tunnel:
-        """Enter a tunnel of the C code, without opening it; `seen` is None once it is judged."""
+        """Register a tunnel from the C code, unopened; `seen` is None if its outcome is counted."""
         down, up = map(self._end_of, states)
         tunnel = self._join(terms, key, down, up, self.shared(admission), renew_at)
         self._open[tunnel] = seen

@@ -1,7 +1,9 @@
-"""Looks now and then for tunnels that are apart from their pins, under rules without `shared`.
+"""Periodically finds tunnels that lead to another backend than their session is pinned to.
 
-It enters them into the `RoomRegister`, so that the node counts them. When a reload sets `shared`,
-it enters all tunnels of the former rule. It leaves out meshlb's cookie, which clients do not share.
+Suppose a WebSocket is open to web1, and its pin moves to web2. If the sticky rule has `shared`, the
+`RoomRegister` already has the tunnel. Otherwise this scan adds it, so that the node counts it;
+meshlb's own cookie is skipped, as clients do not share it. When a reload sets `shared`, the scan
+adds all tunnels of the former rule.
 """
 
 from collections.abc import Callable

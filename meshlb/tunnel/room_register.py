@@ -1,11 +1,12 @@
 """Knows which connections of one process belong to which room, and at which backend they are.
 
-A room is a session key that many clients share. When its pin moves, its connections have to be
-found without looking at all others. So each process keeps them by their `RoomPlace`, and reports
-their numbers to the node's main process, which compares them with the pins (`node.rooms`).
+A room is a session key that many clients share, such as the id of a chat. When its pin moves, its
+connections have to be found without looking at all others. So each process keeps them by *place*
+(room and backend), and reports their numbers to the node's main process, which compares them with
+the pins (`node.rooms`).
 
 The register has all tunnels and streams of rules with `shared`. Of other rules it has only the
-tunnels that `room_census` has found apart from their pins.
+tunnels that `room_census` has found at another backend than their pin names.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,7 +1,7 @@
 """Closes some tunnels of a process, so that their clients reconnect and spread over the nodes.
 
-Owns which tunnels are closed, and the pace within one order. Must not know how many the node has
-too many (`core.load.rebalancing`), nor how a WebSocket is closed (`websocket_closing`).
+After a node restarts, the others keep its long-lived clients. `core.load.rebalancing` decides how
+many each node sheds. One call of `close`, an *order*, is carried out in several passes (*sweeps*).
 
 The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
 stays if its backend no longer serves its sessions, because the client would lose its session.

@@ -90,7 +90,7 @@ Tap = Callable[[bytes], bytes]
 
 @dataclass(frozen=True, slots=True)
 class _TappedHandler:
-    """The handler of an end with a tap. The C code relays only for an end that is its own."""
+    """The handler of an end with a tap. The C code skips ends that are not their own handler."""
 
     end: "TunnelEnd"
 
@@ -376,7 +376,7 @@ class TunnelEnd(ReactorStream):
 
 @dataclass(slots=True, eq=False)
 class TunnelTerms:
-    """The terms that many tunnels share, so that an idle one takes less memory.
+    """The backend and settings of a tunnel; tunnels share one such object to save memory.
 
     An upgrade sends the terms of each tunnel along.
     """
@@ -394,7 +394,8 @@ class TunnelTerms:
     host: "TunnelHost"
     """The listener, which is notified once for each tunnel that has ended."""
     place: str = ""
-    """Where the outcome is counted; empty: it has been counted already."""
+    """The label under which the outcome is counted, `pool/backend/route`; empty: not counted
+    here."""
     rule: str = ""
     """The `KeyRule.label` of the pins; empty if there are none, or if it is not known."""
 
@@ -438,10 +439,7 @@ MESSAGE_BYTES_MIN = 4
 """The size of a tiny message, so that one heartbeat is not taken for seconds of activity."""
 
 STALL_S_MAX = 30.0
-"""How long the side that is to be reset may acknowledge none of the bytes before the reset.
-
-After that, it is reset anyway.
-"""
+"""How long a reset waits for a side that acknowledges none of the bytes still owed to it."""
 
 
 class TunnelOwner(Protocol):
@@ -476,7 +474,7 @@ class Tunnel:
     itself for their events. Access to `downstream` or `upstream` wakes it.
 
     Attributes:
-        admission: what the client has presented to the guards; only the tunnel's `host` uses it.
+        admission: what access rules know about the client; only the listener uses it.
         closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
         key: the key of the pin that the tunnel keeps alive; None: there is no pin.
         tally: the figures for the access log; None: the tunnel is not logged.
@@ -677,7 +675,7 @@ class Tunnel:
         return max(1, int(most_s)) if is_busy else 1
 
     def note_end(self, end: TunnelEnd, *, is_reset: bool = False) -> None:
-        """Note for the outcome that the connection of `end` was closed or reset from afar."""
+        """Note for the outcome that the connection of `end` was closed or reset by its peer."""
         if self.terms.is_websocket:
             is_last = self.downstream.progress_at > self.upstream.progress_at
             if is_dropped(
@@ -763,10 +761,7 @@ class Tunnel:
         return True
 
     def _end(self) -> None:
-        """Notify the registry.
-
-        Drop both ends after this batch of events, which may still use them.
-        """
+        """Notify the registry. Drop both ends after this batch of events, which may use them."""
         self._owner.release(self)
         self._reactor.call_after_batch(self._unlink)
 

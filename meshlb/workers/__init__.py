@@ -11,7 +11,5 @@ the two sides are `messages`, `channel`, and the `scoreboard`, a piece of shared
 carries out notices and commands in each data plane, including the member's own.
 
 After an upgrade, a process that still has clients becomes an `earlier_process`, and reports to the
-node's current process over an `earlier_line`.
-
-Nothing here knows the cluster: the member's stick table does.
+node's current process over a Unix socket (`earlier_line`).
 """

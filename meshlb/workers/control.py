@@ -1,6 +1,6 @@
-"""Carries out a member's notices and commands in a data plane, its own or that of a worker.
+"""Applies the member's control messages to a data plane: a worker's, or the member's own.
 
-Owns the effect of each of them. Must not know how they arrive.
+So a node behaves the same with and without workers, for example when its secrets change.
 """
 
 from collections.abc import Sequence

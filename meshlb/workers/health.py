@@ -1,11 +1,10 @@
-"""Backend states for workers, and commands that take time.
+"""Keeps the workers' backend states in step with the member, which alone runs health checks.
 
-`HealthFeed` is the member's end: it sends changed states, and waits until every worker has applied
-them. `ReportedHealth` is a worker's end: it runs no health checks, and reports failed connections
-to the member. `obey` sends a command to all workers and waits; a worker that does not carry it out
-in time is killed, so that afterwards each worker has either done so or is gone.
+Suppose a worker cannot connect to web1. Its `ReportedHealth` tells the member, which probes web1
+and marks it down. The member's `HealthFeed` then sends that state to all workers. Each update has a
+serial number that workers acknowledge, so the member can wait until all have applied it.
 
-Must not know how a worker is started, nor how backends are checked.
+`obey` sends a command to all workers, and kills any that does not carry it out in time.
 """
 
 import math
@@ -36,7 +35,7 @@ class HealthFeed:
     """Sends the states of the backends to the workers of one supervisor."""
 
     def __init__(self, slots: Sequence[WorkerSlot]) -> None:
-        """Store `slots`, the supervisor's; a worker that starts later gets `all` first."""
+        """Store the supervisor's `slots`; a worker that starts later first gets `all()`."""
         self._slots = slots
         self._plane: DataPlane | None = None
         self._sent: dict[PoolName, set[BackendSeen]] = {}
@@ -58,7 +57,7 @@ class HealthFeed:
         return States(self._serial, tuple(self._states(None)))
 
     def restart(self, among: Among = None) -> States:
-        """Return the states of the backends of changed pools, under a new serial."""
+        """Return all states of the pools `among` (None: every pool), under a new serial."""
         self._serial += 1
         self._take_sent(among)
         return States(self._serial, self._record(among))

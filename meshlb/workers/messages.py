@@ -35,13 +35,13 @@ class Setup(NamedTuple):
     """A pickle of the part of the configuration that a data plane needs, and of the files named in
     it."""
     places: dict[BackendId, int]
-    """The places of backends on the scoreboard."""
+    """The index of each backend on the scoreboard, such as `{("app", "web1"): 0}`."""
     listeners: tuple[str, ...]
     """The names of the listeners, in the order of their sockets."""
     directory: str
     """The directory of the member's store."""
     clock_ahead_s: float
-    """How far table time is ahead of the monotonic clock."""
+    """How far the stick table's clock ("table time") is ahead of the monotonic clock."""
     is_strict: bool
     cookie_secrets: tuple[bytes, ...]
     key_secret: bytes
@@ -86,7 +86,7 @@ class DateCookies(NamedTuple):
 
 
 class Secrets(NamedTuple):
-    """Other secrets to seal, open and hash with from now on."""
+    """New secrets for encrypting cookies and hashing session keys."""
 
     cookie_secrets: tuple[bytes, ...]
     key_secret: bytes
@@ -111,7 +111,7 @@ class Drain(NamedTuple):
 class FindLongRequests(NamedTuple):
     """A question whether a request at these addresses has taken `so_long_s` or longer.
 
-    The worker answers `Done`, with a fault if there is one.
+    The worker answers `Done`, with a non-empty `fault` if it has such a request.
     """
 
     hosts: tuple[str, ...]
@@ -134,7 +134,7 @@ class KeepConnections(NamedTuple):
 
 
 class CloseRooms(NamedTuple):
-    """A command to end the connections at these places, because their pins are elsewhere."""
+    """A command to close the connections of shared session keys whose pins have moved."""
 
     places: tuple[RoomPlace, ...]
 
@@ -148,7 +148,7 @@ class CloseSurplus(NamedTuple):
 
 
 class CloseTunnels(NamedTuple):
-    """A command to close the tunnels to a backend whose sessions have a position below `upto`."""
+    """A command to close some of a drained backend's tunnels; see `tunnel.backend_closing`."""
 
     backend: BackendId
     upto: int
@@ -167,7 +167,7 @@ class OverrideSplits(NamedTuple):
 
 
 class Linger(NamedTuple):
-    """A command to keep the remaining clients as an earlier process.
+    """A command to keep serving the clients that an upgrade could not hand over.
 
     The worker closes its socket to the member, and no longer ends with it.
     """
@@ -240,7 +240,7 @@ class BackendIdentified(NamedTuple):
 
 
 class ShareLimits(NamedTuple):
-    """The share of each request limit for a group of processes that hear each other."""
+    """The `part` of each rate limit that a group of `processes` share by exchanging counts."""
 
     part: float
     processes: int
@@ -317,7 +317,7 @@ class Done(NamedTuple):
 
 
 class Admitted(NamedTuple):
-    """The requests that a process has admitted; sent by both the member and its workers."""
+    """The requests that a process has counted against rate limits; sent in both directions."""
 
     payload: Payload
     """See `meshlb.core.load.rate_limits.Limits.news`."""
@@ -391,7 +391,7 @@ Message = (
 )
 
 News = Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
-"""Messages of a worker that concern more than itself."""
+"""The messages that a `WorkerSlot` passes on to the supervisor."""
 
 _FORMS: Final = [PayloadCodec[Message](kind) for kind in get_args(Message)]
 _NUMBERS: Final = {kind: number for number, kind in enumerate(get_args(Message))}

@@ -1,7 +1,7 @@
 """The scoreboard: a few numbers in memory that a member and its workers share.
 
-Owns the position of each number. Each is written by one process and read by all of them, at once,
-without a message or a lock; it is aligned and written as a whole. The numbers are
+Each number is written by one process and read by all of them, at once, without a message or a lock;
+it is aligned and written as a whole. The numbers are
 
 - how often the member has written its store, and whether the store can be written, so that a worker
   knows when its cached records may be outdated; and how often pins have moved;
@@ -12,14 +12,12 @@ without a message or a lock; it is aligned and written as a whole. The numbers a
   their sum;
 - the memory and the disk that the buffered bodies of each worker take.
 
-Only the numbers about the store depend on each other. The member writes the store, its changes, the
-moves of keys, and the moves of all keys, in this order; a worker reads them in the opposite one. So
-it never remembers an old pin under a new number, which would keep a session at its former backend.
-`meshlb.net.memory_order` holds the processor to that. `moves` itself has no barriers: a look-up
-begins with one, and a count that is too old only ends a decision early. All other numbers stand
-alone, or are read only after a message from their writer.
-
-Must not know the settings of pools, nor sockets.
+Only the numbers about the store depend on each other. The member writes the store, then the count
+of writes, then the counts of moved pins by key, then their overall count; a worker reads them in
+the opposite order. So it never caches an old pin under a new count, which would keep a session at
+its former backend. `meshlb.net.memory_order` enforces that order. `moves` itself has no barriers: a
+look-up begins with one, and a count that is too old only discards a cached routing decision early.
+All other numbers stand alone, or are read only after a message from their writer.
 """
 
 import mmap
@@ -56,12 +54,12 @@ _BOARD_BYTES: Final = _BUFFERS_AT + 8 * 2 * _ROWS
 _CHANGES: Final = 0
 _DEGRADED: Final = 1
 _CLIENTS: Final = 2
-"""The position before the clients of each worker, which follow by its number."""
+"""Worker n has its number of clients at the index `_CLIENTS + n`."""
 
 _READERS: Final = _HEADER_BYTES // 8 - 1
 
 VACANT: Final = 1 << 62
-"""The number of clients of a worker that accepts none, so that no other worker leaves any to it."""
+"""The client count of a worker that is not accepting; so high that it never has the fewest."""
 
 
 class Scoreboard:
@@ -208,7 +206,7 @@ class SharedOccupancy:
 
 
 class BackendPlaces:
-    """Assigns places on a scoreboard to backends.
+    """Assigns each backend a *place*: the index of its connection counts on the scoreboard.
 
     A backend that is gone keeps its place: its last tunnels are counted there, and it may return.
     Another backend gets the place only if no other is left and no process of this node is connected
@@ -270,8 +268,7 @@ ASIDE_S: Final = 0.01
 client."""
 
 IN_ANY_CASE_MAX: Final = 64
-"""The maximum number of new clients that it accepts after that, whatever the others have; it starts
-with one."""
+"""The most clients that a worker then accepts unconditionally; the allowance starts at one."""
 
 
 class AcceptShare:

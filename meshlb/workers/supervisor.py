@@ -1,9 +1,9 @@
-"""The supervisor of the workers: keeps one process in each slot, and sends all of them the same.
+"""Starts the workers, replaces those that exit, and sends them the member's settings and states.
 
-Owns the restarts. The end of a worker is noticed at once, because its socket closes. Its own
-clients lose their connections, but none is refused: the listening sockets stay open here and in the
-other workers. A worker that repeatedly ends soon after its start is replaced after a growing pause.
-A worker that sends nothing for too long is killed.
+Each worker runs in a numbered *slot*. Its exit is noticed at once, because its socket closes. Its
+own clients lose their connections, but none is refused: the listening sockets stay open here and in
+the other workers. A worker that repeatedly ends soon after its start is replaced after a growing
+pause. A worker that sends nothing for too long is killed.
 
 The data plane of the member holds the sockets and runs the health checks. If there are workers, it
 accepts no TCP clients.
@@ -48,7 +48,7 @@ LIVED_WELL_S: Final = 10.0
 """A worker that has lived this long is replaced at once."""
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 30.0
-"""The shortest and longest pause before other workers are replaced; it doubles each time."""
+"""The bounds of the restart delay for a worker that exits sooner; the delay doubles each time."""
 
 DRAIN_GRACE_FRACTION: Final = 0.1
 """The part of a drain's time that is reserved for workers to exit."""
@@ -331,7 +331,7 @@ class Supervisor:
         Once this returns, the store and the table are not in use.
 
         Args:
-            lines: for each worker a line to the next process, or none at all; closed at the end.
+            lines: for each worker a socket to the next process, or none at all; closed at the end.
         """
         self._may_start = trio.Event()
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {
@@ -390,7 +390,7 @@ class Supervisor:
                 line.close()
 
     async def release(self) -> None:
-        """Make each worker an earlier process."""
+        """Detach the workers after an upgrade; each keeps serving its remaining clients."""
         self._leaving.set()
         for slot in self.slots:
             slot.release()
@@ -493,7 +493,6 @@ class Supervisor:
         return names, [held[name].fileno() for name in names]
 
     def _settings(self) -> Settings:
-        """Return the settings for workers."""
         settings = self._running.settings
         pools = {name: pool.settings_now for name, pool in self._running.pools.items()}
         needed: dict[str, Any] = {

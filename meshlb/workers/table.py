@@ -1,8 +1,7 @@
 """The stick table of a worker: reads the member's store directly, and asks for everything else.
 
-Owns the claims that wait for an answer, and the local pins that the member has reported. Implements
-`meshlb.core.affinity.table.StickTable`. Must not know sockets: it gets a function that sends
-messages, and is called with the answers.
+A known session costs only a read. For a new one, the worker sends the member a *claim*: a request
+to agree on the pin with the cluster. Implements `meshlb.core.affinity.table.StickTable`.
 
 Why this table is as accurate as the member's own:
 
@@ -40,16 +39,14 @@ CLAIMS_WAITING_MAX: Final = 65_536
 """The number of claims that may be unanswered; one more is refused, and its client gets 503."""
 
 TOUCHED_KEYS_MAX: Final = 16_384
-"""The number of keys whose use is reported only once; one more clears them, so that uses may be
-reported again."""
+"""The most keys remembered as just touched; one more clears them, so touches may be repeated."""
 
 TOUCH_AGAIN_S: Final = 1.0
 """The time after which a reported use is in the member's store."""
 
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""While this many bytes are queued for the member, only claims are sent. Everything else is
-repeated anyway, a pin with its cookie and a use with the next one; it would arrive late, and delay
-claims too."""
+"""While this many bytes are queued for the member, only claims are sent. Other messages would
+arrive late and delay the claims, and they may be lost: see `WorkerTable._send`."""
 
 OnDone = Callable[[Pin | NoQuorumError], None]
 
@@ -162,7 +159,7 @@ class WorkerTable:
         )
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
-        """Report that `pin` was used, once until that can be read in the store."""
+        """Tell the member that `pin` was used; repeats within `TOUCH_AGAIN_S` are skipped."""
         now = self._now()
         if touched(pin, ttl_s, now) is None or now < self._touched.get(key, 0.0):
             return
@@ -179,7 +176,7 @@ class WorkerTable:
     def _send(self, message: Message) -> None:
         """Send a message that may be lost, because its content is repeated later.
 
-        A pin comes again with its cookie, a use with the next one.
+        The client's next request brings the pin's cookie again, or touches the pin again.
         """
         if self._waiting_bytes() > UNSENT_BYTES_MAX:
             self._counters.messages_dropped += 1

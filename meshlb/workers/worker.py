@@ -187,7 +187,6 @@ class Worker:
             return None
 
     def _now(self) -> float:
-        """Return the table time."""
         return trio.current_time() + self._ahead_s
 
     def close(self) -> None:

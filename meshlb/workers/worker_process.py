@@ -4,8 +4,6 @@ Owns the process and the socket to it. A worker notices the end of its member be
 closes, and vice versa. Importing the program takes up to a second on a busy machine, so only one
 process does that, and all workers are forked from it (`Standby`; see `__main__`): a slot is filled
 at once.
-
-Must not know which messages a worker gets.
 """
 
 import contextlib

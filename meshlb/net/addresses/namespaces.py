@@ -1,7 +1,6 @@
-"""Network namespaces: one to isolate this process in, and further ones next to it.
+"""Creates and enters network namespaces; see namespaces(7) and user_namespaces(7).
 
-Owns how they are made and entered (namespaces(7), user_namespaces(7)). They have no names: the
-kernel removes each with the last process inside. Must not know what they are used for.
+They have no names, so the kernel removes each one when the last process inside has ended.
 """
 
 import ctypes

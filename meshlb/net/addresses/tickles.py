@@ -1,4 +1,4 @@
-"""Tells clients that their connections are lost, once this machine has the address of another one.
+"""Resets the clients of another machine once this one has taken over its floating IP address.
 
 The client gets a segment with sequence numbers that cannot be right, a *tickle*. It answers with
 the right ones (RFC 9293, 3.10.7.4). This machine's kernel knows no such connection and resets it,

@@ -1,7 +1,6 @@
 """Looks up host names with the system's resolver, and so with /etc/hosts and search lists.
 
-Owns the threads in which the resolver is called, which may block for a minute. Must not know what
-the addresses are for.
+The resolver may block for a minute, so it is called in threads of its own.
 """
 
 import socket

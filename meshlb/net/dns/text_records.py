@@ -1,7 +1,4 @@
-"""Adds and removes TXT records by dynamic update (RFC 2136), and sees which servers have them.
-
-Owns the messages, and the search for the zone of a name. Must not know what the records are for.
-"""
+"""Adds and removes TXT records by dynamic update (RFC 2136), and sees which servers have them."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

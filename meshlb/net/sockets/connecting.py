@@ -1,8 +1,4 @@
-"""Connects to backends, and says why one cannot be reached.
-
-Owns the status that a client gets for such a failure: `UpstreamError`. Must not know what is sent
-on a connection.
-"""
+"""Connects to backends, and turns failures into an `UpstreamError` with status 502, 503 or 504."""
 
 import errno
 import math

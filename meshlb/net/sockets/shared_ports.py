@@ -1,13 +1,12 @@
-"""Lets one socket replace another on a port where only one of them is bound to a wildcard address.
+"""Lets a listener move between overlapping addresses, such as `0.0.0.0:80` and `10.0.0.1:80`.
 
 Linux does not bind a socket if another one listens at an address that overlaps with the new one's,
 unless both have SO_REUSEPORT and belong to one user (socket(7)). So both get that option, but only
 while the new one is bound (`port_shared`). From then on, the socket with the more specific address
 gets new clients.
 
-Also owns how a new socket leaves them to its predecessor until its turn has come (`hold_back`), and
-how a predecessor that still listens leaves them to the new one (`leave_newcomers`). Must not know
-what the sockets are for.
+`hold_back` keeps clients away from the new socket until `let_in`. `leave_newcomers` keeps new
+clients away from an old socket that still listens.
 """
 
 import ctypes

@@ -1,9 +1,7 @@
-"""Limits the connections of strangers: peers that have not given a token, password or secret.
+"""Limits the unauthenticated connections ("strangers") at the admin, mesh, Redis and DNS ports.
 
-Anybody who reaches the port of the admin API, the mesh, Redis or DNS can open such connections.
-They must neither take the descriptors that clients need, nor keep out those who have business
-there. So one too many replaces the oldest: an honest peer is a stranger for milliseconds only.
-Must not know any protocol, nor its time-outs.
+A flood of them must neither use up descriptors nor lock out legitimate peers. So at the limit, a
+new connection evicts the oldest: a legitimate peer authenticates within milliseconds.
 """
 
 from collections.abc import Callable
@@ -11,7 +9,7 @@ from collections.abc import Callable
 from meshlb.net.descriptors import left_to_strangers
 
 Disconnect = Callable[[], None]
-"""Ends one connection, and stands for it."""
+"""Closes one connection, and also serves as its key."""
 
 
 class Strangers:

@@ -1,9 +1,9 @@
-"""Keeps what a client's handshake has proved in its session, and limits resumption by it.
+"""Keeps a client from resuming a TLS session once its certificate would no longer be accepted.
 
-Owns a client's *chain*: the DER of its certificate and of the intermediates that it has sent, one
-after the other. OpenSSL verifies nothing at a resumption, and its tickets hold only the client's
-own certificate. So the intermediates, and the time until which the `verification` holds, are added
-to the session, and each later ticket inherits them.
+OpenSSL verifies nothing at a resumption, and its tickets hold only the client's own certificate. So
+the intermediates, and the time until which the `verification` holds, are added to the session, and
+each later ticket inherits them. A client's *chain* is its certificate followed by the intermediates
+that it has sent, as concatenated DER.
 
 Without access to OpenSSL (see `openssl`) every chain is empty, and none is verified.
 """

@@ -1,7 +1,7 @@
-"""What a listener demands of the certificates of its clients, for all its names or for some.
+"""Applies a listener's requirements for client certificates (mutual TLS): CAs, CRLs and depth.
 
-Owns the CAs and revocation lists in a form that OpenSSL can use, and how one connection gets other
-ones than its context has. Must not know which certificate the listener presents itself.
+These *demands* may differ by server name: admin.example may require a certificate while www.example
+does not. So they can be set on a whole context (`load`) or on one connection (`impose`).
 """
 
 import functools
@@ -75,7 +75,7 @@ _in_use: "weakref.WeakValueDictionary[bytes, ClientCheck]" = weakref.WeakValueDi
 
 
 def client_check_of(settings: ClientCheckSettings) -> "ClientCheck":
-    """Do as `ClientCheck`, unless another host, listener or earlier configuration has the same."""
+    """Return the `ClientCheck` for `settings`, reusing an equal one that is still in use."""
     check = _in_use.get(_digest_of(settings)) or ClientCheck(settings)
     _in_use[check.digest] = check
     return check
@@ -85,7 +85,7 @@ class ClientCheck:
     """One set of demands.
 
     Attributes:
-        digest: stands for all of them.
+        digest: a hash of the files and options.
         authorities: digests of the trusted CA certificates; empty if clients are not asked.
     """
 

@@ -1,6 +1,6 @@
-"""TLS at a node's own ports, the admin API and the Redis port, by the code of the listeners.
+"""Sets up TLS for the admin API and the Redis port, with the same `ServerTls` as listeners.
 
-Owns the names in the certificate that a node signs for itself. Must not know the protocols.
+With `issuer_file`, the node issues itself a certificate for its own names and addresses.
 """
 
 import re
@@ -22,7 +22,7 @@ from meshlb.net.tls.to_clients import ServerTls
 def port_tls(
     settings: Settings, table: PortTlsSettings, *, name: str, bind: Address | UnixPath
 ) -> ServerTls:
-    """Read the files of `table`, which is the `tls` of the table `name`.
+    """Load the TLS settings in `table`; `name` is their section, such as `admin`.
 
     Raises:
         ValueError: one of the files cannot be used.

@@ -1,7 +1,4 @@
-"""A client's TLS connection to the admin API or the Redis port, for tasks of trio.
-
-Owns the waiting for a `TlsChannel`. Must not know the protocols, nor any time limit.
-"""
+"""Wraps a `TlsChannel` as a trio stream, for the clients of the admin API and the Redis port."""
 
 import select
 import socket

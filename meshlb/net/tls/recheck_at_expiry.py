@@ -1,7 +1,8 @@
-"""Has the connected clients of a listener checked again when a certificate or a list expires.
+"""Rechecks a listener's connected clients when a client certificate or a CRL expires.
 
-Owns only the earliest such time. The check tells it the time of each client that stays, so a client
-that leaves needs no clean-up. Must not know clients; see `client_guards`.
+A connection may outlive its certificate. Only the earliest expiry is stored: each recheck
+(`client_guards`) reports the expiry of every remaining client, so one that leaves needs no
+clean-up.
 """
 
 import math

@@ -1,7 +1,6 @@
-"""The TLS contexts of a listener's sites, each made when a client first asks for its name.
+"""Loads the certificates of sites (hosts from Kubernetes objects) when a client first needs one.
 
-Making thousands of contexts takes seconds, and most are never needed by a given process. Owns
-which of a site's certificates a client gets. Must not know how a context is made.
+Making thousands of TLS contexts takes seconds, and most are never needed by a given process.
 """
 
 from collections.abc import Callable, Iterable, Iterator

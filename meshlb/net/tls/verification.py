@@ -1,8 +1,8 @@
 """Verifies the certificates of a peer with OpenSSL, and says how long the result holds.
 
-Owns the one verification (RFC 5280 6.1 and 6.3) that handshakes and later checks of connected peers
-share. Must not know connections or tickets. Arguments of type `int` are pointers of OpenSSL, and a
-`check` is an `X509_STORE_CTX`. Times are seconds of the wall clock, which OpenSSL reads too.
+Handshakes and later checks of connected peers share this code (RFC 5280 6.1 and 6.3). A *list* is a
+certificate revocation list (CRL). Arguments of type `int` are pointers of OpenSSL, and a `check` is
+an `X509_STORE_CTX`. Times are seconds of the wall clock, which OpenSSL reads too.
 
 OpenSSL alone would admit some revoked peers. It looks at one list for each certificate, even if
 that is only a delta list. And without a root it stops at the first trusted CA, even if another

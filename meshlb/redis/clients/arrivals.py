@@ -1,7 +1,7 @@
-"""Tells how long the unread requests of a Redis client with TLS can have waited in the kernel.
+"""Estimates when the unread requests of a Redis client with TLS arrived, for `liveness`.
 
 The kernel knows only when the last bytes came, and these may be the client's close_notify. So this
-module notes regularly which sockets are empty. It must not know TLS, nor commands.
+module regularly notes which sockets are empty: an unread request must have arrived after that.
 """
 
 import math

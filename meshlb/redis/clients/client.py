@@ -1,7 +1,6 @@
 """The state of one Redis client: its name, its login, and its subscriptions.
 
-This module owns the confirmations of subscriptions, with the counts in them. Work on more names
-than fit into one turn is spread over several. It must not know commands, nor sockets.
+A SUBSCRIBE with thousands of names is split into time slices (`redis.turns`).
 """
 
 import hashlib
@@ -127,7 +126,7 @@ class ClientState:
 
     @property
     def is_subscribed(self) -> bool:
-        """Whether the client takes every reply for a message, so that few commands are allowed."""
+        """Whether the client is in RESP2's subscriber mode, where few commands are allowed."""
         return self.dialect is RESP2 and self.has_subscriptions
 
     @property

@@ -9,10 +9,8 @@ connection. Its replies, and the messages to a subscriber, are queued, and the r
 together after its batch. A second task writes whatever the kernel did not accept. Replies are sent
 in the order of the requests.
 
-This module owns the queue of bytes that the client has yet to read, and the time limit for the
-password. A subscriber that does not read is disconnected, as Redis does it. A client that does not
-read its replies gets no further ones. Neither delays other clients. This module must not know what
-the commands do.
+A subscriber that does not read is disconnected, as Redis does it. A client that does not read its
+replies gets no further ones. Neither delays other clients.
 """
 
 import contextlib
@@ -81,10 +79,7 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTlsStream
 
 OUTBOX_BYTES_MAX: Final = 32 * 1024 * 1024
-"""How much may be queued for a subscriber, as with Redis.
-
-Beyond it the subscriber is disconnected.
-"""
+"""The most bytes queued for a subscriber; beyond it, it is disconnected, as with Redis."""
 
 UNREAD_BYTES_MAX: Final = 1024 * 1024
 """While more than this is queued for a client, its next request has to wait.
@@ -93,11 +88,8 @@ One reply may be larger: MGET returns many values at once.
 """
 
 ARGUMENTS_MAX: Final = 256 * 1024
-"""Arguments of one request.
-
-After a reconnect, a client renews all its subscriptions at once. A request with more arguments ends
-the connection.
-"""
+"""The most arguments of a request; more end the connection. It is this high because a client renews
+all its subscriptions at once after a reconnect."""
 
 REQUEST_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * 1024
 """Size of one request; a larger one ends the connection."""
@@ -146,10 +138,7 @@ WRITE_BYTES: Final = 256 * 1024
 """How much is joined for one write; a longer message is written separately."""
 
 AHEAD_BYTES_MAX: Final = 1024 * 1024
-"""How much is read from a client while earlier requests are unanswered.
-
-More waits in the kernel.
-"""
+"""The most bytes read ahead while earlier requests are unanswered; more wait in the kernel."""
 
 RECENT_READS_MAX: Final = 4_096
 RECENT_READ_BYTES_MAX: Final = 256
@@ -203,7 +192,7 @@ class Connection:
         """The party that has ended the connection, and the error; None: this node cuts it."""
         self.has_said_all = False
         self._departure: ClientDeparture | None = None
-        """Set once the client has to go."""
+        """Set once the node has decided to disconnect the client or to hand it over."""
         self._asked: Request = []
         """The last request that needed a task."""
         self.parked: ParkedClient | None = None
@@ -528,7 +517,7 @@ class Connection:
                     return
 
     def _lift_limits(self) -> None:
-        """Stop treating the client as a stranger, once it has given the password."""
+        """Lift the limits for unauthenticated clients, once the client has given the password."""
         if self._client.is_authenticated and self._reader.limits is not REQUEST_LIMITS:
             self._reader.limits = REQUEST_LIMITS
             self._strangers.discard(self._scope.cancel)
@@ -806,7 +795,7 @@ class Connection:
     def _answered(
         self, places: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
-        """Send the replies to `places`, with others that become ready at the same moment."""
+        """Send the replies to the requests in `places`, with others that are ready by now."""
         try:
             self._set_replies(places, outcome)
             if self._pipeline.is_idle and not self._is_asking:

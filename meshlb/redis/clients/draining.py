@@ -10,8 +10,6 @@ is unlikely to send another one:
   take longer;
 - when the client has sent nothing for a while;
 - right behind a reply, if the client never pauses, and for all clients once little time is left.
-
-This module owns these moments. It must not know sockets, nor which requests are under way.
 """
 
 import math

@@ -1,7 +1,4 @@
-"""What the Redis server asks of its node: which clients may come in, and where they are logged.
-
-Must not know the rules or the log, which the node shares with its listeners.
-"""
+"""The interface through which the Redis port uses the node's access rules and access log."""
 
 from typing import Final, Protocol
 
@@ -21,7 +18,7 @@ REFUSALS: Final = {
 
 
 class ClientGate(Protocol):
-    """The way in to the Redis port, and out. A `client` is an IP address; empty if unknown."""
+    """Admits and logs Redis connections. A `client` is an IP address; empty if unknown."""
 
     def has_place_for(self, client: str) -> bool:
         """Return whether `from` and `not_from` allow the client."""

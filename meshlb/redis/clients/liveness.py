@@ -1,16 +1,13 @@
 """Tells whether a Redis client still waits for the reply to its request.
 
 A client that gets no reply in time goes to another node, and writes there. Meanwhile its request to
-this node may still be in the kernel's buffer, because this process stood still, or wait for a
-majority. If it were executed late, it would undo the newer write. So before a value is changed,
-this module asks the kernel whether the client is still there.
+this node may still be in the kernel's buffer, because this process stood still (was frozen or
+starved of CPU), or may wait for a majority. If it were executed late, it would undo the newer
+write. So before a value is changed, this module asks the kernel whether the client is still there.
 
 While this process stands still, the kernel notices clients that close their side, but not clients
 whose machine fails. So when the process resumes, the kernel sends a keepalive probe to every
 client. A client that answers is still waiting, and is served however late.
-
-This module owns how to interpret the signs: when the client was last heard, whether it has closed
-its side, and how long this process stood still. It must not know commands.
 """
 
 import math

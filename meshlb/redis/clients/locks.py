@@ -1,11 +1,9 @@
-"""The locks that a client has taken and not released yet.
+"""Tracks the locks that a Redis client holds, so that a drain can wait until it releases them.
 
 A library takes a lock by `SET key token NX PX 60000`, and releases it if the key still has its
 token. A client that is disconnected meanwhile and can reach no other node leaves the lock behind,
 and others wait until it expires: PHP keeps the session of a user locked for as long as a page
 takes.
-
-This module owns which requests take and release locks. It must not know who disconnects clients.
 """
 
 from functools import partial
@@ -24,10 +22,7 @@ LOCKING: Final = frozenset((3, 4, 6))
 _RELEASING: Final = frozenset((b"DEL", b"UNLINK", b"EVAL", b"EVALSHA"))
 
 LOCKS_MAX: Final = 16
-"""Locks that are remembered for one client; the oldest are forgotten.
-
-Caches use the same requests.
-"""
+"""The most locks tracked per client, since caches use SET NX too; the oldest are forgotten."""
 
 TOKEN_BYTES_MAX: Final = 256
 """A longer value is not a token."""

@@ -1,14 +1,11 @@
-"""The unanswered requests of one client, in their order.
+"""Decides which pipelined requests of a client run concurrently, and keeps the replies in order.
 
-This module owns which of them may run at the same time, and that replies are sent in the order of
-the requests. Clients in Node.js send the requests of all their users over one connection, without
-waiting for replies, so reads do not wait for each other. A change starts once all requests before
-it are done, and the requests after it wait for it. If a client sends a change and then releases a
-lock, the change is therefore complete before anybody else gets the lock. Changes that have arrived
-in the meantime are combined into one, of one key or of several: thousands of them do not cost a
-round trip through the cluster each.
-
-This module must not know sockets, nor what the commands do.
+Clients in Node.js send the requests of all their users over one connection, without waiting for
+replies, so reads do not wait for each other. A change starts once all requests before it are done,
+and the requests after it wait for it. If a client sends a change and then releases a lock, the
+change is therefore complete before anybody else gets the lock. Changes that have arrived in the
+meantime are combined into one, of one key or of several: thousands of them do not cost a round trip
+through the cluster each.
 """
 
 from collections import deque
@@ -23,10 +20,7 @@ UNDER_WAY_MAX: Final = 64
 """Reads of one client that run at the same time. Further ones wait."""
 
 PLACES_MAX: Final = 512
-"""Requests of one client that are under way or wait, which also limits how many are combined.
-
-Further ones are not read yet.
-"""
+"""The most unanswered requests of a client, and so of a combined change; more are not read yet."""
 
 TURNS_MIN: Final = 3
 """Minimum number of changes to combine that would otherwise wait for each other.

@@ -1,8 +1,8 @@
 """Listens for Redis clients, and serves each one in a task of its own.
 
-This module owns the settings of the clients' sockets, and how many clients are allowed. The
-listening socket belongs to the node: it can outlive this server, and continue in another process.
-This module must not know commands.
+It also disconnects clients gracefully for drains, rebalances and new passwords, and hands them over
+in an upgrade. The listening socket belongs to the node: it can outlive this server, and continue in
+another process.
 """
 
 import contextlib
@@ -42,10 +42,7 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 
 CLIENTS_MAX: Final = 10_000
-"""Redis' default limit, provided that the process has enough file descriptors.
-
-Further clients are refused.
-"""
+"""The most clients, as in Redis, if there are enough descriptors; further ones are refused."""
 
 STRANGERS_MAX: Final = 4_096
 """The most clients that have yet to finish their TLS handshake or to give the password.
@@ -66,10 +63,7 @@ PATIENCE_FRACTION_MAX: Final = 0.3
 """Maximum of `PATIENCE_S` as a fraction of the time limit."""
 
 HELD_UP_S_MAX: Final = 0.2
-"""How long all clients wait in an upgrade for one that has to read or send something first.
-
-Then that one is disconnected.
-"""
+"""How long an upgrade waits for a client that has to read or send first, before cutting it off."""
 
 HANDSHAKES_S_MAX: Final = 0.5
 """How long an upgrade or a drain waits for the TLS handshakes that have begun."""

@@ -1,7 +1,4 @@
-"""TLS for Redis clients: the handshake, and a connection that the reactor can read and write.
-
-Owns the rule for clients without TLS. Must not know commands, nor how many clients there are.
-"""
+"""TLS for Redis clients: the handshake, and a connection that the reactor can read and write."""
 
 import socket
 from collections import deque

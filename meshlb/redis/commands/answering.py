@@ -1,8 +1,4 @@
-"""Finds the command of a request, and returns its reply.
-
-This module owns the checks before any command runs. Unsupported commands are refused, with an error
-that lists what a node supports. It must not know what commands do.
-"""
+"""Looks up the command of a request, checks its number of arguments and the login, and runs it."""
 
 from typing import Final
 

@@ -1,8 +1,8 @@
-"""Commands that wait until a key has what they ask for.
+"""Waits for keys on behalf of blocking commands, such as `BLPOP jobs 5`.
 
-This module owns how they are woken, and how an element is put back that was taken for a client
-which is gone. A waiting client that has to go gets no reply: its library is prepared for the end of
-a connection, reconnects, and waits there. This module must not know what the commands look for.
+The command is tried again whenever one of its keys changes. If it pops an element for a client that
+has disconnected meanwhile, the element is put back. A waiting client that the node has to
+disconnect gets no reply: its library reconnects, and waits again.
 """
 
 import math

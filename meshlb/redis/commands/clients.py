@@ -1,8 +1,4 @@
-"""Commands about the connection itself: the client's identity, and information about the server.
-
-This module owns the description of this node in Redis' terms. It must not know keys, nor
-subscriptions.
-"""
+"""Commands about the connection and the server, such as PING, AUTH, HELLO, CLIENT and INFO."""
 
 import time
 from operator import attrgetter

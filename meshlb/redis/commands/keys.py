@@ -1,8 +1,4 @@
-"""Commands on keys of any type: deletion, expiry, types, renaming, and lists of keys.
-
-This module owns the cursors of SCAN, and the settings of keyspace notifications that clients may
-read. It must not know the structure of contents.
-"""
+"""Commands on keys of any type, such as DEL, EXPIRE, RENAME and SCAN; also CONFIG GET and SET."""
 
 import os
 from bisect import bisect_left
@@ -221,9 +217,9 @@ def _cursor_at(key: bytes, prefix: bytes) -> int:
 
 @COMMANDS.task("SCAN", 1, MANY)
 async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    """List keys from a cursor on, which may come from any node: it is a place in the order of keys.
+    """List keys from a cursor on; a cursor is a few bytes of a key, so it is valid at any node.
 
-    Keys that share a place are returned together, so there may be more of them than COUNT says.
+    Keys with the same cursor are returned together, so there may be more than COUNT says.
     """
     cursor, pattern, count, wanted_type = scan_options(arguments, has_type=True)
     cursor, count = min(cursor, _CURSORS - 1), min(count, KEYS_LISTED_MAX)

@@ -1,8 +1,7 @@
 """The commands of publish and subscribe.
 
-This module owns their limits as clients see them. Commands that fit into one turn take effect while
-they are called, because another client that has seen this one subscribe may publish immediately. It
-must not know how messages reach other nodes.
+Unless a command has very many names or subscribers, it takes effect without yielding to other
+tasks, because a client that has seen another one subscribe may publish immediately.
 """
 
 from collections.abc import Awaitable

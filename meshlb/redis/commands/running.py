@@ -1,8 +1,7 @@
 """Executes commands, individually or several as one transaction.
 
-This module owns how a transaction is executed. If it concerns one key, the members change that in
-one step. Otherwise it runs on a snapshot, which is committed if nobody has changed what it was made
-from. This module must not know which command a client has sent.
+A transaction on one key is a single change of that key. One on several keys may need a snapshot,
+which is committed only if nobody has changed the keys that it has read.
 """
 
 from collections.abc import Awaitable, Sequence

@@ -1,7 +1,7 @@
-"""EVAL and similar commands.
+"""Implements EVAL, EVALSHA and SCRIPT, and executes the `redis.call`s of Lua scripts.
 
-This module owns the scripts that clients call by their hash. A script with one key is one change of
-that key; a script with several keys is a transaction. This module must not know the language.
+A script with one key is one change of that key; with several keys it is a transaction. It works on
+copies of the keys, so it can be started again if it needs data that was not loaded yet.
 """
 
 import random

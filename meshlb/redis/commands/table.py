@@ -1,7 +1,8 @@
-"""The properties of a command: its arguments, and when it may be used.
+"""The decorators with which each module declares its Redis commands.
 
-This module owns `CommandTable`, with which each file of commands declares its own. It must not know
-any command.
+For example, `@COMMANDS.plan("SET", 2, MANY)` declares SET with two or more arguments. `command` is
+for commands without keys, `plan` for pure functions of keys (`keys.changes`), `ordered` for plans
+whose steps depend on each other (RENAME), and `task` for commands that have to await (BLPOP).
 """
 
 from collections.abc import Awaitable, Callable
@@ -49,7 +50,7 @@ class Command:
     is_queued: bool = True
     """Waits for EXEC if the client has sent MULTI."""
     is_last: bool = False
-    """Runs after all that other clients have sent before, which the reactor may read later."""
+    """True for PUBLISH and SPUBLISH, which run after what other clients have already sent."""
 
     @property
     def needs_keys(self) -> bool:

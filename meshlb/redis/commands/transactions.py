@@ -1,7 +1,4 @@
-"""MULTI, EXEC and WATCH.
-
-This module owns their errors; `running` makes transactions atomic.
-"""
+"""MULTI, EXEC, DISCARD, WATCH and UNWATCH; `running` makes transactions atomic."""
 
 from typing import Final
 

@@ -1,13 +1,10 @@
-"""One change of one key: the function that consensus calls, and the preparation outside consensus.
+"""Applies a command to one key through consensus, without letting slow commands block the node.
 
-Most changes take a moment and need only the value of the key. Consensus computes those itself, as
-often as it has to. Others take long (a transaction of thousands of commands), need elements that
-are stored in parts, or leave so many elements in the value that new parts have to be stored first.
-Consensus notices that and changes nothing. A task then computes the result outside consensus, in
-turns, and submits the change again. The prepared result is used if the value is still the same.
-
-This module owns where and when a change is computed. It must not know commands, nor how members
-agree.
+Consensus calls an `Attempt` with the key's current value, perhaps several times, to get the new
+value. That suits INCR. But a long transaction takes too much time, and a command on a large hash
+may first have to load or store *parts*, the separate values that hold its fields (`elements`). The
+attempt then changes nothing and returns `NeedsTask`. A task computes the result in time slices, and
+submits the change again. That prepared result is used if the value is still the same.
 """
 
 import time

@@ -1,7 +1,8 @@
 """Commands on keys as pure functions, from what a key holds to its new content and a reply.
 
-This module owns the types of such functions, and their errors. It must not know how documents are
-stored, nor read clocks.
+A request becomes a `CommandPlan`, with one *step* (`KeyEdit`) for each key. For example, the step
+of `INCR hits` turns `Document(b"41")` into a `KeyOutcome` with `Document(b"42")` and the reply 42.
+Consensus may run a step several times, so the time is passed in.
 """
 
 from abc import ABC, abstractmethod

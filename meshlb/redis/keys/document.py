@@ -1,8 +1,8 @@
 """What a key holds for Redis clients (a string, a hash, a set), and its form in the store.
 
-This module owns the encoding: a msgpack list of the version of this form, the letter of the type,
-and the content. Elements that are divided among parts, and these parts, have a version of their
-own. It must not know commands, nor how values are stored.
+A stored *document* is a msgpack list of the format's version, a letter for the type, and the
+content: `[1, "s", b"hello"]` is a string, `[1, "h", {b"name": b"Ada"}]` a hash. Large keys are
+*divided* into parts (see `elements`); they and their parts have a version of their own.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,22 +22,15 @@ from meshlb.redis.keys.stream import Chunk, Entry, EntryId, EntryStream
 from meshlb.wire.values import is_past
 
 VERSION: Final = 1
-"""Version of the encoding.
-
-A later release may write another one, which this release refuses with an error that says so.
-"""
+"""The version of the encoding; a later release's version is refused with an error that says so."""
 
 OF_LISTS: Final = 3
-"""Version of lists.
-
-Releases up to 0.1.0 report that they cannot read it, and leave it unchanged.
-"""
+"""The version for lists. Releases up to 0.1.0 report that they cannot read it, and leave it
+unchanged."""
 
 WITH_GAPS: Final = 3
-"""Version of streams from which entries were deleted.
-
-Releases up to 0.2.0.dev0 leave these unchanged, too.
-"""
+"""The version for streams with deleted entries. Releases up to 0.2.0.dev0 leave these unchanged,
+too."""
 
 DIVIDED: Final = 2
 """Version of divided elements, and of their parts."""

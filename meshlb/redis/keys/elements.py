@@ -4,9 +4,6 @@ A key with few elements has them all in its value. Once they take more than `OWN
 them move to *parts*: separate values that are never changed. The value of the key then has the list
 of its parts, and the differences from them. So a change reads one part and writes little, however
 many elements there are. Each part has a range of *places*, which are hashes of elements.
-
-This module owns which part has an element, and when parts are rewritten. It must not know commands,
-nor how parts are stored.
 """
 
 from bisect import bisect_right
@@ -34,7 +31,7 @@ PART_BYTES_LISTED: Final = 16
 """Size of a part's entry in that list."""
 
 PARTS_IN_HASTE_MAX: Final = 16
-"""Parts that may be loaded completely while others wait. More parts are processed in turns."""
+"""The most parts that are processed in one go; work on more is split into time slices."""
 
 PARTS_JOINED_MAX: Final = 16
 """Parts whose elements are sorted together when new parts are made of them."""
@@ -65,10 +62,7 @@ class PartList(NamedTuple):
     """The parts of a key, in the order of their places."""
 
     firsts: Sequence[int]
-    """The first place of each part, which has all places up to the next part.
-
-    The first one is 0.
-    """
+    """The lowest CRC-32 of each part, starting with 0: `[0, 2**31]` stands for two equal ranges."""
     names: Sequence[bytes]
 
 
@@ -132,7 +126,7 @@ class Division:
         self.is_whole = False
         """Whether all elements were loaded."""
         self.is_in_haste = False
-        """Whether others wait, so that work on all elements of many parts has to be done later."""
+        """Whether the caller blocks the event loop, so that loading many parts has to wait."""
 
     def part_of(self, element: bytes) -> bytes:
         """Return the name of the only part that may have `element`."""

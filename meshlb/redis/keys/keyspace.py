@@ -1,8 +1,7 @@
-"""Executes commands on the values that all members share.
+"""Executes the plans of commands (see `changes`) on the values that all members share.
 
-This module owns the clock of commands, how many keys of one command are processed at a time, the
-databases, and the notifications for clients that subscribe to keys. It must not know the protocol
-of clients, nor how members agree.
+A `Keyspace` is one Redis database. Its number is the first byte of each stored key. It also wakes
+blocked clients and publishes keyspace notifications when keys change.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -177,8 +176,8 @@ class Keyspace:
     ) -> None:
         """Read the keys of a transaction, each of which is a database number and a key.
 
-        Others may be faster again and again. With `is_patient`, the transaction waits for those
-        that are changing the keys now, and keeps others from changing them until `commit`.
+        `is_patient` is for a transaction that keeps losing to other writers: it waits for the
+        changes in progress, and then locks the keys until `commit`.
 
         Raises:
             StaleError: one of the `watched` keys has changed.

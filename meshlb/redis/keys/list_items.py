@@ -3,8 +3,6 @@
 A short list has all its items in the value of its key. The value of a long list has only the items
 at both ends, where queues work. The items between them are in parts: separate values that are never
 changed. So adding an item writes little, and popping one only occasionally reads a part.
-
-This module owns which items are in parts. It must not know commands, nor how parts are stored.
 """
 
 from bisect import bisect_left, bisect_right

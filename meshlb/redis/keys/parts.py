@@ -1,7 +1,7 @@
 """Reads, stores and removes the parts among which large keys divide their elements.
 
-This module owns the names of parts, and which parts are cached. A part is never changed, so a
-cached one stays valid for as long as a key refers to it. It must not know commands.
+A large hash, set, list or stream is split into *parts*, each stored as a separate value (see
+`elements`). Its key is their *owner*. Parts never change, so cached ones need no invalidation.
 """
 
 import math

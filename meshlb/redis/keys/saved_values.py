@@ -1,7 +1,4 @@
-"""Reads and writes whole keys in the form of backups, each of them atomically.
-
-Must not know files, the admin API, or why a key is written.
-"""
+"""Exports and imports whole keys for backup and restore, a page at a time; each key is atomic."""
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
@@ -35,8 +32,8 @@ from meshlb.wire.backup import (
 
 READS_AT_A_TIME: Final = 128
 WRITES_AT_A_TIME: Final = 256
-"""They share round trips and flushes, but the commands of clients wait behind them. There are fewer
-reads because their size is not known beforehand."""
+"""The most keys read, and written, at once. They share round trips and flushes, but clients'
+commands wait behind them. Reads are fewer because their size is not known beforehand."""
 
 _END: Final = bytes([DATABASES])
 """The keys from here on belong to the nodes themselves, or are parts of other keys."""

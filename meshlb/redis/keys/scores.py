@@ -1,10 +1,8 @@
 """The elements of a sorted set, and their order.
 
-Elements are assigned to parts by their hashes, so the order of a divided key is not stored
-anywhere. A node that has computed it once caches it as a `Ranking`. For each later command it moves
-only the few elements whose score has changed since.
-
-This module owns the cached order of one key. It must not know commands, nor who keeps the rankings.
+A large set is split into parts by the hashes of its elements (see `elements`), so its order is not
+stored anywhere. A node sorts it once and caches the result as a `Ranking`. For each later command
+it moves only the few elements whose score has changed since.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence

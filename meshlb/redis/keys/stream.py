@@ -1,9 +1,8 @@
 """The entries of a stream in the order of their ids, the newest ones in the value of the key.
 
-This module owns how a stream stays small enough to be written with each new entry: once the newest
-entries are many or large, they move to a *chunk*, a part that is never changed. A chunk expires
-after `CHUNK_S`, even if a key still refers to it. This module must not know commands, nor how
-values are stored.
+Each XADD rewrites the key's value, so that value has to stay small. Once the newest entries (the
+*tail*) are many or large, they move to a *chunk*: a separate value that is never changed. A chunk
+expires after `CHUNK_S`, even if a key still refers to it.
 """
 
 from bisect import bisect_left

@@ -1,4 +1,4 @@
-"""A layer on top of other shared values, which passes on everything that it does not change."""
+"""A base class for wrappers of `SharedValues`, which delegates what they do not override."""
 
 from collections.abc import Callable
 from typing import Generic, TypeVar

@@ -1,8 +1,6 @@
 """Parses numbers and times in the arguments of commands, as Redis does.
 
-This module owns which texts are valid numbers, and the options of commands that set an expiry. An
-invalid number raises a `CommandError`, with `error` as its text if that is an argument. This module
-must not know keys.
+An invalid number raises a `CommandError`, with `error` as its text if that is an argument.
 """
 
 import math

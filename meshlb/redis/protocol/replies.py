@@ -1,7 +1,4 @@
-"""The replies of commands as Python values, and their encoding in both versions of the protocol.
-
-This module owns the types of replies. A long reply is encoded in turns. It must not know commands.
-"""
+"""The replies of commands as Python values, and their encoding in RESP2 and RESP3."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice

@@ -1,8 +1,4 @@
-"""The subscriptions of a node's clients, and the subscriber counts that other nodes report.
-
-This module owns both tables and their limits. It must not know the protocol of clients, nor how
-members communicate.
-"""
+"""The subscriptions of a node's clients, and the subscriber counts that other nodes report."""
 
 import re
 from collections import Counter

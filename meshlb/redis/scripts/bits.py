@@ -1,7 +1,4 @@
-"""The functions of `bit` for scripts, which work on 32-bit integers as LuaBitOp does.
-
-This module must not know how scripts run.
-"""
+"""The functions of `bit` for scripts, which work on 32-bit integers as LuaBitOp does."""
 
 from collections.abc import Callable
 from functools import reduce

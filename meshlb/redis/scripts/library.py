@@ -1,8 +1,4 @@
-"""The scripts that clients have sent, by their hashes, for EVALSHA.
-
-This module owns how many are cached, and what the first line of a script may declare. It must not
-know how scripts run.
-"""
+"""The scripts that clients have sent, by their hashes, for EVALSHA."""
 
 from collections.abc import Iterable
 from hashlib import sha1

@@ -1,8 +1,8 @@
-"""Executes several commands on several keys atomically.
+"""Executes commands on several keys atomically, with optimistic retries.
 
-This module owns how often a transaction is tried again because others change the same keys, and
-which requests of a client are combined into one change although the client has not asked for that.
-It must not know which commands a client has sent, nor how values are committed.
+`at_once` runs the commands on a snapshot, and starts again if another client has changed one of the
+keys before the commit. `carry_out_in_order` also combines pipelined requests, such as `SET a 1`,
+`SET b 2` and `SET c 3`, into one commit, which saves round trips through the cluster.
 """
 
 import random
@@ -27,19 +27,13 @@ from meshlb.redis.transactions.transaction import Watched
 from meshlb.redis.turns import TaskPace
 
 ATTEMPTS_MAX: Final = 12
-"""How often a transaction is tried because others change its keys.
-
-After that, its client gets `TRYAGAIN`.
-"""
+"""The most tries of a transaction whose keys others keep changing; then the reply is TRYAGAIN."""
 
 QUICK_ATTEMPTS_MAX: Final = 6
-"""Number of tries before a transaction makes other nodes wait.
-
-To make them wait takes a round trip for each key.
-"""
+"""The number of tries before a transaction locks its keys, which takes a round trip per key."""
 
 TOGETHER_ATTEMPTS_MAX: Final = 2
-"""Number of tries for requests that need not be one change."""
+"""The number of tries for pipelined requests that are combined only for speed."""
 
 PAUSE_S: Final = 0.001
 """The longest pause after the first try; after each further one it may be twice as long."""
@@ -52,10 +46,7 @@ client has read the replies before.
 """
 
 TRANSACTIONS_MAX: Final = 32
-"""Transactions of a client that are combined into one.
-
-Others that use the same keys wait for all of it.
-"""
+"""The most transactions of a client that are combined; others on the same keys wait for all."""
 
 READ_AT_ONCE_MAX: Final = 64
 """Keys that are read before it is known how much they hold."""

@@ -1,7 +1,7 @@
 """Queues the transactions of one node that use the same keys.
 
 Without the queue they would make each other start again and again, since job queues use the same
-few keys all the time. This module owns the order. It must not know what a transaction does.
+few keys all the time.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -19,7 +19,7 @@ class TransactionQueue:
 
     def __init__(self) -> None:
         self._last: dict[DatabaseKey, trio.Event] = {}
-        """The event that the latest transaction for each place sets at its end."""
+        """For each key, the event that its latest transaction sets when it ends."""
 
     def is_wanted(self, places: Collection[DatabaseKey]) -> bool:
         """Return whether a transaction that uses one of `places` is waiting or running."""

@@ -1,8 +1,7 @@
 """The shared values as one transaction sees and changes them, before anybody else sees its changes.
 
-This module owns what the transaction has read, and what it is about to write. Commands see it as
-`SharedValues`, so they work the same way inside and outside a transaction. It must not know
-commands, nor how a commit is made.
+It records what the transaction reads, and buffers its writes until `commit`. Commands see it as
+`SharedValues`, so they work the same way inside and outside a transaction.
 """
 
 import os

@@ -1,7 +1,4 @@
-"""The commands that a client has queued between MULTI and EXEC, and the keys that it watches.
-
-This module owns the limits of both. It must not know what the commands do.
-"""
+"""The commands that a client has queued between MULTI and EXEC, and the keys that it watches."""
 
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias

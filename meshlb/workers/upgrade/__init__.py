@@ -1,1 +1,1 @@
-"""Processes that keep connections after an upgrade, and their line to the node."""
+"""Old processes that keep connections after an upgrade, and their protocol with the new one."""

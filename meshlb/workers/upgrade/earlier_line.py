@@ -1,8 +1,9 @@
-"""The line between an earlier process, which still has connections, and its node's current one.
+"""The protocol between an old process that still has clients and its node's current process.
 
-The two ends may be of different releases, so this is a protocol between releases. A message is a
-parcel whose facts are a map. A receiver ignores messages and keys that it does not know, so both
-may be added freely; any other change needs another `VERSION`.
+The *line* is the Unix socket between the two; `earlier_process` says why they need it. They may run
+different releases. A message is a `Parcel`: a name (first column below) and a map (keys in the
+second column). A receiver ignores messages and keys that it does not know, so both may be added
+freely; any other change needs another `VERSION`.
 
 From the earlier process:
 
@@ -23,7 +24,7 @@ From the earlier process:
 
 From the current process:
 
-    review     answers_questions      the guards may have changed; first on each line
+    review     answers_questions      access rules may have changed; first on each line
     pins       answers                to `questions`, if the first `review` has promised them
     verdicts   verdicts               [connection admitted, request admitted] for each of `judge`
     dismiss    logins                 those of `holding` that may send no further request
@@ -39,9 +40,8 @@ From the current process:
 
 The line begins when the old process pauses, so that the new one counts its connections from the
 start. An earlier process exits when it has no connection left, or no line. On a line for `next`,
-the current process sends a `hello` in its name, so that the next process knows it even if it hangs.
-
-Owns the order and the queue of messages. Must not know what either end does with them.
+the current process sends a `hello` on the earlier one's behalf, so that the next process knows of
+it even if it hangs.
 """
 
 import os

@@ -1,9 +1,9 @@
-"""An earlier process: after an upgrade it serves the connections that could not move.
+"""Keeps an old process running after an upgrade, for the connections that it cannot hand over.
 
-It is a former worker, or the former node if that had no workers. It has no listening socket, store
-or membership, and reports to the node's current process, see `earlier_line`. That begins at the
-pause, while the upgrade may still fail. Owns when it reports, and when it ends. Must not know which
-process is at the other end, nor how signals arrive.
+For example, a WebSocket over TLS cannot move. Its worker (or the node, if it had no workers) stays
+as an *earlier process*, without listening sockets, store or membership. It reports its connections
+to the node's current process, and asks that for pins and access decisions (`earlier_line`). The
+reports begin when it stops accepting clients, while the upgrade may still fail.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -44,8 +44,8 @@ SESSIONS_AT_A_TIME_MAX: Final = 4_096
 """The most keys in one message, so that no message comes near the size limit of a parcel."""
 
 ORPHAN_S: Final = 1.0
-"""How long clients get once the node is gone: no changed guard would reach them any more, and a
-supervisor may be waiting for this process before it starts the node again."""
+"""How long clients get once the node is gone: no change of access rules would reach them any more,
+and a supervisor may be waiting for this process before it starts the node again."""
 
 FLUSH_S_MAX: Final = 1.0
 """How long the last report may take."""
@@ -247,7 +247,7 @@ class EarlierProcess:
         self._renew_at = trio.current_time() + pause_s
 
     def _ask(self) -> None:
-        """Have the next clients judged; once all are, disconnect those that are refused."""
+        """Have the node recheck access for more clients; at the end, disconnect refused ones."""
         if self._asked:
             return
         if questions := self._lingering.take_questions():

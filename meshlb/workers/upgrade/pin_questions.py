@@ -1,6 +1,6 @@
-"""The questions of a paused stick table and their answers, as they travel on an `earlier_line`.
+"""Encodes the pin look-ups and claims that an old process sends to the new one in an upgrade.
 
-Owns their form, which is a part of that protocol between releases:
+The old process has given up the store. These lists are a part of the `earlier_line` protocol:
 
     question   [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,

@@ -1,11 +1,8 @@
-"""Commands that combine several sets or sorted sets.
+"""Commands that combine several sets or sorted sets, such as SINTER and ZUNIONSTORE.
 
 Small ones are read completely. For an intersection or a difference, only those elements of a large
 one are read that are in the small ones: to find which of fifty friends are among a hundred thousand
 users costs as much as reading fifty.
-
-This module owns what is read of each key, and how scores are added up. It must not know how sets
-are stored.
 """
 
 import math

@@ -1,6 +1,6 @@
-"""Functions that commands on hashes, sets and sorted sets share.
+"""Code that commands on hashes, sets and sorted sets share: removal, random draws and scans.
 
-This module must not know which of these an element belongs to.
+An *element* is a field or a member. A *planner* turns a request into a `CommandPlan`.
 """
 
 import random
@@ -203,8 +203,8 @@ def scan_options(arguments: Request, *, has_type: bool = False) -> ScanOptions:
 def scanning(empty: C, listed: Callable[[dict[bytes, Any]], Sequence[Reply]]) -> Planner:
     """Return the planner of HSCAN and similar commands, which read a key part by part.
 
-    `listed` returns the reply's items for some elements. A cursor is a place, so it is valid at
-    every node, and however the parts change.
+    `listed` returns the reply's items for some elements. A cursor is an element's hash, so it is
+    valid at every node, and however the parts change.
     """
 
     def plan(arguments: Request) -> CommandPlan:

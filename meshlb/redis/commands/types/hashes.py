@@ -1,7 +1,4 @@
-"""Commands on hashes.
-
-This module owns how each command changes the fields. It must not know how hashes are stored.
-"""
+"""Commands on hashes, such as HSET and HGETALL; `keys.changes` explains their plans."""
 
 from collections.abc import Callable
 from typing import Final

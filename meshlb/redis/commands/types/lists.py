@@ -1,7 +1,4 @@
-"""Commands on lists, including those that wait for an item.
-
-This module owns how each command changes the items. It must not know how lists are stored.
-"""
+"""Commands on lists, such as LPUSH and BLPOP; `keys.changes` explains their plans."""
 
 from typing import Final, NamedTuple
 

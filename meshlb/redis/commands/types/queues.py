@@ -1,7 +1,4 @@
-"""Functions that lists and sorted sets share as queues: popping an element, and waiting for one.
-
-This module must not know which of the two it works on.
-"""
+"""Pops that lists and sorted sets share: from several keys (LMPOP), and blocking (BZPOPMIN)."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,4 @@
-"""Commands on sets.
-
-This module owns how each command changes the members. It must not know how sets are stored.
-"""
+"""Commands on sets, such as SADD and SMEMBERS; `keys.changes` explains their plans."""
 
 from typing import Final
 

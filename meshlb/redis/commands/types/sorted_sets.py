@@ -1,8 +1,4 @@
-"""Commands on sorted sets.
-
-This module owns how each command changes the scores, and how clients select a range: by rank, by
-score or by the members themselves. It must not know how sorted sets are stored.
-"""
+"""Commands on sorted sets, such as ZADD and ZRANGE; `keys.changes` explains their plans."""
 
 import math
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,4 @@
-"""Commands that add entries to streams, list them, and wait for them.
-
-This module owns the textual form of ids. It must not know where older entries are stored.
-"""
+"""Commands on streams, such as XADD and XREAD; `keys.changes` explains their plans."""
 
 import os
 import re

@@ -1,7 +1,4 @@
-"""Commands on strings, some of which treat them as numbers.
-
-This module owns how each command changes the value. It must not know how strings are stored.
-"""
+"""Commands on strings, such as SET and INCR; `keys.changes` explains their plans."""
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
 
