@@ -1,14 +1,12 @@
 """One backend as this node sees it: its state, its load, its addresses, its idle connections.
 
-Owns the state, which depends on two sources: the results of probes (`healthy`), and the state that
-an operator has set for the whole cluster (`admin_state`). `takes_new` and `takes_pinned` are
-computed when one of them changes, so that a request only reads them. Must not know how a backend is
-probed or connected to.
+The state has two sources: health checks (`healthy`), and what an operator has set for the whole
+cluster (`admin_state`). `takes_new` and `takes_pinned` are recomputed when either changes, so a
+request only reads them. A draining backend, for example, takes pinned sessions but no new ones.
 
-Also owns the count of visits: code that uses the backend, by whatever protocol, calls `enter` first
-and `leave` last, with a `VisitOutcome`. So all counters of a backend, and all consequences of how
-it has served, are in one place. Only the fast path counts on its own, and only visits whose outcome
-changes nothing else.
+A *visit* is one use of the backend by a request, tunnel or UDP flow. It begins with `enter` and
+ends with `leave`, which keeps connection counts and passive health checks in one place. Only the
+fast path counts on its own, and only visits whose outcome changes nothing else.
 
 A host name may have several addresses, for instance that of a service with replicas. Each address
 is an `Endpoint`, with its own health and idle connections; together they are the backend that pins
@@ -95,7 +93,7 @@ class Backend:
         elsewhere: exchanges and tunnels of other nodes that use it, as far as they are known.
         waiting_elsewhere: requests of other nodes that wait for it, as far as they are known.
         occupancy: the count shared by several processes of a node; None if there is one process.
-        shared_count: its `own`, which each visit changes.
+        shared_count: `occupancy.own`, this process's counter, which each visit changes.
         weight: the weight in force: `weight_override` if there is one, else `configured_weight`.
         configured_weight: the weight from the configuration, or from discovery.
         weight_override: the weight that an operator has set for the whole cluster, or None.
@@ -103,7 +101,7 @@ class Backend:
         takes_new: whether a new pin, or a request without one, may be sent here.
         takes_pinned: whether a request that is pinned here may be sent here.
         cut_off_at: the IP addresses at which no connection may stay open; see `failover`.
-        is_falling: it is cut off, and will be marked down once all processes have followed.
+        is_falling: it has failed, and is marked down once all processes have disconnected.
         pool: the name of its pool; empty until that is in use.
         precedence: the `backup` number, and whether the backend is in another zone than this node;
             the backends with the lowest precedence take new sessions.
@@ -506,7 +504,7 @@ class Backend:
 
     @property
     def is_exhausting(self) -> bool:
-        """Whether the latest failure has exhausted the patience."""
+        """Whether the consecutive failures have just reached a multiple of `patience`."""
         patience = self.whole.patience
         return patience > 0 and self.failures > 0 and self.failures % patience == 0
 

@@ -1,7 +1,7 @@
 """Keeps the backends of one process up to date: which exist, their addresses, and their health.
 
-Owns the order in which discovery, name look-ups and probes follow each other, at the start, in a
-reload and in an upgrade. Must not know listeners or clients.
+At the start and in a reload, new backends are first discovered and resolved, and then probed. In an
+upgrade, the new process inherits these results, so that clients need not wait for them again.
 """
 
 import math

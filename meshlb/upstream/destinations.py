@@ -1,9 +1,8 @@
 """The next hops of a forward proxy: the hosts that its clients name, or parent proxies.
 
-Owns the set of known hosts, which parents a destination has, and their order. Each address of a
-destination is checked before it becomes an endpoint. Connections are made only to endpoints, so a
-name that resolves to another address a moment later gets clients nowhere. Must not know the content
-of a request, nor which address a client gets: see `discovery.destination_affinity`.
+A host such as `example.com:443` gets a temporary pool with one backend. Each address of a
+destination is checked against the access rules before it becomes an endpoint, and connections go
+only to endpoints, which defeats DNS rebinding. `discovery.destination_affinity` picks the endpoint.
 """
 
 import math

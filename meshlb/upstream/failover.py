@@ -1,7 +1,8 @@
 """Decides which backends lose their connections, by `close_when_down` and `close_backups`.
 
-Such a backend is *cut off*. Only the process that probes decides, and workers get the result with
-the backend's state. Must not know how connections are found or closed.
+Suppose a database's primary fails its health check: its open connections must be reset, so that
+clients reconnect to the standby. Such a backend is *cut off*. Only the process that probes decides;
+workers get the result with the backend's state.
 
 A node reports such a backend as down only after all its processes have reset their connections,
 unless `failures` took it down. It waits only a few seconds for a process that hangs. It then kills

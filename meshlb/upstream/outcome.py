@@ -1,6 +1,6 @@
-"""The outcome of a visit to a backend, as passed to `backend.Backend.leave`.
+"""The result of one *visit* (a request, tunnel, flow or connection attempt) to a backend.
 
-Must not know what kind of visit it was, nor the consequences for a backend.
+`Backend.leave` uses it for passive health checks: a 503 or a refused connection is a failure.
 """
 
 import enum

@@ -1,7 +1,7 @@
 """The parents of a forward proxy: their logins, their destinations, and whether they work.
 
-A parent is judged by the requests that use it, and probed only while it is unreachable. The
-backends of a pool of parents have the pool's health checks instead. Must not know requests.
+A parent that fails a request *rests*: it is tried last for a while. It is probed only while it is
+unreachable. If the parents are the backends of a pool, the pool's health checks apply instead.
 """
 
 import base64

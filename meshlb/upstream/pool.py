@@ -1,8 +1,8 @@
 """A pool at run time: its backends, its backend chooser and its connector, built from the settings.
 
-Owns the set of backends: those that the settings list, and those found by the pool's DNS name (see
-`discovery.service_discovery`). Owns what a pool keeps across a reload: backends whose settings are
-the same, and the balancing policy. Must not know which listeners use the pool.
+Its backends are the configured ones plus those from `discovery.service_discovery`. A reload builds
+a new `Pool`, which takes over the balancing policy and the unchanged backends, and with them their
+health and idle connections.
 """
 
 import itertools
@@ -75,7 +75,7 @@ class Pool:
         cookie_name: the name of the load-balancer cookie; None if no rule sets one.
         side: returns how many processes share the backends.
         zone: the zone of this node.
-        versions: the pools of the splits that it is in.
+        versions: all pools of the splits that include this pool, such as stable and canary.
         partners: the other pools with which it shares its sessions, by `sessions_of`.
         on_state: called with a backend after each probe and each change of its state.
     """

@@ -1,7 +1,6 @@
 """Limits how many requests and tunnels a backend has at a time, and queues the others.
 
-Owns the queue for each backend. Must not know what the queued requests are, nor how a backend is
-connected to.
+With `max_connections = 10`, a backend has ten *places*, and an eleventh request waits for one.
 
 Waiting needs no task: a request joins the queue, and is called back when its wait has ended. That
 happens after a batch of the reactor, when the exchange that made room has released its connection.
@@ -196,9 +195,9 @@ class Capacity:
 
     Attributes:
         most: how many requests and tunnels it takes at a time; `limit` changes it.
-        part: how many of them this process may have whatever others do, until `part_until`.
+        part: how many places this process may use without checking the others, until `part_until`.
         wait_s: how long a request waits for room.
-        waiting: the requests that wait here, the first one first.
+        waiting: the requests that wait here, oldest first.
         roaming: the requests that wait at any backend of the pool and may go to another one, in the
             same order.
         will_admit: whether `wake_next` has been called in this batch.

@@ -1,6 +1,6 @@
-"""Counts how the clients of a sticky pool find their backends, and collects samples of exchanges.
+"""Measures whether stickiness works: counts requests with a known, a new or no session key.
 
-Owns how many samples a process takes. Must not know what they contain, nor who judges them.
+It also counts moved sessions, and limits how many exchanges a process samples for diagnosis.
 """
 
 import enum
@@ -17,8 +17,7 @@ from meshlb.upstream.backend import Backend
 
 RUN_SAMPLES: Final = 64
 RUN_EVERY_S: Final = 5.0
-"""Pools take turns at runs of consecutive exchanges. Single ones would nearly always miss the login
-that follows a redirect."""
+"""Pools take turns to sample consecutive exchanges, so that a login after a redirect is seen."""
 
 WAITING_SAMPLES_MAX: Final = 512
 """The most samples that wait to be judged; the oldest ones are dropped."""

@@ -1,11 +1,10 @@
 """Slow start: the share of a backend grows for a while after it has begun to take new sessions.
 
-Owns this node's observations of its backends, and keeps their warmth up to date by the rule in
-`core.upstream.slow_start`. Must not know how other nodes report theirs, nor how workers learn
-the result.
+A backend's *warmth* is the fraction of its full share that it gets, rising to 1. Each node records
+since when the backend has served, and `core.upstream.slow_start` combines these *observations*.
 
-A node that starts joins a slow start where the others are, and takes all other backends for warm. A
-backend also stays warm if only one node had lost it.
+A node that starts adopts the slow starts in progress at other nodes, and treats all other backends
+as warm. A backend also stays warm if only one node had lost contact with it.
 """
 
 import math

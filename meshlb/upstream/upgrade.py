@@ -1,8 +1,7 @@
-"""What a process knows about its backends, in a form that the node's next process can read.
+"""Serialises the addresses and health of backends for the new process in an upgrade.
 
-With it, that process serves at once, and judges each backend as the previous one would have: it
-waits for no probe and no name server. Owns the form, which is a protocol between releases: a map
-whose unknown keys are ignored. Must not know how it travels.
+That process can then serve at once, without waiting for probes or name servers. The format is a
+protocol between releases: a map whose unknown keys are ignored.
 """
 
 from collections.abc import Iterable, Mapping

@@ -23,7 +23,7 @@ _is_token = re.compile(rb"[A-Za-z0-9_-]{1,128}").fullmatch
 
 @dataclass(frozen=True, slots=True, eq=False)
 class AcmeChallenge(Action):
-    """Answers the challenges that `responses` are for, and takes no other requests."""
+    """Answers the challenges listed in `responses`; other requests go to the next route."""
 
     responses: tuple[ChallengeResponse, ...]
 

@@ -1,7 +1,6 @@
-"""Defines what an action is: the part of a route that answers the requests its filters admit.
+"""Defines an action: the part of a route that answers a request once the filters have admitted it.
 
-An action either names pools, to which the exchange sends a request, or has an `answer` of its own.
-Must not know routes or filters.
+An action either forwards to a pool (`ToPool`, `ToSplit`) or has its own `answer` (`Redirect`).
 """
 
 from abc import ABC, abstractmethod
@@ -24,8 +23,8 @@ class Action(ABC):
         split: chooses a pool for each request.
         status: the status of this node's response if there are no pools.
         refuses: the requests are refused, and `status` is an error.
-        takes_all: there is never a `hindrance`.
-        left_to_python: the reason if the C code can carry none of the requests.
+        takes_all: the action never passes a request on to the next route; see `hindrance`.
+        left_to_python: why the C fast path cannot serve these requests; None: it can.
     """
 
     __slots__ = ()
@@ -38,7 +37,7 @@ class Action(ABC):
     left_to_python: ClassVar[Count | None] = None
 
     def plan(self, draft: PlanDraft) -> None:
-        """Add its own steps. Those that send a request to a pool are the same for all actions."""
+        """Add the action's fast-path steps, except for forwarding, which all actions share."""
         return
 
     @abstractmethod
@@ -46,7 +45,7 @@ class Action(ABC):
         """Return what the action does, for `meshlb explain`."""
 
     def hindrance(self, request: RequestHead, *, secure: bool) -> str:
-        """Return why `request` is left to the next route; empty: it is not.
+        """Return why `request` has to skip this route, such as "redirect"; empty if it need not.
 
         Args:
             secure: the client uses TLS, with this node or with the proxy in front.
@@ -54,7 +53,7 @@ class Action(ABC):
         return ""
 
     def hindrance_facts(self) -> list[Piece]:
-        """Return the facts that `hindrance` reads."""
+        """Return the request properties that `hindrance` reads, as a cache key for its result."""
         return []
 
     def answer(self, request: RequestHead) -> OwnAnswer:

@@ -1,7 +1,6 @@
-"""Answers from a folder, alone or in front of a pool: the option `files`.
+"""Serves static files, optionally falling back to a pool like nginx's `try_files`: option `files`.
 
-Owns the choice between the folder and the pool. `content.static_files` reads the files, and looks
-like a pool to an exchange.
+`content.static_files` reads the files. It poses as a pool, so exchanges need no special case.
 """
 
 from typing import TYPE_CHECKING, cast
@@ -40,7 +39,7 @@ class Files(Action):
 
 
 class FilesFirst(Action):
-    """Answers from `folder` if it has the requested file. Targets are as a backend gets them."""
+    """Serves a file from `folder` if the rewritten target exists there, and otherwise forwards."""
 
     __slots__ = ("_otherwise", "folder", "pool", "split")
 
@@ -57,7 +56,7 @@ class FilesFirst(Action):
         return method not in (b"GET", b"HEAD") or self._server.folder.lacks(target)
 
     async def has(self, target: bytes) -> bool:
-        """Return whether the folder answers."""
+        """Return whether the folder has a file for `target`."""
         return await self._server.has(target)
 
     def with_pool(self, pool: Pool) -> Action:

@@ -1,6 +1,6 @@
 """Redirects the clients of a route: the options `redirect` and `redirect_status`.
 
-Owns the `Location`, and that no client is redirected to the URL which it has asked for.
+To avoid loops, a request that would be redirected to its own URL goes to the next route.
 """
 
 import re
@@ -26,7 +26,7 @@ from meshlb.proxy.route_parts.plan_draft import PlanDraft
 from meshlb.proxy.route_parts.route_source import RouteSource
 
 DOUBLE_DOTS: Final = (b"..", b"%2e", b"%2E")
-"""A target with two dots in a row has one of these."""
+"""Any target that contains `..`, plain or percent-encoded, contains one of these strings."""
 
 _has_path = re.compile(rb"/(?!/)|https?://[^/]+/").match
 
@@ -37,14 +37,14 @@ _split_at_query = re.compile(rb"(?=[?#])").split
 
 
 class Redirect(Action):
-    """Redirects to `url`. If that has no path, clients keep theirs."""
+    """Redirects to `url`. If `url` has no path, the request's path and query are appended."""
 
     __slots__ = ("_parts", "_place", "status", "url")
 
     takes_all = False
 
     def __init__(self, url: bytes, status: int, place: RoutePlace = ANYWHERE) -> None:
-        """Take a `url` whose placeholders may refer to the stars of `place`."""
+        """In `url`, `{1}`, `{2}`, … stand for what the path pattern `place` has captured."""
         self.url, self.status, self._place = url, status, place
         self._parts = redirect_parts(url.decode()) if b"{" in url else ()
 
@@ -128,7 +128,7 @@ class Redirect(Action):
             draft.answer_with(OwnAnswer(self.status), location)
 
     def _template(self) -> Template | None:
-        """Return the template that does as `location`; None: only Python can."""
+        """Return the fast path's template for `location`; None if only Python can build it."""
         facts = {HOST: Piece(Fact.HOST), QUERY: Piece(Fact.QUERY), **self._place.star_facts()}
         pieces: list[Piece | bytes] = []
         for part in self._parts or (self.url,):

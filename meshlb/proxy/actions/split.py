@@ -16,7 +16,7 @@ from meshlb.upstream.pool import Pool
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ToSplit(Action):
-    """Lets each request continue on the version of its route for one pool of `split`."""
+    """Has `split` choose a pool; the request continues on the route's copy for that pool."""
 
     split: Split[Pool]
 

@@ -1,7 +1,7 @@
 """Serves a node's dashboard, or its metrics, on a route of a listener, read-only.
 
-Owns which requests of a browser reach the admin API, and which parts of them. Must not know what
-the API answers.
+Such a route is expanded into one route for each permitted path of the admin API, such as
+`/v1/status`. These routes accept only GET and HEAD, and add the admin token.
 """
 
 import contextlib
@@ -49,7 +49,7 @@ class StatusPage(Action):
 def with_status_pages(
     routes: tuple[RouteSettings, ...], admin: AdminSettings
 ) -> Iterator[RouteSettings]:
-    """Yield `routes`, with those for status pages split up by the requests of the dashboard."""
+    """Yield `routes`, with each `status_page` route expanded into one route per permitted path."""
     for route in routes:
         if not route.status_page:
             yield route

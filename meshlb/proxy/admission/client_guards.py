@@ -1,18 +1,16 @@
-"""Decides which clients may stay when a reload, a push or an upgrade changes who is admitted.
+"""Disconnects clients that lose their access through a reload, a pushed file or an upgrade.
 
-A client presents its address, its certificate or a password when it connects or sends a request.
-Nothing checks these again later, so a connected client would not notice that a guard has changed.
-One rule therefore holds for everything that is open: **a connection stays as long as its client
-would be admitted today.** It also holds when a certificate expires; see `recheck_at_expiry`.
+Suppose alice has a WebSocket open, and a reload removes her from the `users_file`. Her password was
+checked only at the handshake, so she could stay for days. Hence the rule: **a connection stays only
+as long as its client would be admitted now.** For expiring certificates, see `recheck_at_expiry`.
 
-An `Admission` is what a client has presented. `Guards` are the current rules of one listener; they
-judge admissions. A client that they refuse loses its tunnels at once, and its connection after the
-response in progress, which may take `GRACE_S`. If only the request would be refused, the connection
-stays, because the next request is judged by the new rules anyway. Must not know how a connection
-ends: see `Http1Connection.review` and its counterparts.
+`Guards` are a listener's current access rules: addresses, client certificates and logins. An
+`Admission` records what a client presented: its address, certificates and request head. It is
+checked by the code that admits new clients, so a rule that is merely reworded refuses nobody.
 
-An admission has the facts themselves (the head as it was sent, the certificates), and the code that
-admits new clients judges them. So a guard that is only written in another way refuses nobody.
+A refused client loses its tunnels at once, and its connection after the response in progress, which
+may take `GRACE_S` (see `Http1Connection.review`). If only the request would be refused, the
+connection stays, because the next request is checked by the new rules anyway.
 """
 
 import sys
@@ -48,7 +46,7 @@ Most responses are complete by then; an endless one, such as an event stream, is
 """
 
 BUSY_S: Final = 1.0
-"""How long the password of a connected client waits if too many of new clients are waiting."""
+"""The delay before rechecking a connected client's password if too many checks are queued."""
 
 _WEBSOCKET_LINES: Final = (
     b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
@@ -170,7 +168,7 @@ def _head_of(request: RequestHead, *, is_forwarded: bool) -> bytes:
 
 
 class Guards:
-    """The current rules of one listener for its clients."""
+    """The current access rules of one listener."""
 
     def __init__(
         self,

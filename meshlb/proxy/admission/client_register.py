@@ -1,8 +1,8 @@
-"""Knows every client of a process: connections, UDP flows and tunnels; and drains them.
+"""Tracks all connections, UDP flows and tunnels of a process, and drains them.
 
-Drains, moves of floating addresses, upgrades, rebalancing and changed guards all find their clients
-here. A client is entered at its listener, and moves to the `tunnels` if it becomes one, because a
-tunnel may outlive its listener. Must not know protocols or listening sockets.
+Drains, moves of floating addresses, upgrades, rebalancing and changed access rules find their
+clients here. A client is registered with its listener. If it becomes a tunnel (a WebSocket, say),
+it moves to the process-wide `tunnels`, because a tunnel may outlive its listener.
 """
 
 import math
@@ -110,7 +110,7 @@ class ListenerClients:
         return iter(list(self._open))
 
     def without_idle_in_c(self) -> list[Client]:
-        """Do as iteration, but leave the HTTP connections without a request in `owned`."""
+        """Return the clients, except idle HTTP connections in C, which get no Python object."""
         take_from_c([each for each in self.owned if not getattr(each, "is_idle", False)])
         return list(self._open)
 

@@ -1,9 +1,8 @@
 """Admits the new clients of one listener, whatever its protocol, and counts those it refuses.
 
-Owns the three checks of a new connection or UDP flow: `max_connections`, `from` and `not_from`, and
-the rate of `limit`. The first comes before the others, because a PROXY header may have to name the
-client. Must not know sockets: at a full listener, connections wait in the kernel's queue, while a
-flow replaces the one that has been silent for the longest time.
+A new connection or UDP flow passes three checks: `max_connections`, `from` and `not_from`, and the
+rate `limit`. The last two come later, because the client's address may be in a PROXY header. At a
+full listener, connections wait in the kernel's queue, while a new flow evicts the longest idle one.
 """
 
 import math
@@ -22,7 +21,7 @@ class NewClientGate:
     """The way in to one listener, in one process.
 
     Attributes:
-        guards: decide which clients may come and stay, by the current settings.
+        guards: the current access rules, which decide which clients may connect and stay.
         judged_at: when the connected clients were last checked because the guards had changed.
             It is infinite until all are checked, because a client may become a tunnel meanwhile.
         checks_address: whether `admit` may refuse a client.
@@ -55,7 +54,7 @@ class NewClientGate:
         self.judged_at = math.inf if self._unchecked else self._reactor.now
 
     def follow(self, guards: Guards) -> None:
-        """Let the `guards` of the listener's successor check all tunnels that still begin here."""
+        """Check tunnels that still begin here by the access rules of the replacing listener."""
         self.guards = guards
         self.count_unchecked(1)
 

@@ -1,11 +1,11 @@
 """The queue of a listener's new clients, while they arrive faster than the process can serve them.
 
-Owns when they get their turns, which of them are shed, and the counts of both; `AdaptiveQueue` has
-their order. Must not know what happens in a client's turn.
+Suppose thousands of TLS clients reconnect at once. They wait here, and the scheduler serves one per
+*turn*, in the order that `AdaptiveQueue` chooses, so established clients are still served.
 
-A client is shed once it has left. Others are shed only if their place is needed while clients are
-giving up, because until then everybody who waits is served in the end. A client that had left
-before it joined is no sign of that: it may have given up long ago, while this process stood still.
+A client that hangs up is shed. A connected one is shed only if room is needed while others are
+giving up, because until then everybody is served in the end. A client that hung up before it was
+queued does not count as giving up: it may have left long ago, while this process was stalled.
 """
 
 import select
@@ -85,7 +85,7 @@ class OverloadQueue:
         return waited_s
 
     def note_loss(self, waiting: Newcomer | None = None) -> None:
-        """Note that the client `waiting` has given up, or else one soon after its wait."""
+        """Record that a client gave up: `waiting`, or if None, one that just left the queue."""
         if waiting is None or waiting.fd not in self._gone_on_arrival:
             self._queue.note_loss()
 

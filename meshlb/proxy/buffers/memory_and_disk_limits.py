@@ -1,6 +1,4 @@
-"""The memory and the disk that all buffered bodies of a node share.
-
-Owns how much of each is in use, and where files are made. Must not know what is in them.
+"""Accounts for the memory and disk space that all buffered bodies of a node share.
 
 As without buffers, each exchange may hold one more read of 64 KiB in each direction. After an
 upgrade, the earlier process counts its buffers separately.
@@ -38,7 +36,7 @@ class Overflow(NamedTuple):
     """Why there is no room for more of a body."""
 
     why: str
-    """One of the three words above, for the metrics."""
+    """The label for the metrics: `BODY_LIMIT`, `NODE_LIMIT` or `DISK_ERROR`."""
     reason: str
     """A sentence for the log."""
 

@@ -6,10 +6,10 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 
 _CALL_TYPES: Final = (b"application/grpc", b"application/connect+")
-"""How the media types of calls begin in which both sides may talk at once."""
+"""The media type prefixes of RPC protocols that may stream in both directions at once."""
 
 STREAM_TYPES: Final = (b"text/event-stream", b"multipart/x-mixed-replace")
-"""How the media types of endless responses begin."""
+"""The media type prefixes of endless responses."""
 
 BUFFERING_FIELD: Final = b"x-accel-buffering"
 """The field by which applications tell nginx not to buffer a response."""

@@ -102,7 +102,7 @@ class Spool:
             self._wake()
 
     def read(self) -> bytes:
-        """Return the next piece; nothing at the end, or until the owner is told that it is here."""
+        """Return the next piece; empty at the end, or if it must wait for `on_spool_ready`."""
         if self._ahead:
             piece = bytes(self._ahead[:READ_BYTES])
             self._ahead = self._ahead[READ_BYTES:] or memoryview(b"")

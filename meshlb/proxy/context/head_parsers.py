@@ -1,6 +1,7 @@
-"""Sets up how one listener reads heads, from its settings and the sticky rules of its pools.
+"""Configures a listener's HTTP head parsers from its settings and its pools' sticky rules.
 
-All clients share the parsers, which remember heads that repeat. Must not know connections.
+For example, the parsers strip the pools' load-balancer cookies from requests. All clients share the
+parsers, which cache heads that repeat.
 """
 
 import re
@@ -54,7 +55,7 @@ class HeadParsers:
         needs: Collection[PoolNeeds],
         address: Address,
     ) -> None:
-        """Read requests for other `pools`, which have `needs`; `address` is the default host."""
+        """Rebuild the request parsers for new settings; `address` is the default `Host`."""
         self.bytes_max, self._dropped_cookies = settings.max_head_bytes, pools.cookie_names
         make_parser = partial(
             ForwardRequestParser if settings.protocol == "forward" else RequestParser,

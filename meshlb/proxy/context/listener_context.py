@@ -1,8 +1,7 @@
-"""Holds what all clients of one listener share: its settings, its routes and its parts.
+"""Holds what all clients of one listener share: settings, routes, parsers, caches and logs.
 
-The listener, which creates the clients, depends on the context, and so do the clients, which do not
-know the listener. A reload changes the context in place, so that a client's next request uses the
-new settings. Must not know what a client is, other than a `ReactorStream`.
+Connections refer to this context and not to the listener, which avoids an import cycle. A reload
+changes the context in place, so a client's next request uses the new settings.
 """
 
 from collections.abc import Callable, Mapping
@@ -214,7 +213,7 @@ class ListenerContext:
         self.recorder.sum_up(self.cache.decisions)
 
     def may_leave_to_c(self, asked_at: float) -> bool:
-        """Return whether no drain, upgrade or review needs the objects of a client of that time."""
+        """Return whether C may own a client: no drain, upgrade or access recheck affects it."""
         return asked_at > self.gate.judged_at and not (
             self.clients.draining or self.clients.parking
         )

@@ -1,13 +1,11 @@
-"""The stick table of a data plane, which stays the same object while the node is upgraded.
+"""Keeps the stick table usable while the node is upgraded to a new process.
 
-Pools and requests in progress hold on to it. Usually it passes everything on to the table of the
-node's membership. In an upgrade that table closes, and requests go on: a login's response still has
-to be pinned, and a client with TLS still asks. So a *paused* table turns each claim and look-up
-into a `PinQuestion`, which waits for the node's next process to answer it, or for the next
-membership if the upgrade fails. Nothing is lost on the way: a question without an answer is asked
-again, and a second claim of a key finds the pin of the first.
-
-Must not know how questions travel; see `meshlb.workers.upgrade.earlier_line`.
+Suppose a login is in progress when the old process leaves the cluster and closes its stick table.
+The session in the response still has to be pinned. So pools use this wrapper, which normally just
+calls the real table. While *paused*, it queues each claim and look-up as a `PinQuestion`. The new
+process answers these (see `meshlb.workers.upgrade.earlier_line`), or this process does after
+rejoining, if the upgrade fails. An unanswered question is asked again, which is safe: a second
+claim of a key finds the pin of the first.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -41,7 +39,7 @@ PinAnswer: TypeAlias = Pin | NoQuorumError | None
 
 
 class PinVerb(enum.StrEnum):
-    """The methods of `StickTable` that a paused table leaves to another one."""
+    """The `StickTable` methods whose calls are queued while the table is paused."""
 
     LOOK_UP = "look-up"
     CLAIM = "claim"
@@ -186,7 +184,7 @@ class PinsDuringUpgrade:
             self.note_answer(number, None)
 
     def note_answer(self, number: int, answer: PinAnswer) -> None:
-        """Pass on the answer to a question, unless that has had one."""
+        """Deliver the answer to question `number`, unless it has been answered already."""
         if (waiting := self._waiting.pop(number, None)) is not None:
             waiting[1](answer)
 

@@ -1,7 +1,6 @@
-"""Records the finished requests of one listener, whether Python or the C code has carried them.
+"""Counts and logs a listener's finished requests, whether Python or the C fast path served them.
 
-Owns which requests go to the access log, and how the counts of the C code reach the counters. Must
-not know connections, or what a line of the log contains.
+The fast path only increments numbers in arrays; `sum_up` adds these to the listener's counters.
 """
 
 import math

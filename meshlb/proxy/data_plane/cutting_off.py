@@ -1,7 +1,7 @@
-"""Resets all that one process has open at a backend: tunnels, requests and UDP flows.
+"""Resets all tunnels, requests and UDP flows that this process has open to one backend.
 
-That happens in one step and with resets, because the kernel would still deliver its queues after
-an orderly close. Must not know why: `upstream.failover` decides.
+`upstream.failover` asks for this, for example if a backend with `close_when_down` fails. All are
+reset in one step, because after an orderly close the kernel would still deliver queued data.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,8 @@
 """Creates the parts of a data plane: pools, routes, TLS, and listeners at their sockets.
 
-Owns which part of a node's work a process does (`ProcessRole`), and what a reload prepares before
-anything is applied (`PreparedChange`): everything that can fail fails during the preparation. Must
-not know which parts are in use, which `start_reload_drain` decides.
+A reload must apply completely or not at all. So all work that can fail, such as binding a port or
+reading a certificate, first goes into a `PreparedChange`, which `start_reload_drain` then commits.
+`ProcessRole` says which part of the node's work this process does, such as accepting or probing.
 """
 
 import socket
@@ -75,7 +75,7 @@ class PreparedChange:
     answering: Mapping[str, ListenerPools]
     """The pools and routes of each listener, by its name."""
     only: SitesChange | None
-    """All that differs from the settings in force; None: anything may."""
+    """The changed Kubernetes sites, if nothing else has changed; None: a full reload."""
 
     @property
     def among(self) -> Among:
@@ -137,20 +137,11 @@ class ProcessRole:
     """The process's number among those of its node that serve clients."""
 
     is_first: bool = True
-    """Whether the process tries out new settings.
-
-    Otherwise, another process has done so, and uses them already.
-    """
+    """Whether this process validates new settings; if not, another one already uses them."""
     resolves: bool = True
-    """Whether the process resolves the names of backends.
-
-    Otherwise, another process sends it the addresses.
-    """
+    """Whether this process resolves backend names; if not, another one sends it the addresses."""
     identify: Callable[[Pool, UnknownBackend], None] | None = None
-    """Has a backend identified that a pin names and this node does not know.
-
-    None: this process looks it up itself.
-    """
+    """Asks another process about an unknown backend in a pin; None: this process looks it up."""
 
     @property
     def serves_datagrams(self) -> bool:

@@ -1,8 +1,8 @@
 """Runs the data plane of one process: pools, probes and listeners in one nursery.
 
-Owns which settings and parts are in use; `reload_preparation` creates them, and a reload replaces
-them in one step. The `ListenerSet` has the running listeners, and the `BackendWatch` follows the
-backends.
+A reload has two steps: `prepare` builds the new parts (see `reload_preparation`) and may fail;
+`commit` swaps them in at once and cannot fail. Below, *guards* are a listener's access rules, a
+*site* is a host from Kubernetes objects, and a *room* is a session key that several clients share.
 """
 
 import socket
@@ -498,7 +498,7 @@ class DataPlane:
         self._reactor.in_turns(self.clients.without_idle_in_c(), join_earlier_streams)
 
     def close_rooms(self, places: Iterable[RoomPlace]) -> None:
-        """End the tunnels and streams at these places, so that their clients reconnect."""
+        """End the tunnels and streams of these rooms and backends, so that clients reconnect."""
         rooms = self.tunnels.rooms
 
         def close(connection: Any) -> None:
@@ -666,7 +666,7 @@ class DataPlane:
             (self._role.identify or self.backend_watch.discoverer.identify)(pool, unknown)
 
     def date_cookies(self, ahead_s: float) -> None:
-        """Date cookies by a clock that is so far ahead of table time."""
+        """Timestamp cookies by a clock that is `ahead_s` ahead of the stick table's clock."""
         if ahead_s != self._factory.cookie_clock.ahead_s:
             self._factory.cookie_clock.ahead_s = ahead_s
             for pool in self.pools.values():
@@ -749,7 +749,7 @@ class DataPlane:
 
     @property
     def raw_counters(self) -> ProxyCounters:
-        """The same without the latest requests, which take time to sum up."""
+        """The `counters` without the latest requests, which take time to sum up."""
         return self._counters
 
     def forget_removed(self, counted: ProxyCounters) -> None:
@@ -809,7 +809,7 @@ class DataPlane:
             listener.context.use_clock(table_ahead_s=self._factory.table_ahead_s())
 
     def stand_down(self) -> None:
-        """Give up all but the TCP clients and their backends: another process is the node now."""
+        """Stop all work except serving open TCP connections: a new process has taken over."""
         self.backend_watch.stop()
         self._census.hasten()
         self.listeners.end_latecomers()

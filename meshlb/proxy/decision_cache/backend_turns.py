@@ -1,9 +1,9 @@
-"""Chooses backends ahead of time for the C code, for requests that have no session key.
+"""Chooses backends in advance for the C fast path, for requests that have no session key.
 
-Such a request goes to the next backend, with a new cookie if the pool has a `cookie` rule. It
-leaves no pin until that cookie comes back (decision 52), so a choice that is not used costs only
-its backend's turn, which is put back. While requests come in quick succession, several choices are
-made at once: that takes a third of the time for each. Must not know requests.
+Balancing runs in Python. While requests arrive in quick succession, it prepares a batch of choices
+(web1, web2, web1, …), which takes a third of the time per choice. Each includes a new cookie if the
+pool has a `cookie` rule. No pin is stored until that cookie comes back (decision 52), so an unused
+choice is easy to undo: its backend just gets its turn in the rotation back.
 """
 
 import math

@@ -1,8 +1,9 @@
-"""Remembers the decisions that Python has made for the requests of one listener.
+"""Caches the routing decisions that Python has made for the requests of one listener.
 
-Each decision is kept under all the facts that it was made from, as in the megaflow cache of Open
-vSwitch, so a request with the same facts may follow it. The decision on a session also ends when
-its pin or its cookie is due for renewal, and when its pin moves. Must not know connections.
+Suppose Python has unsealed a cookie and found its pin to web1. The next request with that cookie
+can skip this work. As in the megaflow cache of Open vSwitch, the key consists of all *facts*
+(request properties; here the cookie) that the decision depended on. A decision on a session expires
+when its pin or cookie is due for renewal, or when the pin moves to another backend.
 """
 
 import math
@@ -44,8 +45,10 @@ KNOWN_SESSION_BYTES: Final = 1_000
 """About what the decision on a session takes with its pin and its cookie, but without its key."""
 
 ANSWER_S_MAX: Final = 300.0
-"""How long any other decision is remembered, because its client may have left. One on a session
-ends as soon, when its pin is due for renewal."""
+"""How long other decisions are cached, since their clients may have left.
+
+A decision on a session expires as soon, when its pin is due for renewal.
+"""
 
 SAMPLED: Final = 32
 """How many decisions are drawn to see whether some have ended."""
@@ -83,9 +86,9 @@ class KnownSession(NamedTuple):
     """When a new decision is needed, on the reactor's clock."""
     place: int = 0
     moves: int = 0
-    """Where `StickTable.moves` counts the moves of the pin, and the result of `moves_of`."""
+    """The pin's index in `StickTable.moves`, and the result of `moves_of` when this was cached."""
     spreads: bool = False
-    """What `Backend.spreads` was."""
+    """The value of `Backend.spreads` when this was cached."""
     other_place: int = 0
     """The `place` of a second pin that the decision depends on, and that `moves` includes; or 0."""
     pinned_name: bytes = b""
@@ -93,11 +96,10 @@ class KnownSession(NamedTuple):
 
 
 class Remembered(dict[bytes, T]):
-    """At most `DECISIONS_MAX` values by their keys.
+    """A cache of at most `DECISIONS_MAX` values, with random eviction. Implements `Budgeted`.
 
-    Beyond that, a new value replaces a random one. If more clients than that take turns, some of
-    them are therefore always known. If the oldest were dropped, or all at once, none of them would
-    be. Implements `Budgeted`.
+    If more clients than that take turns, random eviction still gives some hits. Evicting the oldest
+    value, or all values at once, would give none.
     """
 
     __slots__ = (

@@ -1,7 +1,6 @@
-"""Decides how long the remembered decisions of one listener hold, and when all are dropped.
+"""Decides when a listener's cache of routing decisions (see `decisions`) is flushed.
 
-A change of sites keeps them; a reload, new secrets and another stick table do not. `decisions` has
-the decisions themselves. Must not know connections.
+A reload, new secrets or another stick table flush it; a change of Kubernetes sites does not.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,8 @@
-"""This node's own responses in the form in which the C code sends them again and again.
+"""Turns this node's own responses into templates that the C fast path can send repeatedly.
 
-Python renders a response once a second, with marks in place of the facts that differ from request
-to request, and the marks become the pieces of a template. So a redirect or a flood beyond a limit
-costs less than a forwarded request. Must not know connections.
+Python renders a response once a second, with random marks in place of per-request values such as
+the client's address. It then splits the text at the marks, and C fills in the real values. So a
+redirect, or a 429 during a flood, costs less than a forwarded request.
 """
 
 import re

@@ -1,7 +1,7 @@
-"""Finds the pool and the backend of a request for whose session no decision is remembered.
+"""Finds the pool and the backend of a request that has missed the decision cache.
 
-Owns when the cluster has to be asked, and the wait for its answer. Must not know how a split or a
-backend chooser decides.
+The request may have to wait for the cluster: to *claim* a pin for a new session key, or to
+*inquire* about a session id that this node does not know. A *version* is one pool of a split.
 """
 
 from collections.abc import Collection
@@ -36,7 +36,7 @@ class SearchingExchange(ConnectingExchange, Protocol):
 
 
 class BackendSearch:
-    """Phase 5 of one request, which ends with `find_connection` or with a refusal."""
+    """Phase 5 of a request (see `exchange`); it ends with `find_connection` or a refusal."""
 
     __slots__ = ("_client", "_context", "_exchange", "_request", "_state")
 
@@ -67,7 +67,7 @@ class BackendSearch:
         split: Split[Pool],
         choice: tuple[Pool, Proposal | None] | None,
     ) -> None:
-        """Agree with the cluster on the pool; `choice` is None if even that needs its answers."""
+        """Agree with the cluster on the pool; if `choice` is None, first look up the session."""
         context, table = self._context, self._context.table
         if choice is None:
             inquiry = await table.decide(partial(split.inquiry, self._request, context.table_now))

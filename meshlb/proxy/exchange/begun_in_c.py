@@ -42,22 +42,22 @@ class BegunExchange(NamedTuple):
     """The request's place in the queue of its backend; the wait may have just ended."""
     route: Route
     request_id: bytes
-    """The id that has been drawn for the request; empty if none has."""
+    """The id that has been generated for the request; empty if there is none yet."""
     user: bytes
     queue_s: float
     connect_s: float
-    """The waits that are over."""
+    """The time spent in the backend's queue and on connecting, without a wait in progress."""
     traceparent: bytes
     """The value for the backend; empty if the request is not traced."""
     claim: AwaitedClaim | None
     """The claim for which the request or its response waits; the wait may have just ended."""
     pin_s: float
-    """The waits for claims that are over."""
+    """The time spent on claims, without a wait in progress."""
     awaits_first_event: bool
     """Whether the response is an event stream that may still issue a session id."""
     is_overdue: bool
-    """Whether it has been counted as keeping its client waiting."""
+    """Whether the request has already been counted as keeping its client waiting."""
     is_stalled: bool
     """Whether `unsent` has been waiting for room."""
     compressor: ChangedBody | None
-    """The change that the rest of a response needs, if that has begun."""
+    """The compressor for the rest of a response that has begun."""

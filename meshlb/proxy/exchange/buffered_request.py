@@ -1,7 +1,6 @@
-"""Takes the whole body of a request from its client, and then sends it to a backend.
+"""Buffers a whole request body before a backend gets it, so slow uploads do not occupy backends.
 
-Owns the limit of one such body, and the head that states its length. The body stays until the
-exchange ends, so it can be sent again. Must not know how a backend is chosen.
+A chunked body is sent with `Content-Length`. It is kept until the exchange ends, for retries.
 """
 
 from copy import copy

@@ -27,7 +27,7 @@ EXTRA_BYTES_MAX: Final = 786_432
 """These reads end once they have taken this much, all of which may have had to be compressed."""
 
 LARGE_READ_BYTES: Final = 262_144
-"""The most that one of them takes. Few large pieces cost Python less than many small ones."""
+"""The size limit of one extra read. Few large pieces cost Python less than many small ones."""
 
 
 class BufferedResponse:

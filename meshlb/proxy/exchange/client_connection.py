@@ -17,10 +17,7 @@ class RenderAnswer(Protocol):
     """A function that renders one of this node's own responses."""
 
     def __call__(self, *, close: bool) -> bytes:
-        """Return the bytes.
-
-        `close`: tell the client that the connection ends after this response.
-        """
+        """Return the response; with `close`, it announces the end of the connection."""
 
 
 class ClientConnection(Protocol):

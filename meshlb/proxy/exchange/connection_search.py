@@ -1,7 +1,7 @@
 """Gets a request a connection to the backend that has been chosen for it.
 
-Owns which kind of connection a request needs, and whether it waits in a queue or in a task. Must
-not know how connections are opened or reused: the pool's `Connector` does that.
+Most requests get an idle or new connection from the pool's `Connector` at once. If the backend is
+full, the request waits in its queue. If connecting needs a handshake or a retry, a task does it.
 """
 
 import math
@@ -88,7 +88,7 @@ def _client_key(exchange: RunningExchange, request: RequestHead) -> ClientKey:
 
 
 class ConnectionSearch:
-    """Phase 6 of one request, which ends with `await_response` or `fail_unserved`."""
+    """Phase 6 of a request (see `exchange`); it ends with `await_response` or `fail_unserved`."""
 
     __slots__ = ("_context", "_exchange", "_state")
 

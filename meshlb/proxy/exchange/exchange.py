@@ -162,7 +162,7 @@ class Exchange(ResponseReceiver):
             self.await_pin(request)
 
     def adopt_upstream(self, upstream: Upstream, pool: Pool) -> None:
-        """Take the response that `upstream`, which a filter has asked, is about to begin."""
+        """Forward the response of `upstream`, such as a login service that a filter has called."""
         self.state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # The route's changes to responses are meant for its own backends.

@@ -1,7 +1,6 @@
 """Sends the body of a request with `Expect: 100-continue` to one backend connection.
 
-Owns whether the backend has asked for the body, and what it means for the connection if it never
-does. `UnaskedBody` decides for how long a body is held.
+If the client sends the body before the backend's `100 Continue`, `UnaskedBody` holds it back.
 """
 
 from typing import Protocol

@@ -1,4 +1,4 @@
-"""Defines what all collaborators of an `Exchange` may use of it. Each adds the rest it needs."""
+"""Defines the part of an `Exchange` that all its phases use; each phase extends this protocol."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

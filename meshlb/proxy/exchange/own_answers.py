@@ -1,7 +1,7 @@
 """Sends the responses that this node gives itself, in place of a backend.
 
-Owns how such a response is counted and sent, and whether the client's connection continues after
-it. Its route renders it. Must not know backend connections: the `Exchange` drops those first.
+Examples are a redirect, a 429 and a 503. The route renders the response; this module counts and
+sends it. The `Exchange` must have dropped its backend connection first.
 """
 
 from meshlb.core.protocols.http.request import RequestHead

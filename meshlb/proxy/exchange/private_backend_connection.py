@@ -1,7 +1,7 @@
-"""A backend connection that serves only one client, while it waits for that client's next request.
+"""A backend connection that is reserved for one client between its requests.
 
-Owns what such a connection means for the choice of a backend. Must not know why it is kept, or
-whether it can still be used: `upstream.connections.reuse` decides both.
+NTLM and Negotiate authenticate a connection, not a request, so the client's next request should go
+to the same backend. `upstream.connections.reuse` decides whether the connection is still usable.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
 """Takes a request through the phases before a backend is chosen: filters, file and body.
 
-Owns their order, also for a request that a reload has moved to another route. Must not know any
-filter by name, nor backends.
+The filters may refuse the request (a rate limit, a login); then a static file may answer it; then
+its body may be buffered. A request that a reload moves to another route passes these phases again.
 """
 
 from collections.abc import Callable, Iterator
@@ -56,7 +56,7 @@ class RequestAdmission:
     def admit(
         self, filters: Iterator[Filter], request: RequestHead, earlier: FilterChain | None = None
     ) -> None:
-        """Let the remaining `filters` admit `request`; `earlier` ones have, before a reload."""
+        """Run the remaining `filters`; `earlier` is the chain that admitted it before a reload."""
         for each in filters:
             if earlier is None:
                 objection = each.admit(self._state, request)

@@ -1,8 +1,7 @@
-"""Holds the state of a client's current request: its phase, and all facts about it.
+"""Holds the state of a client's current request: its phase, route, backend and timings.
 
-Owns the order of the phases, the request's route and decision, and its counters and log lines. Must
-not know how a request gets from one phase to the next: the `Exchange` does that, and reuses this
-object for each request.
+It also counts and logs the finished request. The `Exchange` moves the request from phase to phase,
+as the table `NEXT` allows, and reuses this object for each request.
 """
 
 import enum
@@ -216,7 +215,7 @@ class RequestState:
     def take_over(
         self, request: RequestHead, route: Route, *, request_id: bytes, user: bytes
     ) -> None:
-        """Continue with a request for which the C code has found these; an id may be missing."""
+        """Take over a request that the fast path has routed; `request_id` may be empty."""
         self.request, self.route = request, route
         self.client_of(request)  # A reload may be about to change which proxies are trusted.
         if request_id or user:
@@ -337,7 +336,7 @@ class RequestState:
         self.add_sample(status, lines, time.monotonic())
 
     def add_sample(self, status: int, lines: bytes, at: float) -> None:
-        """Make the sample that was charged `at`."""
+        """Queue a sample of this exchange, for which `samples.charge` was called at time `at`."""
         request, decision, pool = self.request, self.decision, self.route.pool
         if request is None or decision is None or pool is None or decision.backend is None:
             return
@@ -422,10 +421,7 @@ class RequestState:
         return response, added
 
     def variables(self) -> RequestVariables:
-        """Return the request's values for variables in header fields.
-
-        They are computed only once.
-        """
+        """Return the request's values for variables in header fields, computed only once."""
         if self.known_variables is NO_VARIABLES and self.request is not None:
             self.known_variables = self._variables(self.request, b"", b"")
         return self.known_variables

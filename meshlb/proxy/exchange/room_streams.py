@@ -1,4 +1,7 @@
-"""Finds the streams among the exchanges of rooms, and ends them when the room's pin has moved.
+"""Ends the long-lived HTTP streams of a room when its pin moves, so that its clients reconnect.
+
+A *room* is a session key that several clients share, such as a chat's id. If its pin moves from
+web1 to web2, a client that still streams from web1 would be separated from the others.
 
 A stream is a response with Server-Sent Events to a GET, or a call of gRPC that goes on for a while.
 Any other request may finish. That includes a call whose request is complete and has no response
@@ -15,7 +18,7 @@ from meshlb.tunnel.room_register import RoomPlace
 from meshlb.upstream.connections.http1 import Upstream
 
 IN_C_S_MAX: Final = 0.4
-"""How long the C code carries an exchange of a pool with rooms; it cannot enter a stream."""
+"""When Python takes over an exchange of a pool with rooms, since C cannot register streams."""
 
 UNARY_S_MIN: Final = 0.25
 UNARY_S_MAX: Final = 30.0
@@ -40,7 +43,7 @@ def join_if_stream(exchange: RoomExchange) -> None:
 
 
 def join_earlier_streams(client: Abortable) -> None:
-    """Do the same for the exchanges of a client that have begun under other rules."""
+    """Register the streams of a client that began before their sticky rule became `shared`."""
     for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.
         _join(exchange)
 

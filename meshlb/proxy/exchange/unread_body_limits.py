@@ -10,7 +10,7 @@ LINGER_S: Final = 30.0
 """How long the rest of a request is read, as in nginx. That is enough for 100 MiB at 30 Mbit/s."""
 
 LINGER_BYTES_MAX: Final = 4 << 30
-"""How much is read; a line of 1 Gbit/s delivers no more in that time."""
+"""How much is read; a 1 Gbit/s link delivers no more in that time."""
 
 SILENCE_S: Final = 5.0
 """How long a client may pause in that time, for example because packets were lost."""
@@ -31,10 +31,7 @@ class UnreadBodyLimits:
         self._taken_bytes = 0
 
     def receive(self, size_bytes: int, now: float) -> bool:
-        """Count bytes that have arrived and are discarded.
-
-        Return False once a limit is exceeded.
-        """
+        """Count bytes that have arrived and are discarded; return False beyond a limit."""
         self._is_missing = True
         self._taken_bytes += size_bytes
         return self._taken_bytes <= LINGER_BYTES_MAX and now < self._since + LINGER_S

@@ -1,4 +1,7 @@
-"""The calls in which the C code asks Python for a decision or a head, and then goes on itself.
+"""The callbacks by which the C fast path asks Python for a decision or a head, and then continues.
+
+For example, `who_asks` finds the real client behind a trusted proxy. A decision is a pair of its
+expiry in the cache and its value, such as `(ALWAYS, True)`.
 
 Each answer comes from the code that plain Python uses for the same purpose. None of these calls
 has an effect that would be repeated if Python carries the exchange after all. The C code passes
@@ -41,7 +44,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.waits import Waits
 
 UPGRADE_LOGGED_S: Final = 1.0
-"""For how long one dropped upgrade stands for all others; the log limits such lines anyway."""
+"""How long the fast path reports no further dropped upgrade; the log limits such lines anyway."""
 
 
 @dataclass(slots=True)
@@ -147,7 +150,7 @@ LOG_UPGRADE: Final = Question(key_template(b"@upgrade", []), log_upgrade)
 
 
 def takes(asked: AskedRequest) -> Decided:
-    """Decide whether a route takes a request for its place."""
+    """Decide whether a route whose host and path match also accepts the request otherwise."""
     route, request, client = asked.route, asked.request, asked.client
     path = compared_path(request.target.partition(b"?")[0])
     return ALWAYS, not hindrance(route, request, path, client.address, secure=client.secure)
@@ -194,7 +197,7 @@ def response_head(
     """Return the status, the head without its last line, and the body that the client gets.
 
     Args:
-        came, body: the head of the response, and as much of its body as has arrived.
+        received_head, body: the head of the response, and as much of its body as has arrived.
         is_whole: that is all of a body with a stated length, so it may be changed.
     """
     state, request = RequestState(context, peer, secure=secure), context.heads.parser.parse(head)

@@ -1,7 +1,8 @@
-"""The calls in which the C code asks Python about sessions; `questions` has all others.
+"""The callbacks by which the C fast path asks Python about sessions; `questions` has all others.
 
-The answers come from the code that plain Python uses. A claim is only made for an exchange that
-can wait for it in C, so none is repeated if Python carries the exchange after all.
+For example, C calls `which_session` for a cookie that is not in the decision cache. The answers
+come from the code that plain Python uses. A pin is claimed only for an exchange that can wait for
+it in C, so no claim is repeated if Python takes the exchange over.
 """
 
 from functools import partial

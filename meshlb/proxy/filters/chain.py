@@ -1,7 +1,4 @@
-"""Holds the filters of one route, sorted by the phases in which they act.
-
-So a request pays only for the filters that its route has. Must not know any filter by name.
-"""
+"""Groups the filters of one route by phase, so that a request visits only those that act in it."""
 
 from functools import cache
 from typing import Final, TypeVar
@@ -125,7 +122,7 @@ class FilterChain:
 
 @cache
 def _layout(*kinds: type[Filter]) -> dict[tuple[int, ...], list[str]]:
-    """Return the phases by the positions of the filters that act in them."""
+    """Return which filter positions act in which phases, such as `{(0, 2): ["admit"]}`."""
     layout: dict[tuple[int, ...], list[str]] = {}
     for phase in _PHASES:
         idle = getattr(Filter, phase)

@@ -1,7 +1,7 @@
 """Refuses clients without a certificate: the option `require_certificate`.
 
-The `RouteTable` asks this filter while it searches, and not the exchange afterwards, because the
-refusal has to hold for each reading of an ambiguous path, and for tunnels after a reload.
+Unlike other filters, this one is applied by the `RouteTable` during route matching. The refusal has
+to hold for every interpretation of an ambiguous path, and for open tunnels after a reload.
 """
 
 from typing import Final, Self

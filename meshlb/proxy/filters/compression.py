@@ -1,7 +1,6 @@
 """Decides which responses are compressed for a client, and compresses them.
 
-Owns the rules of HTTP for that (RFC 9110 8.4, 8.8.1 and 12.5): the codings that a client accepts,
-`Vary`, and weak ETags. `zstd` needs the package `zstandard`. Must not know exchanges.
+Follows RFC 9110 8.4, 8.8.1 and 12.5 (codings, `Vary`, weak ETags). `zstd` needs `zstandard`.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""Removes the server's name from an application's cookie, for a pool's `old_proxy`."""
+"""Strips the server name from a cookie (`web1~abc` becomes `abc`), for a pool's `old_proxy`."""
 
 from typing import Self
 
@@ -14,7 +14,7 @@ from meshlb.records import dataclass
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CookiePrefix(Filter):
-    """Gives backends the cookies with these `names` as they have set them."""
+    """Restores the cookies with these `names` to the values that the backends have set."""
 
     names: tuple[bytes, ...]
 

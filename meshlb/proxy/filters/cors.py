@@ -1,6 +1,6 @@
 """Cross-origin resource sharing: the fields with which a route lets other sites read responses.
 
-Owns which origins are allowed. Must not know routes. Spec: the Fetch standard, "CORS protocol".
+The node answers preflights itself. Spec: the Fetch standard, "CORS protocol".
 """
 
 import re

@@ -1,8 +1,7 @@
-"""Defines what a filter is: how it is made, the phases in which it may act, and its steps.
+"""Defines a filter: a route's middleware, such as a rate limit, a login or compression.
 
-A filter overrides only the phases that it needs, and a request visits only those. It serves all
-requests of its route, and often several routes, so it keeps nothing about a request in itself. Must
-not know routes, listeners or exchanges.
+A filter overrides only the phases that it needs, and a request visits only those. One instance
+serves all requests of its route, and often several routes, so it keeps no per-request state.
 """
 
 from abc import ABC, abstractmethod
@@ -67,7 +66,7 @@ class WaitingClient(NamedTuple):
 
     Attributes:
         fd, ends: describe its connection; see `ClientConnection`.
-        receiver: takes a response for it.
+        receiver: receives a response on the client's behalf, such as a login service's.
         hand_over: makes `receiver` take the response that a connection of a pool is about to begin.
     """
 
@@ -89,7 +88,7 @@ class Responder(Enum):
     """What responds to a request in place of the route's action."""
 
     FILES = auto()
-    """The folder in front of the route's pool."""
+    """The route's static files, which are tried before its pool."""
     LOGIN_SERVICE = auto()
     ROUTE_TABLE = auto()
     """The search for a route, which refuses the client before any filter admits it."""

@@ -1,7 +1,6 @@
 """Requires a login before a request goes on: the options `users_file` and `auth`.
 
-Owns when a login is asked, and what its decision does to the request. `proxy.logins` checks
-passwords, and talks to login services.
+`proxy.logins` checks the password or calls the login service; this filter applies the result.
 """
 
 from dataclasses import replace

@@ -1,7 +1,7 @@
 """Serves an application below a prefix: `strip_prefix`, `map_locations` and `map_cookies`.
 
-Owns the removal of the prefix from requests, and which URLs and cookies of responses get it back.
-`proxy.rewriting` knows the syntax of these.
+With `strip_prefix = "/app"`, a request for `/app/cart` reaches the backend as `/cart`, and the
+backend's `Location: /login` becomes `/app/login`. `proxy.rewriting` edits the URLs and cookies.
 """
 
 import re
@@ -27,7 +27,7 @@ from meshlb.proxy.route_parts.route_source import RouteSource
 from meshlb.records import dataclass
 
 _USUAL: Final = frozenset((b"GET", b"HEAD", b"POST"))
-"""Methods whose requests refer to a place at their backend only by the path."""
+"""Methods whose requests have no URLs in other fields, unlike WebDAV's with `Destination`."""
 
 _WITH_URLS: Final = (b"location", b"content-location", b"link", b"refresh")
 """The fields of a response that `SiteMap.map_lines` changes."""
@@ -48,7 +48,7 @@ class Prefix(Filter):
         maps_cookies: the backend's cookies are limited to `strip`; see `rewriting.cookie_paths`.
         backend_host: the `Host` that backends get from the route; empty: the client's.
         clears_site: no other backend of the listener sets cookies for the whole site.
-        completes: the route is for the bare prefix; see `_completed`.
+        completes: the route matches the bare prefix (`/app`, not `/app/`); see `_completed`.
     """
 
     strip: bytes

@@ -1,7 +1,8 @@
 """Limits the request rate of each client of a route: the option `limit`.
 
-Owns what identifies a client, which routes share a count, and the refusal. `core.load.rate_limits`
-counts the requests.
+A client is identified by its address, a header or its session, and gets 429 beyond the limit.
+Below, a limit's *place* is an id for the requests that it covers, and its *terms* are its rate and
+burst. `core.load.rate_limits` counts the requests.
 """
 
 import math

@@ -1,7 +1,6 @@
 """Changes the headers of requests: `headers.set_request` and the options next to it.
 
-Owns which rules apply to a route, including those that keep clients from sending the fields of a
-login or a certificate. `rewriting.headers` carries them out.
+It also removes login and certificate fields that a client has forged. See `rewriting.headers`.
 """
 
 from typing import Final, Self

@@ -1,7 +1,6 @@
 """Changes the headers of responses: `headers.set_response` and the options next to it.
 
-Owns which rules apply to the responses of backends, of folders, and of this node itself.
-`rewriting.headers` carries them out.
+The rules apply to backends, static files and this node's own responses. See `rewriting.headers`.
 """
 
 from collections.abc import Callable, Sequence

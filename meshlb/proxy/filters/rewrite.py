@@ -18,7 +18,7 @@ _split_target = re.compile(f"({IN_TARGETS.pattern})").split
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rewrite(Filter):
-    """Replaces the target by `rewrite`, whose placeholders refer to the stars of `place`."""
+    """Replaces the target by `rewrite`; `{1}`, `{2}`, … are captures of the pattern `place`."""
 
     rewrite: bytes
     place: RoutePlace

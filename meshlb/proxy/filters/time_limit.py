@@ -1,7 +1,6 @@
 """Limits how long a request may last: the options `timeout` and `try_timeout`.
 
-Owns only the numbers. `exchange.timeouts` ends the request, and a `Plan` tells the C code when to
-leave it to Python.
+This filter only holds the limits. `exchange.timeouts` enforces them, also for the fast path.
 """
 
 import math

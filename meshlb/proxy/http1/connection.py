@@ -141,7 +141,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         self._phase_since = self.progress_at
         self._has_exchange = False
         self._is_new = True
-        """Whether nothing has come before the head that is awaited; the fast path clears it too."""
+        """Whether the first request is still awaited; the fast path clears this too."""
         self.check_at(self.progress_at + context.recheck_s)
         self.open()
 
@@ -692,7 +692,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         )
         del self.exchange
 
-    # Changes of the guards
+    # Changes of the access rules
 
     @property
     def _admission(self) -> Admission:

@@ -1,6 +1,7 @@
-"""Describes the tunnel of a WebSocket whose request and 101 the C code has forwarded.
+"""Lets the C fast path turn a WebSocket handshake that it has forwarded into a tunnel.
 
-Must not know whether its client has an `Http1Connection`.
+A tunnel needs an *admission* (what the client presented, for rechecking access rules) and, for the
+access log, a *tally*. C keeps only the raw material, the *origin*; this module builds both from it.
 """
 
 from collections.abc import Hashable
@@ -91,7 +92,7 @@ class WebSocketPlan(TunnelPlan):
     def describe_now(
         self, opened: OpenedWebSocket, channel: SocketChannel | None, client: bytes, secure: bool
     ) -> tuple[Hashable, TunnelTally | None]:
-        """Return the origin and the tally, which later settings could not tell."""
+        """Return the origin and the tally now, because a reload may change what they depend on."""
         admission, line = opened.describe(self._context, channel, client, secure)
         write = self._context.recorder.connections.write
         return self.shared(admission), None if line is None else TunnelTally(line, write)

@@ -53,7 +53,7 @@ The connection's window has room for all of them, so that no stream blocks anoth
 """
 
 WINDOW_BYTES_MAX: Final = 1 << 20
-"""The limit once the body flows: on a line with high latency, the window limits the speed."""
+"""The limit once the body flows: on a link with high latency, the window limits the speed."""
 
 SPARE_WINDOW_BYTES: Final = 4 << 20
 """The most bytes by which the windows of all bodies of a client may grow together."""
@@ -450,7 +450,7 @@ class Http2Connection(ReactorStream):
             cache(self._heads, id(fields), (fields, has_body, parser, request), HEADS_MAX)
         return request
 
-    # Changes of the guards
+    # Changes of the access rules
 
     @property
     def exchanges(self) -> list[Exchange]:

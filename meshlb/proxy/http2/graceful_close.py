@@ -1,7 +1,5 @@
 """Ends a client's HTTP/2 connection in an orderly way, for example when the node leaves.
 
-Owns when the client is told. Must not know why the connection is to end.
-
 Requests that arrive before the GOAWAY are answered. The GOAWAY is the last frame wherever possible:
 RFC 9113 allows more frames after it, but `h2`, on which Python's HTTP/2 clients are built, treats
 them as errors and fails the current request. So a connection ends once no request is in progress:
@@ -21,10 +19,7 @@ from typing import Final, Protocol
 from meshlb.core.protocols.http2.session import Http2Session
 
 QUIET_S: Final = 0.5
-"""How long a client must be quiet.
-
-A request that was already sent arrives by then, even over a slow line.
-"""
+"""How long a client must be quiet; a request in flight arrives by then, even on a slow link."""
 
 LEAVE_S: Final = 5.0
 """How long the node waits for a client to fall quiet, and then for its answer to the PING.
@@ -71,7 +66,7 @@ class GracefulClose:
             self.go_on(connection, now)
 
     def on_request(self, connection: Departing) -> None:
-        """Ask a client to go that sends a request although it has to leave at once.
+        """Announce a GOAWAY if a client sends another request although the close is urgent.
 
         It may never be without a request, because a WebSocket or a download stays here.
         """

@@ -518,7 +518,7 @@ class Http2Stream(RequestStream, ClientConnection):
             line=state.tunnel_line(upstream.backend, is_websocket=is_websocket),
         )
 
-    # Changes of the guards
+    # Changes of the access rules
 
     def review(self, guards: Guards) -> None:
         """Limit the time of a request in progress that `guards` would refuse."""

@@ -1,7 +1,6 @@
 """Accepts the clients of one listener, as long as the process has room for them.
 
-Owns the listening socket, which can be replaced while clients connect; `NewClientGate` says whether
-there is room. Must not know what happens with a client afterwards.
+The listening socket can be replaced while clients connect. `NewClientGate` says if there is room.
 
 It accepts in the reactor, a limited number of clients at a time. At the limit, or without free
 descriptors, it stops accepting for a moment and leaves new clients in the kernel's queue: waiting
@@ -192,10 +191,7 @@ class Acceptor:
             self.sock = None
 
     def pause_accepting(self) -> None:
-        """Accept no client until `listen` is called again.
-
-        New clients wait in the kernel's queue.
-        """
+        """Leave new clients in the kernel's queue until `listen` is called again."""
         if self.sock is not None:
             self._accepting = False
             self._reactor.unregister(self.sock.fileno())

@@ -124,7 +124,7 @@ class ForwardRoutes(RouteTable):
         return self.hops.allow(destination, allowed, target)
 
     def _user_of(self, request: RequestHead, login: Proof) -> str | PasswordCheck:
-        """Return as which of today's users a client that was admitted earlier has logged in."""
+        """Return the user name of an already admitted client, checked against the current users."""
         if self.users is None:
             return ANONYMOUS
         credentials = request.field(b"proxy-authorization")

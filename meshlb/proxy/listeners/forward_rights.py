@@ -1,7 +1,6 @@
-"""Applies `access` and `allow` of a forward proxy to requests.
+"""Decides which destinations a forward proxy's clients may reach: options `access` and `allow`.
 
-Owns how settings and request heads become the terms of `core.access.forward_access`. Must not know
-connections or passwords.
+It converts settings and requests for `core.access.forward_access`, which evaluates the rules.
 """
 
 from collections.abc import Sequence
@@ -45,7 +44,7 @@ class ForwardRights:
         self._rules = [_rule_of(each, login) for each in settings.access]
         self._rules.append(AccessRule(AllowList(settings.allow), login))
         self._tunnels: Memo[Clearance] = Memo()
-        """The CONNECTs that were allowed, by all that the rules read of them."""
+        """A cache of allowed CONNECTs, keyed by destination, user and, if it matters, client."""
         self._reads_client = bool(settings.access)
         self.needs_login = has_users and not any(each.anonymous for each in settings.access)
 

@@ -1,9 +1,9 @@
-"""The plan by which the C code begins connections with HTTP or TLS, and its calls to Python.
+"""Lets the C fast path open HTTP and TLS connections without making Python objects for them.
 
-C has a struct for such a client, from `accept` through the handshake and HTTP to its end
-(decision 76). This module answers the questions of a handshake, and makes the `TlsHandshake` or
-the connection that continues when a client does something unusual, or is looked for. Must not
-know the listening socket.
+C keeps such a client in a struct, from `accept` through the handshake and HTTP to its end (decision
+76). `HttpOpening` gives C the listener's settings and the callbacks for a handshake. It also builds
+the `TlsHandshake` or connection object that takes over when a client does something unusual, or
+when Python needs the object, as in a drain.
 """
 
 import socket
@@ -65,7 +65,7 @@ class FirstSteps(Protocol):
 
 
 def opens_alike(before: ListenerSettings, after: ListenerSettings) -> bool:
-    """Return whether the clients that C owns can still get their objects after this reload."""
+    """Return whether clients may stay in C across a reload: the protocol and use of TLS match."""
     return before.protocol == after.protocol and bool(before.tls) == bool(after.tls)
 
 
@@ -190,7 +190,7 @@ class HttpOpening:
         waiting: Newcomer | None,
         has_waited: bool,
     ) -> TlsHandshake:
-        """Return the handshake that continues."""
+        """Return a `TlsHandshake` that takes over a client from C."""
         assert self._tls is not None
         sock, tls = socket_of(channel or fd), self._tls
         # Beyond `brief_s`, it is this node that is late.
@@ -211,7 +211,7 @@ class HttpOpening:
         check_at: float,
         has_asked: bool,
     ) -> Http1Connection:
-        """Return the connection that continues."""
+        """Return an `Http1Connection` that takes over a client from C."""
         sock = socket_of(channel or fd)
         made = self._enter(
             sock, lambda: Http1Connection(self.context, sock, address.decode(), ends)
@@ -229,7 +229,7 @@ class HttpOpening:
         progress_at: float,
         check_at: float,
     ) -> Http2Connection:
-        """Return the connection that continues with `session`."""
+        """Return an `Http2Connection` that takes over a client and its `session` from C."""
         made = self._enter(
             channel,
             lambda: Http2Connection(self.context, channel, address.decode(), ends, session=session),

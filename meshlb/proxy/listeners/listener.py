@@ -1,8 +1,8 @@
 """Runs one listener: applies its settings, and decides how long its clients stay.
 
-Its `Acceptor` has the listening socket, `ProtocolChoice` takes up new connections, and the
-`ListenerContext` holds what clients share. Each client decides what it does with its connection,
-until the guards change, the listener drains, or the node is upgraded.
+Its `Acceptor` has the listening socket, `ProtocolChoice` sets up new connections, and the
+`ListenerContext` holds what clients share. After that, the listener only acts on its clients when
+its access rules (`Guards`) change, when it drains, and when the node is upgraded.
 """
 
 import socket
@@ -82,10 +82,10 @@ class StreamListener:
 
     @property
     def guards(self) -> Guards:
-        """The guards in force."""
+        """The access rules in force."""
         return self.context.gate.guards
 
-    # Changes of the guards
+    # Changes of the access rules
 
     def review(
         self, clients: Sequence[Client | OwnedClient], tunnels: Sequence[Tunnel | OwnedClient]

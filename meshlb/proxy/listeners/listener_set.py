@@ -1,7 +1,7 @@
-"""Knows which listeners of a process are running, and replaces them in a reload.
+"""Tracks the running listeners of a process, and replaces them in a reload.
 
-Owns the listeners of the current settings, removed ones that still have clients, and replaced
-sockets at which clients may still arrive. Must not know how a listener is made, or its pools.
+A removed listener is kept until its clients have left. A replaced socket stays open briefly, for
+clients that were in the middle of their TCP handshake (`Latecomers`).
 """
 
 import socket

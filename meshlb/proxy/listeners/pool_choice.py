@@ -1,6 +1,6 @@
-"""Finds the pool of a TCP connection or a UDP flow, whose listener may split its clients.
+"""Chooses the pool of a TCP connection or UDP flow, if its listener has a `split`.
 
-Must not know how a split decides, nor what the client sends.
+`pool_at_once` decides locally if it can; otherwise `agreed_pool` waits for the cluster to agree.
 """
 
 from collections.abc import Collection

@@ -1,8 +1,7 @@
 """Leads a new connection through its first steps, to the object that serves it.
 
-Owns their order: a PROXY header, the listener's `NewClientGate`, TLS or a server name, and then
-HTTP/1, HTTP/2 or a tunnel. `handshakes` performs the single steps, each of which may outlast a
-reload. Must not know the listening socket.
+The order is: a PROXY header, the listener's `NewClientGate`, TLS or a server name, and then HTTP/1,
+HTTP/2 or a tunnel. `handshakes` performs the steps; a reload may happen during any of them.
 """
 
 import socket

@@ -6,8 +6,6 @@ the new one are then both open for a while, and no client is refused:
     prepare   the new one is bound; clients still reach the old one
     commit    new clients reach the new one
     then      clients in a TCP handshake with the old one can complete it (`Latecomers`)
-
-Must not know how listeners serve.
 """
 
 import socket

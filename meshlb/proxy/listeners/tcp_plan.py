@@ -1,8 +1,9 @@
-"""The plans by which the C code connects the TCP clients of one listener to their backends.
+"""Tells the C fast path how to connect the TCP clients of one listener to their backends.
 
-The C code (`native/owned/tcp.h`) follows a remembered decision, or asks `TcpPlan.choose`. A client
-that needs more, such as a claim or a handshake, begins as a `TcpClient`, and joins the C code once
-it has a backend. Each failed attempt is made again by a `TcpClient`, which alone knows retries.
+A *plan* holds what C needs for one backend, such as its address and time-outs. C
+(`native/owned/tcp.h`) finds the plan by a cached decision, or calls `TcpPlan.choose`. A client that
+must first wait, for a pin or a handshake, begins as a `TcpClient` in Python and moves to C once it
+has a backend. If C fails to connect, a `TcpClient` takes over, because only Python retries.
 """
 
 from collections.abc import Callable, Hashable
@@ -34,7 +35,10 @@ PLANS_MAX: Final = 1_024
 """For how many backends a listener keeps plans; a plan that was dropped is made again."""
 
 ATTEMPT_S_MIN: Final = 0.5
-"""A distant backend could miss two shorter attempts, so Python makes one with the whole time."""
+"""The shortest time-out for C's attempt to connect, which gets half of `connect_timeout`.
+
+A distant backend could miss two shorter attempts, so Python then makes one with the whole time.
+"""
 
 SHORT_OF_PORTS_S: Final = 1.0
 """How long Python connects to a backend once the kernel has found no port; see `local_ports`."""
@@ -88,7 +92,7 @@ class TcpTunnelPlan(TunnelPlan):
         self.take_back = self._take_back
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Make both from the tunnel's origin."""
+        """Build the tunnel's admission and its tally for the access log from its origin."""
         origin = history.origin
         admission, early_bytes = (
             (Admission(origin, self._is_announced, False, None), 0)

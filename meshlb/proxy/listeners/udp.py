@@ -326,7 +326,7 @@ class UdpListener:
         self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
 
     def leave_drained(self, backend: Backend, upto: int) -> None:
-        """End the flows that an order of `BackendClosing.close` covers."""
+        """End the flows to a draining `backend` that `BackendClosing.close` has selected."""
         self.reactor.in_turns(self.flows, lambda flow: flow.leave_drained(backend, upto))
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None:

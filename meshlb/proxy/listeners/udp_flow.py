@@ -138,7 +138,7 @@ def log_flow(
 
 
 def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
-    """Return whether an operator has ordered the sessions out of `pool`."""
+    """Return whether an operator's override of the split moves sessions out of `pool`."""
     split = pools.target
     return isinstance(split, Split) and pool in split.pools and split.loses_sessions(pool)
 
@@ -742,7 +742,7 @@ class UdpFlow:
             self.close()
 
     def leave_drained(self, backend: Backend, upto: int) -> None:
-        """End the flow if an order of `BackendClosing.close` covers it."""
+        """End the flow if it goes to `backend` and `BackendClosing.close` has selected it."""
         is_there = self._backend is not None and self._backend.whole is backend
         if is_there and not self._is_held and position(self._decision.key, self.key) < upto:
             self.close()

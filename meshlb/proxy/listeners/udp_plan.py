@@ -1,8 +1,8 @@
-"""The plans by which the C code serves the flows of one UDP listener, and what it has counted.
+"""Tells the C fast path how to serve the flows of one UDP listener, and collects its counts.
 
-The C code (`native/owned/udp.h`) reads the listening socket. It begins a flow by a remembered or a
-prepared decision, or asks `UdpPlan.begin`. A flow is a `UdpFlow` only while it needs more, such as
-a claim or another backend. Both kinds are in one table, in the order of their latest datagrams.
+C (`native/owned/udp.h`) reads the listening socket. For a new flow it uses a cached decision or a
+backend chosen in advance, or calls `UdpPlan.begin`. A flow is a Python `UdpFlow` only while it
+needs more, such as a pin or another backend. Both kinds share one table, in LRU order.
 """
 
 import os

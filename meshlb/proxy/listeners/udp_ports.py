@@ -1,10 +1,10 @@
 """The local ports of UDP flows, which all listeners of a process share.
 
-Each flow takes a port of the machine and a descriptor of the process, so they have one limit.
+Each flow takes a local port and a descriptor, so the flows of all listeners share one limit.
 
-A backend knows a flow only by its port, and the kernel gives a closed port away at once. A late
-reply would then reach another client. So the port of a flow that has ended rests for a while: a new
-flow that draws it draws again. It stays closed, and other programs can use it.
+A backend knows a flow only by its port, and the kernel reuses a closed port at once, so a late
+reply could reach another client. A closed port therefore *rests* for a while, as in TCP's
+TIME_WAIT: a new flow that gets it opens another socket. Other programs can still use the port.
 """
 
 import socket
@@ -24,7 +24,7 @@ USUAL_PORTS: Final = 28_232
 """The size of that range by default; it applies to IPv6 too."""
 
 PORTS_SHARE: Final = 0.75
-"""Flows may have this share of the ports, and this share of the others may rest."""
+"""The share of the port range for flows, and the share of the unused ports that may rest."""
 
 REST_S: Final = 120.0
 """How long a port rests, which is as long as a NAT has to wait for replies (RFC 4787, REQ-5)."""

@@ -76,10 +76,7 @@ They neither name the client nor prove its identity.
 """
 
 SAID_MAX: Final = 256
-"""The most names of fields that the service has set.
-
-Beyond that, they are forgotten when its next response arrives.
-"""
+"""How many field names from the service are remembered; beyond that, the set starts over."""
 
 BEGINNING_BYTES: Final = 64
 """How much of a response's body is examined: enough to recognise a page."""

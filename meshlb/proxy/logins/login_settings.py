@@ -1,6 +1,6 @@
-"""Creates the login of a route from the configuration, and its changes to the admitted requests.
+"""Builds a route's login from its settings, and the header edits that go with it.
 
-Owns which fields of a client are hidden from backends behind a login. Must not know routes.
+If a login service sets `X-User`, for example, a client's own `X-User` must not reach the backend.
 """
 
 from collections.abc import Iterable, Mapping

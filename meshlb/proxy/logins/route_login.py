@@ -1,8 +1,7 @@
 """Defines the login that a route may require, and what it decides on a request.
 
-Owns the interface `RouteLogin`, and the login by name and password (RFC 7617). The one that asks a
-service of the operator is in `login_service`. Must not know routes or exchanges: an exchange asks,
-and carries out the `LoginDecision`.
+`RouteLogin` is the interface; `PasswordLogin` implements Basic authentication (RFC 7617), and
+`login_service` forward authentication. The filter `Login` applies their `LoginDecision`.
 """
 
 from collections.abc import Callable
@@ -20,7 +19,7 @@ from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 from meshlb.upstream.pool import Pool
 
 Proof = tuple[str | bytes | None, ...]
-"""The proof of a login, which can be sent to another process."""
+"""Evidence of a login for later rechecks, also in another process: `("alice", password_hash)`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,10 +104,7 @@ class RouteLogin(Protocol):
         """Return the decision if the client is known, or None if `decide` has to find out."""
 
     async def decide(self, question: LoginRequest) -> LoginDecision | None:
-        """Decide on a request, however long that takes.
-
-        Return None if the client has its response.
-        """
+        """Decide on a request, however long that takes; None: the client has been answered."""
 
     def proof_of(self, user: str) -> Proof:
         """Return the proof that a client was admitted as `user`, for `accept`."""
@@ -126,10 +122,7 @@ class PasswordLogin:
     judges_paths = False
 
     def __init__(self, users: Users, *, file: Path, realm: str) -> None:
-        """Take the users.
-
-        `realm`: browsers send the same password to all pages with the same realm.
-        """
+        """Admit `users`. Browsers send the same password to all pages with the same `realm`."""
         self.key = file
         self._users = users
         self._challenge = f'WWW-Authenticate: Basic realm="{realm}", charset="UTF-8"\r\n'.encode()

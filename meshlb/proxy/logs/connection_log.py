@@ -1,8 +1,5 @@
 """Writes the access-log line at the end of a connection, flow or tunnel.
 
-Owns both formats of that line, and which connections get one. Must not know how a protocol finds
-its facts.
-
 A tunnel that began with a request has had a line already, and tools must not count it twice. So its
 JSON has the keys of requests only inside `request`, and in the combined format it is a comment.
 """

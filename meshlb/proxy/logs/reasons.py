@@ -1,6 +1,6 @@
-"""Finds the `Reason` for a status, and the log's `Cause` for a `Reason`.
+"""Classifies how a request ended: a `Reason` for the metrics, and a coarser `Cause` for the log.
 
-Must not count or log anything, nor read the text of an error.
+For example, `Reason.BODY_STALLED` is logged as `Cause.BACKEND_TIMEOUT`. Error texts are never read.
 """
 
 import re
@@ -42,13 +42,13 @@ _CAUSES: Final = {
     Reason.OVERLOADED: Cause.OVERLOADED,
     Reason.BUFFER_FULL: Cause.ABORTED,
 }
-"""The other reasons of errors are failures of a backend, before or after it had the request."""
+"""The cause for each reason. Unlisted reasons are backend failures; see `cause_of`."""
 
 GRPC_ERRORS: Final = {
     **dict.fromkeys((b"2", b"13", b"14", b"15"), Reason.GRPC_FAILED),
     **dict.fromkeys((b"4", b"7", b"8", b"12", b"16"), Reason.GRPC_REFUSED),
 }
-"""The values of `grpc-status` that are not an application's ordinary answers, as NOT_FOUND is."""
+"""The `grpc-status` values that count as errors. Others, like NOT_FOUND, are normal answers."""
 
 _find_grpc_status = re.compile(rb"(?im)^grpc-status: *(\d+)").search
 

@@ -1,7 +1,7 @@
-"""Keeps a few of a listener's latest clients in its counters, with what they have asked for.
+"""Samples a few of a listener's latest requests, for the detection of outages.
 
-Counts alone cannot tell a page that is lost from one that never existed. A sample has checksums in
-place of the path and the address. Must not know what is concluded; see `served_before`.
+A count of 404s cannot tell a page that has disappeared from one that never existed. With samples,
+`served_before` can. A sample holds checksums in place of the path and the client's address.
 """
 
 import random
@@ -24,7 +24,7 @@ KEPT_S: Final = 10.0
 """How many samples stay in the counters, and for how long; they are read every two seconds."""
 
 UPLOAD_BYTES_MIN: Final = 16_384
-"""From this size on, the time to the response may be that of the client's line."""
+"""From this body size on, the response time is ignored: it may reflect the client's slow link."""
 
 Candidate = tuple[str, Reason | None, int, float, int, bytes, bytes]
 """The route; the outcome, unless the status says it; the status; the seconds to the response; the

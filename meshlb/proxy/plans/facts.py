@@ -1,8 +1,8 @@
-"""The facts about an exchange that a plan can read, and the texts that are made from them.
+"""Defines *facts*, the request and response properties that the fast path reads, and templates.
 
-Keys of remembered decisions, header fields with placeholders, rewritten targets and lines of the
-access log are all `Template`s. So a new fact is added here and in `read_fact` of
-`native/plan/facts.c`, and is then there for each of them. Must not know routes or options.
+A `Template` joins literal text and facts: `template(b"https://", Piece(Fact.HOST))` may yield
+`https://shop.example`. Cache keys, header values, rewritten targets and access-log lines are all
+templates. Add a new fact here and in `read_fact` of `native/plan/facts.c`.
 """
 
 import re
@@ -30,7 +30,7 @@ class Fact(IntEnum):
     """Present if the client uses TLS."""
     USER = auto()
     CERTIFICATE = auto()
-    """The text with a number in its `ClientIdentity`; absent if it has no certificate."""
+    """The `ClientIdentity` field with the given index; absent without a client certificate."""
     SERVER_NAME = auto()
     """See `TlsClient.server_name`."""
 
@@ -45,15 +45,15 @@ class Fact(IntEnum):
     PROTOCOL = auto()
     """One of three texts, for HTTP/1.0, HTTP/1.1 and HTTP/2."""
     FIELD = auto()
-    """The value of the field with a lower-case name."""
+    """The value of the header field with the given lower-case name."""
     FIELDS_FROM = auto()
-    """The names and values of all fields whose names begin with a lower-case text."""
+    """The names and values of all fields whose names begin with the given lower-case prefix."""
     COOKIE = auto()
-    """The values of all cookies with a name."""
+    """The values of all cookies with the given name."""
     LB_COOKIES = auto()
     """The values of all load-balancer cookies."""
     PARAMETER = auto()
-    """All pairs of the query that have a name."""
+    """All `name=value` pairs of the query with the given name."""
     ESCAPED_PARAMETERS = auto()
     """All pairs of the query whose names have an escape, and so may stand for any name."""
     PATH_PARAMETER = auto()
@@ -69,7 +69,7 @@ class Fact(IntEnum):
     """The part of the plain path that a star or a group matches; the argument is a pattern or an
     `Expression`, and an index."""
     PLACE = auto()
-    """Present if one of some `Paths` matches the plain path."""
+    """Present if the given `Paths` match the normalised path."""
     SOAP_ELEMENTS = auto()
     """The texts of the elements with some names in the SOAP Header; see `pack_elements`. They may
     have line breaks, so a key has this fact only once."""
@@ -83,14 +83,14 @@ class Fact(IntEnum):
     FIRST_BYTE_MS = auto()
     TOTAL_MS = auto()
     SECOND = auto()
-    """What a function returns for the Unix second in which the response began."""
+    """The Unix second in which the response began, formatted by the given function."""
     MILLISECOND = auto()
     """The three digits that follow that second."""
     PIN_MS = auto()
     QUEUE_MS = auto()
     CONNECT_MS = auto()
     PIN = auto()
-    """One of some texts, by the `Count` of the session; absent if this node has answered."""
+    """The given text at the index of the session's `Count`; absent if this node has answered."""
 
 
 class Escape(IntEnum):

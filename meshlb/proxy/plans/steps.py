@@ -1,7 +1,8 @@
-"""The closed set of steps that plans consist of, and the reasons why a request leaves a plan.
+"""The instruction set of the C fast path. A *plan* is one route, compiled into these steps.
 
-The C code has the same lists in `native/plan/steps.h`, and is not imported if they differ. Must not
-know options: each filter and action names its own steps.
+For example, `max_body` becomes `Step(Do.LIMIT_BODY, 1_000_000)`. To *leave* is to hand the exchange
+over to Python; to *ask* is to call Python for one result and continue in C. The C code has the same
+lists in `native/plan/steps.h`, and is not imported if they differ.
 """
 
 from collections.abc import Callable
@@ -156,11 +157,11 @@ class Plan:
     """What happens to the requests of one route.
 
     Attributes:
-        conditions: says whether the route takes a request for its place; None: it takes all.
+        conditions: checks the route's conditions other than host and path; None: it has none.
         request: the steps for a request. The last one is `SEND`, `ANSWER` or `LEAVE`.
         response: the steps for the head of its response.
-        learning: those that find out whether that response may begin a session.
-        switching: those for a 101, which Python forwards if one of them asks.
+        learning: the steps that find out whether that response may begin a session.
+        switching: the steps for a 101; if a step asks, Python forwards the response.
         response_s, idle_s: the pool's `response_timeout`, and the listener's `timeouts.idle`.
         limit_s: the age at which Python takes an exchange over, for the route's `timeout`.
         recheck_s: how often an exchange that lasts is checked.

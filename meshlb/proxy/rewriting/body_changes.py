@@ -1,7 +1,7 @@
 """Changes the bodies of responses piece by piece on their way from the backend to the client.
 
-Owns what such a change does to the framing; subclasses of `ChangedBody` decide what changes. Must
-not know exchanges: an exchange passes each piece in and forwards the bytes that it gets back.
+Subclasses of `ChangedBody`, such as compression, decide what changes. This module corrects the
+framing: a complete body gets a new `Content-Length`, and a streamed one loses its length.
 """
 
 import sys
@@ -70,10 +70,7 @@ class ChangedBody(ABC):
         """
 
     def begin(self, response: ResponseHead, body: bytes) -> tuple[ResponseHead, bytes]:
-        """Return the head and the start of the body.
-
-        A body that is already complete changes at once.
-        """
+        """Return the head and the start of the body. A complete body is changed at once."""
         if response.body.kind is NONE:
             response = self._without_body(response)
         else:
@@ -91,7 +88,7 @@ class ChangedBody(ABC):
         return (response, body) if self._next is None else self._next.begin(response, body)
 
     def _without_body(self, response: ResponseHead) -> ResponseHead:
-        """Return the head for a client that has asked for no more (RFC 9110 9.3.2).
+        """Return the head of the response to a HEAD request (RFC 9110 9.3.2).
 
         It has the fields that the response to GET would have, but for the length of a changed body,
         which nobody knows.

@@ -1,8 +1,8 @@
-"""Keeps clients from sending the header fields in which a pool learns about their certificates.
+"""Keeps clients from forging the header fields that describe their certificates to a backend.
 
-A route that sets such a field replaces the client's. But an application cannot tell by which route
-or listener a request has come, so all other routes to its pool have to remove the field. The same
-holds for the route's login service, which may decide by the certificate.
+Suppose one route sets `Client-Cert`, replacing the client's value. The application cannot tell by
+which route or listener a request came, so all other routes to its pool must remove that field. The
+same holds for the route's login service, which may decide by the certificate.
 """
 
 from collections.abc import Collection, Iterator, Mapping

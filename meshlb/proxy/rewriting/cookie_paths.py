@@ -20,10 +20,7 @@ BOUND_TO_SITE: Final = b"__host-"
 """The prefix of cookie names that browsers accept only with `Path=/`."""
 
 LONG_AGO_S: Final = 946_684_800.0
-"""The year 2000 in Unix seconds.
-
-A cookie that expired before then is meant to delete another one.
-"""
+"""The year 2000 in Unix seconds. A cookie that expired before then is meant as a deletion."""
 
 
 def cookies_below(

@@ -63,7 +63,7 @@ class HeaderEdits:
         removed: the lower-case names of the fields that are removed first.
         constant: the lines that every message gets.
         appended: the lower-case names in `constant` that follow a message's fields of that name.
-        varying_lines: the lines with placeholders, which are every second of their parts.
+        varying_lines: lines split into literal text (even indexes) and placeholders (odd indexes).
         certified_lines: the same for lines that only clients with a certificate get.
         defaults: the same for lines that are added only if their lower-case name is missing.
     """
@@ -181,10 +181,7 @@ class StatusEdits(HeaderEdits):
         self._by_status: dict[int, HeaderEdits] = {}
 
     def at(self, status: int) -> HeaderEdits:
-        """Return the changes for a response with this status.
-
-        The changes are cached, because there are only 900 statuses.
-        """
+        """Return the changes for a response with this status; at most 900 of them are cached."""
         edits = self._by_status.get(status)
         if edits is None:
             edits = self._by_status[status] = self._make(status)

@@ -1,9 +1,8 @@
 """Maps URLs between a site and a backend that does not know the prefix below which it is served.
 
-Owns which fields of a message have such URLs, and where in them; `cookie_paths` maps the paths of
-cookies. A URL that is already below the prefix stays, because some applications respect
-`X-Forwarded-Prefix`; so does a relative one, which is correct anyway. The content of pages is not
-examined.
+Below `/wiki`, the backend's `Location: /login` becomes `/wiki/login`. A URL that is already below
+the prefix stays, because some applications respect `X-Forwarded-Prefix`; so does a relative one.
+Page content is not examined, and `cookie_paths` maps the paths of cookies.
 """
 
 import re

@@ -1,8 +1,7 @@
 """Maps the URLs in a WebDAV server's responses, for clients that see the server below a prefix.
 
 A client ignores a resource in a folder if its `href` is elsewhere (RFC 4918 8.3), so without this
-mapping it finds every folder empty. Owns where such URLs are in the XML; `prefixes` knows which
-ones to map, and to what. Must not know exchanges: it stands between one and its backend.
+mapping it finds every folder empty. This module finds the URLs in the XML; `url_mapping` maps them.
 """
 
 import re

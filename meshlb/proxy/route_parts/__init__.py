@@ -1,1 +1,1 @@
-"""What filters and actions share: their source, their route's place, and their own answers."""
+"""Types that filters and actions share: their inputs, a route's host and path, local replies."""

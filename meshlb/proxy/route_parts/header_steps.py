@@ -1,4 +1,4 @@
-"""Compiles changes to header fields into steps, for requests and for responses."""
+"""Compiles a route's edits of request or response headers into steps for the C fast path."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -1,7 +1,7 @@
-"""Defines the place of a route: the hosts and paths that it is for.
+"""Defines a route's *place*: the host and path that it matches, such as `*.shop.example/api`.
 
-Owns how settings spell a place, and which parts of a URL its stars stand for.
-`routing.route_matching` matches requests against places.
+Redirects and rewrites can use what a `*` in the path has matched: with `/old/*`, a request for
+`/old/a` has `a` as `{1}`. `routing.route_matching` matches requests against places.
 """
 
 import re
@@ -40,7 +40,7 @@ class RoutePlace:
         host: in lower case, perhaps with `*.` or `**.` in front, or an expression; empty: any.
         path: the exact path, or the first segments; empty: any.
         is_exact: `path` is the whole path.
-        is_beginning: `path` may end within a segment.
+        is_beginning: `path` is a prefix that may end within a segment, as for `/img*`.
         is_pattern: `path` is the whole path, with `*` for any characters, or an expression.
         expression: `path` compiled, if it is a regular expression.
         stars: the pattern whose stars `redirect` and `rewrite` refer to; see `path_patterns`.
@@ -71,7 +71,7 @@ class RoutePlace:
         return UrlParts(host_of(authority), mark + query, starred or ())
 
     def star_facts(self) -> dict[str, Piece]:
-        """Return the facts that do as `parts_of` for the placeholders `{1}` to `{9}`."""
+        """Return the fast path's template pieces for the placeholders `{1}` to `{9}`."""
         pattern = self.expression or self.stars
         return {f"{{{index + 1}}}": Piece(Fact.STAR, (pattern, index)) for index in range(9)}
 

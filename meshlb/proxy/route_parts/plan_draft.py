@@ -1,7 +1,8 @@
-"""Collects the steps that the filters and the action of a route contribute to its plan.
+"""Collects a route's *plan*: the steps by which the C fast path serves its requests.
 
-Owns the sections of a plan, and the form of the questions that steps put to Python. Must not know
-filters or actions: `fast_path.plan` asks each of them in turn.
+`fast_path.plan` passes a `PlanDraft` to each filter and to the action, which append their steps. A
+step may have a `question`: a Python callback whose result is cached under the request properties
+(*facts*) that it depends on. For example, a login caches the user under `Authorization`.
 """
 
 import itertools
@@ -21,7 +22,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 Decided = tuple[float, Any]
-"""Until when a decision holds on the reactor's clock, and the decision."""
+"""A decision's expiry in the cache (a reactor time, `ALWAYS` or `ONCE`), and its value."""
 
 ALWAYS: Final = math.inf
 ONCE: Final = -math.inf
@@ -57,7 +58,7 @@ class PlanDraft:
 
     Attributes:
         destination: where the route sends requests; None: this node answers them.
-        sampling: that of the listener's tracer; None: it has none.
+        sampling: how the listener samples traces; None: it does not trace.
         session_facts: the facts that decide on a request's session; None: it has no destination.
         answer_facts: the facts on which this node's own responses depend.
         admit: the steps that find the requests which Python has to carry.

@@ -1,4 +1,4 @@
-"""Holds all that the filters and the action of a route are made from, besides its own settings."""
+"""The inputs, such as pools and users, from which a route's filters and action are built."""
 
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import field
@@ -21,15 +21,12 @@ T = TypeVar("T")
 _MISSING: Final = object()
 
 MakeOwn = Callable[[RouteSettings, tuple[ErrorPages, ...]], Pool]
-"""Creates a pool that stands for this node's own responses to a route.
-
-These are files from a folder, with pages for its errors, or the dashboard.
-"""
+"""Creates a pseudo-pool for a route's static files (with error pages), or for the dashboard."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RouteSource:
-    """The surroundings of one listener's routes, while these are being made.
+    """What all routes of one listener share while they are being built.
 
     Attributes:
         make_own: None if routes for files and status pages get no pool.

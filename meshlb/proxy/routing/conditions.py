@@ -1,7 +1,6 @@
 """Matches the conditions of a route other than host and path: client, method, scheme and fields.
 
-Owns the check whether a client is within a route's networks, and caches its result. Must not know
-routes.
+For example, a route may take only POSTs from `10.0.0.0/8`. The address check is cached per client.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,9 +1,9 @@
 """Bounds the work that regular expressions may do for one request.
 
-RE2 takes linear time, but a tenant chooses the expressions and a client the text. Most requests
-would be cheap even if each search took its worst course. For the others, what counts is the CPU
-time that searches really take, which is usually a hundredth of that. Routes that a request does not
-reach cost it nothing. Must not know the order of routes.
+RE2 takes linear time, but a tenant may write large expressions and a client send long texts. Each
+search is first charged its worst-case cost, and most requests stay within `WORK_MAX`. Beyond that,
+searches are charged their measured CPU time, usually a hundredth of the worst case. A request over
+budget gets 414 or 431. Only the routes that are tried for it count.
 """
 
 from collections.abc import Callable
@@ -27,10 +27,10 @@ VALUE_WORK: Final = 250
 """The cost of calling RE2 for one more value. A head may repeat a name thousands of times."""
 
 INSTRUCTION_S: Final = 8e-9
-"""The most time that counts for an instruction, so that one garbage collection refuses nobody."""
+"""The most time charged per instruction, so that a garbage collection causes no refusal."""
 
 FREE_S: Final = 50e-6
-"""The time of each search that does not count, so that the mere number of routes refuses nobody."""
+"""The uncharged time of each search, so that many cheap routes cause no refusal."""
 
 TIMED_S_MAX: Final = 0.02
 """The most CPU time for the timed searches of one request."""

@@ -1,7 +1,7 @@
-"""Defines a route: a place and conditions, a list of filters, and one action.
+"""Defines a route: which requests it matches, a list of filters, and one action.
 
-`route_matching` decides which route takes a request, `proxy.filters` what happens to the request
-and its response on the way, and `proxy.actions` what answers it.
+For example, a route matches `shop.example/api` (its *place*) for POST only (a condition), applies a
+rate limit (a filter), and forwards to a pool (the action). `route_matching` chooses the route.
 """
 
 import time
@@ -39,21 +39,21 @@ _NO_VERSIONS: Final[Mapping[Connector, "Route"]] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
-    """Which requests are meant, and what happens to them.
+    """A rule that matches requests and says how they are handled.
 
     Attributes:
         name: the name in logs, such as `shop.example/api`; empty for any host and path.
-        id: distinguishes the route from the others of its listener; one of them has an empty one.
+        id: tells a listener's routes apart; usually its number, and empty for the first route.
         conditions: conditions on a request other than its place; None: there are none.
-        pool_filters: replace `filters` in the `versions` for these pools.
+        pool_filters: (pool name, filters) pairs; a split uses these in place of `filters`.
         settings: its options; None if this node has added the route.
-        next_at_place: the next route of the same place, for requests that this one does not take.
-        pool, split: those of the action, which each request reads.
-        pools: all that may answer, apart from a folder in front of them.
-        files: the action, if it has such a folder.
-        versions: this route with each pool of its `split` as `pool`, by the pool's connector.
-        time_limit: that of its filters, which each request reads.
-        is_final: takes every request for its place.
+        next_at_place: the next route with the same host and path, tried if this one does not match.
+        pool, split: copied from the action, for quick access on each request.
+        pools: the action's pool, or all pools of its split; never the static files of `files`.
+        files: the action, if it tries static files before a pool; otherwise None.
+        versions: for each pool of `split`, a copy of this route to that pool, by its connector.
+        time_limit: the `TimeLimit` among the filters, if any, for quick access.
+        is_final: a matching host and path suffice, so the search for a route can stop here.
         plan: the steps for the C code; None until `fast_path.plan` has compiled them.
     """
 
@@ -133,14 +133,14 @@ class Route:
         return pool in self.pools or (self.files is not None and pool is self.files.folder)
 
     def lacks_file(self, method: bytes, target: bytes) -> bool:
-        """Return whether it is certain, without waiting for a disk, that `pool` answers.
+        """Return whether no static file can answer, as far as is known without disk I/O.
 
         `target` is the client's. After False, `chosen` decides.
         """
         return self.files is None or self.files.lacks(method, self.filters.backend_target(target))
 
     async def chosen(self, request: RequestHead) -> "Route":
-        """Return the route with only its `files` if they have the target, or else this one."""
+        """Return a copy of the route that serves the requested file if it exists, else `self`."""
         files, filters = self.files, self.filters
         if files is None or not await files.has(filters.backend_target(request.target)):
             return self

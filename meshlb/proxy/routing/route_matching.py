@@ -7,8 +7,8 @@ prefix, which consists of whole segments unless it ends with a `*`. Kubernetes' 
 same, and so does nginx with expressions. If no route of a host matches the path, the next less
 specific host is tried.
 
-Several routes of the same place have conditions, or redirect: a request that one of them does not
-take goes to its `next_at_place`, and then to the next less specific place.
+Several routes may share a *place* (a host and path). If a route's conditions fail, or its redirect
+would loop, the request tries its `next_at_place`, and then the next less specific place.
 
 A listener may use the order of the file instead, as HAProxy does: then the first route that takes
 the request wins, however specific its place is.
@@ -53,16 +53,10 @@ from meshlb.upstream.pool import Pool
 
 PLACES_MAX: Final = 4_096
 PLACE_BYTES_MAX: Final = 256
-"""The most places (a host and a path) whose routes a table caches, and the longest of them.
-
-A full cache is emptied.
-"""
+"""The most host and path pairs whose routes are cached (then all are dropped), and the longest."""
 
 LABELS_MAX: Final = 128
-"""The most labels of a host that are considered.
-
-Clients choose the host, and DNS allows no more labels (RFC 1035 2.3.4).
-"""
+"""The most labels of a client's host that are considered; DNS allows no more (RFC 1035 2.3.4)."""
 
 _REFUSAL_ID: Final = b"refuses"
 """The id of the refusals that belong to no route."""
@@ -81,7 +75,7 @@ _has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 
 
 class _Hosts(HostMemo["tuple[Paths, ...]"]):
-    """Empties the cache of routes with itself, because only a search brings a host back."""
+    """The host cache. Clearing it clears the route cache too, as only a miss there refills it."""
 
     __slots__ = ("_forget_routes",)
 
@@ -104,7 +98,7 @@ class RouteTable:
         hosts: the `Paths` to search, by the host as clients write it. While the route of a place is
             cached, so is its host, because the fast path finds routes only through this cache.
         closes: some routes refuse requests or require a login, so all readings of a path matter.
-        tls_hosts: what the listener demands of each host's clients; None: the same of all.
+        tls_hosts: the client-certificate checks by host; None: all hosts have the same.
         secure: returns the tables of listeners with TLS, to which redirects to HTTPS lead.
     """
 
@@ -153,7 +147,7 @@ class RouteTable:
         self.secure: Callable[[], Iterable[RouteTable]] = tuple
         self._in_order = list(routes) if first_wins else []
         self._numbers: dict[bytes, list[int]] = {}
-        """The places in `_in_order` by the exact host of a route; empty for all other routes."""
+        """Indexes into `_in_order`, by exact host; the empty key has all other routes."""
         for number, route in enumerate(self._in_order):
             is_exact = b"*" not in route.place.host and not route.place.host.startswith(
                 EXPRESSION_MARK

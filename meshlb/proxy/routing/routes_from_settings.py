@@ -1,9 +1,10 @@
 """Creates the routes of a listener from its settings, and knows the pools behind them.
 
-Owns how a configured route is translated, and the routes that are not in the configuration: for the
-HTTP-01 challenges of certificate authorities, and for the bare prefix of a route that strips its
-prefix. When only sites change, the routes of all other hosts stay, and with them their plans and
-remembered decisions. `route_matching` decides which route a request takes.
+It also adds routes that are not configured: for ACME's HTTP-01 challenges, and for the *bare
+prefix* `/app` of a route that strips `/app`, so that browsers can be redirected to `/app/`.
+
+A *site* holds the routes of one host from Kubernetes objects. When only sites change, the routes of
+all other hosts are reused, and with them their fast-path plans and cached decisions.
 """
 
 import itertools
@@ -151,7 +152,7 @@ class ListenerPools:
         return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.every.keys()
 
     def _identifies_otherwise(self, old: "ListenerPools") -> bool:
-        """Return whether sites have changed what is demanded of clients, or told about them."""
+        """Return whether sites have changed the checks of client certificates, or their headers."""
         was, now = ({} if each._checks is None else each._checks.of_sites for each in (old, self))
         # A new host may leave the demands of a pattern, and a removed one come under them.
         has_patterns = any(not host or "*" in host for host in now)
@@ -341,7 +342,7 @@ def _keys_at(listener: ListenerSettings, sites: Sites, key: str | None) -> list[
 
 
 def _routes_at(listener: ListenerSettings, site: Site) -> Sequence[RouteSettings]:
-    """Return the routes of `site` at `listener`; a proxy in front of it may have ended TLS."""
+    """Return the routes of `site` at `listener`; a proxy in front of it may terminate TLS."""
     if listener.tls is not None:
         return site.secure
     if (listener.trusted_proxies or listener.proxy_protocol) and site.secure != site.plain:

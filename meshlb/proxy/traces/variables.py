@@ -38,7 +38,7 @@ _SUPPORTED: Final = {
         for signal in ("", "TRACES_")
     },
 }
-"""For each variable, an expression for its values and their description. None is a secret."""
+"""For each variable, a pattern of its supported values, and their description. No secrets."""
 
 
 def _given(name: str) -> str:

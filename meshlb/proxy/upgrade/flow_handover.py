@@ -1,8 +1,8 @@
 """Moves UDP flows to the next process, each with its socket towards the backend.
 
-So a backend sees the same source port, and replies that are on their way arrive. Unlike
-connections, flows move before the next process serves: it would begin a second flow with a client's
-next datagram. Must not know how parcels travel.
+The backend thus sees the same source port, and replies in flight still arrive. Unlike connections,
+flows move before the new process serves, or it would open a second flow for a client's next
+datagram. A `Parcel` is a message between the processes that can carry sockets.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,13 +1,11 @@
-"""Moves idle clients and tunnels from one process to another.
+"""Moves idle clients and tunnels from the old process to the new one in an upgrade.
 
-Owns which parts of a connection move, and in which order: it is taken out of the reactor, sent, and
-released once the other process has confirmed it; without that confirmation, it continues here. A
-client moves between two requests, with the bytes received of the next one. A tunnel moves with the
-bytes that were read and not yet forwarded, so no byte is lost or reordered. Encrypted connections
-cannot move, because their keys are in this process; they stay, see `staying_connections`. Must not
-know how parcels are sent.
+A connection is taken out of the reactor, sent, and released once the new process confirms it;
+without that confirmation, it continues here. A client moves between two requests, with the bytes
+received of the next one. A tunnel moves with the bytes read and not yet forwarded, so none is lost
+or reordered. TLS connections stay, since their keys are in this process; see `staying_connections`.
 
-The messages that both processes exchange over the line between them:
+The old process (giver) and the new one (taker) exchange these messages over a socket, the *line*:
 
     giver   keep              the sockmaps that tunnels of releases up to 0.5.0 are in
             load, load …      some connections; each once the one before has been taken
@@ -118,10 +116,7 @@ def resume(plane: DataPlane) -> None:
 
 @dataclass(slots=True)
 class HandoverLoad:
-    """The content of one parcel.
-
-    It stays out of the reactor until `left` or `put_back` is called.
-    """
+    """The connections in one message. They stay out of the reactor until `left` or `put_back`."""
 
     facts: list[Facts] = field(default_factory=list)
     sockets: list[socket] = field(default_factory=list)
@@ -336,10 +331,7 @@ def _unpacked(packed: Sequence[Sequence[Any]] | None, *, secure: bool) -> Addres
 
 
 TAKE_S_MAX: Final = 20.0
-"""How long a taker may need for one load.
-
-After that, its connections continue in the old process.
-"""
+"""How long the new process may take to confirm a load before its connections continue here."""
 
 SWEEP_S: Final = 0.02
 """How often the giver looks for connections that can move."""

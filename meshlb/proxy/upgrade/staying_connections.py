@@ -1,8 +1,8 @@
-"""A data plane that keeps the connections which could not move to the next process of its node.
+"""Lets the old process keep serving the connections that could not move in an upgrade.
 
-Owns what such a plane gives up, and the facts that the node needs about its connections: how many
-there are, which backends and pins they use, and what their clients have presented to the guards.
-Must not know how these facts reach the node.
+A WebSocket over TLS, for example, may stay here for days. This module collects what the new process
+must know about such connections: how many there are, which backends and pins they use, and what
+their clients presented, so that it can check them against its access rules (`Guards`).
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -36,7 +36,7 @@ QUESTIONS_MAX: Final = 256
 
 
 class BackendPlace(NamedTuple):
-    """A backend as two programs can both recognise it."""
+    """Identifies a backend across the old and the new process."""
 
     pool: PoolName
     name: BackendName
@@ -50,7 +50,7 @@ class BackendPlace(NamedTuple):
 
 
 class LoginTerms(NamedTuple):
-    """What has to stay as it is while a client with a login by NTLM sends further requests."""
+    """The settings and backend that must not change while an NTLM client keeps its connection."""
 
     listener: str
     fingerprint: bytes

@@ -1,7 +1,7 @@
 """Finds a connection to a backend for a request: claims a pin, connects, and retries elsewhere.
 
-Owns the order of these steps, and how many backends one request may try. Must not know the content
-of the request, nor how the backend chooser decides.
+Suppose a new session is assigned to web1. The connector first *claims* that pin, that is, has the
+cluster agree on it. If web1 then cannot be reached, it moves the pin and connects to web2.
 
 This is the only part of the data plane that waits. The frequent reasons to wait need no task: the
 first claim of a session is awaited by callback (`claim_soon`), so is room at a backend
@@ -229,7 +229,7 @@ class Connector:
         )
 
     def _expect(self, proposal: Proposal) -> Backend | None:
-        """Enter the proposed backend during a claim, so that the next choice counts this one.
+        """Count a connection to the proposed backend during a claim, for least-connections.
 
         The member chooses for shared keys, and counts them itself.
         """
@@ -503,9 +503,9 @@ class Connector:
             upgrades: whether the request asks for another protocol, so that it has to use HTTP/1.1.
             ends: the addresses of the client's connection; see `ends_of`.
             waited_s: how long the request has already waited for the backend, see `take`.
-            turn: holds a place that the request has already waited for.
+            turn: holds the slot under `max_connections` for which the request has already queued.
             on_failed: called with each backend that could not be reached.
-            waits: is told what the request waits for.
+            waits: records how long the request waits, and for what.
             host: the server name, if the connector `names_hosts`; empty: that of the pool.
 
         Raises:

@@ -1,9 +1,9 @@
 """HTTP/2 to backends: connections that the exchanges of a client share, each with a stream.
 
-Owns these connections: how much their streams may hold, and their end; `reuse` decides who may use
-one. An exchange has an `Upstream`, as with HTTP/1.1. Its socket is a `StreamChannel`, which takes
-and returns text of HTTP/1.1, and exchanges frames with the backend. So the code for everything else
-about a backend (retries, time-outs, sessions that it begins) is shared. Must not know what gRPC is.
+An exchange has an `Upstream`, as with HTTP/1.1. Its socket is a `StreamChannel`, which translates
+between HTTP/1.1 text and frames, so retries, time-outs and session learning need no second version.
+Each `Http2Upstream` is a *place*: one of the connection's slots for concurrent streams. `reuse`
+decides who may use a connection.
 
     Exchange ─ Http2Upstream ─ StreamChannel ─┐
     Exchange ─ Http2Upstream ─ StreamChannel ─┴ SharedConnection ─ backend
@@ -140,7 +140,7 @@ class HeadEncoder:
 
 
 class Http2Upstream(Upstream):
-    """A place for one exchange at a time on the connection `shared`."""
+    """A slot (*place*) for one stream at a time on the connection `shared`."""
 
     __slots__ = ("_stream", "shared")
 

@@ -1,7 +1,7 @@
-"""Opens connections to backends that speak HTTP/2, one at a time for the requests of a client.
+"""Opens HTTP/2 connections to backends, and waits for the backend's SETTINGS.
 
-Owns the opening, up to the backend's settings. Must not decide who may use a connection: `reuse`
-does.
+If a client sends twenty requests at once, the first opens a connection, and the others wait for a
+stream slot (a *place*) on it. `reuse` decides who may use an open connection.
 """
 
 import socket
@@ -49,11 +49,7 @@ class Http2Connector:
     def __init__(
         self, reactor: Reactor, parser: ResponseParser, open_socket: OpenSocket, *, has_tls: bool
     ) -> None:
-        """Use these parts.
-
-        Args:
-            open_socket: connects, and does the TLS handshake if there is one.
-        """
+        """`open_socket` connects to a backend, and performs the TLS handshake if there is one."""
         self._reactor = reactor
         self._parser = parser
         self._open_socket = open_socket

@@ -1,6 +1,6 @@
-"""Waits without a task until a backend has accepted a connection on which nothing is sent yet.
+"""Waits, without a task, for a non-blocking connect that has no request to send, as for CONNECT.
 
-Must not know retries: after a failure, the caller uses `Connector.obtain`.
+After a failure, the caller retries with `Connector.obtain`.
 """
 
 from collections.abc import Callable

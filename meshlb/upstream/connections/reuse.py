@@ -1,6 +1,5 @@
 """Decides whether a connection to a backend carries another request.
 
-Owns all rules for that. Must not know what a request is for, nor how a new connection is opened.
 The fast path follows the same rules for the simplest cases (`is_ready` and `release` in C).
 
 After an exchange (`release`), the first case that applies decides:

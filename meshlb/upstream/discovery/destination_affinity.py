@@ -1,12 +1,11 @@
 """Keeps each client of a forward proxy at one address of a host, whatever DNS tells this node.
 
-Many name servers give a few of many addresses, and others to each node. So an answer only decides
-where *new* clients go. A pin has the whole address (`core.affinity.address_pins`), and its client
-stays there until the address fails or has left DNS.
+Suppose a site keeps sessions per server, and its DNS gives each node a different subset of its
+addresses. So an answer only decides where *new* clients go. A pin records the whole address, in
+*pieces* (`core.affinity.address_pins`), and its client stays there until it fails or leaves DNS.
 
-Owns the endpoints of the host, and the judgement that an address has left. The first node that
-misses a pinned address in an answer marks it as absent, by a pin, and any node that sees it again
-takes the mark back. Must not know how names are looked up.
+The first node that misses a pinned address in an answer marks it as absent, by a special pin. Any
+node that sees it again removes the mark. An address has left DNS once it is absent long enough.
 """
 
 import math
@@ -57,7 +56,7 @@ STEADY_ANSWERS: Final = 3
 """How many equal answers in a row it takes to be steady. Two are often equal by chance."""
 
 VARYING_S: Final = 3_600.0
-"""A name whose answer has changed twice in this time is not steady: it gives only a part."""
+"""A name whose answer changes twice in this time is taken to return only some addresses."""
 
 VARYING_HOLD_S: Final = 86_400.0
 VARYING_ANSWERS: Final = 50

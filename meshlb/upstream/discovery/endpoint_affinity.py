@@ -1,8 +1,6 @@
 """Keeps each session at one address, if the host name of its backend has several.
 
-Must not know how names are looked up: `host_names` does that.
-
-Owns the choice among the endpoints, which has to be the same on all nodes:
+If `web` resolves to three replicas, each address is an *endpoint*. All nodes must choose the same:
 
 - A session is pinned to its endpoint as it is to its backend, under a key of its own
   (`endpoint_key`). So it stays there when other addresses appear or disappear.

@@ -1,9 +1,8 @@
 """Looks up the host names of backends regularly, and keeps their endpoints up to date.
 
-Owns when names are looked up, and when an address is considered gone. Look-ups do not wait for
-requests, so sessions on open connections follow a name too. If a node has several processes, one of
-them looks names up and tells the others. While name servers are silent, a backend keeps the
-addresses that it has. Must not know what an endpoint is used for.
+Look-ups run on a timer, not per request, so even sessions on open connections follow a name to its
+new address. One process of a node resolves names and tells the others. While name servers are
+silent, a backend keeps the addresses that it has.
 """
 
 import random

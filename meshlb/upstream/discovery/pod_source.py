@@ -1,7 +1,6 @@
 """The interface by which a pool gets the pods of a Kubernetes Service.
 
-Owns the names of their backends. Must not know the API of Kubernetes, nor which pods get sessions:
-`meshlb.kubernetes.terminating_pods` decides that.
+Each pod becomes a backend. `meshlb.kubernetes.terminating_pods` decides which pods get sessions.
 """
 
 from collections.abc import Collection, Iterable

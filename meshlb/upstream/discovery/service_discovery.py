@@ -1,7 +1,7 @@
 """Finds backends that come and go: behind a DNS name, or as the pods of a Kubernetes Service.
 
-Owns the name of such a backend, when a DNS name is looked up again, and when a backend is gone. The
-rules, so that nodes that ask at different moments behave alike:
+Nodes query DNS at different moments, so one may pin a session to a backend that another has not
+seen yet. These rules make them behave alike:
 
 - The name of a backend depends only on its own record, whatever else the answer has: pins refer to
   it.
@@ -19,8 +19,7 @@ rules, so that nodes that ask at different moments behave alike:
 Pods need no look-ups, as Kubernetes announces each change; `kubernetes.terminating_pods` has their
 rules.
 
-If a node has several processes, one of them does the look-ups, and tells the others. Must not know
-DNS itself (see `net.dns.service_records`), nor how a backend is probed.
+One process of a node does the look-ups (`net.dns.service_records`), and tells the others.
 """
 
 import math
@@ -329,7 +328,7 @@ class Discoverer:
                 arrive(backend)
 
     def follow(self, pools: Collection[Pool], among: Among = None) -> None:
-        """Discover the backends of these pools from now on, and of no others `among` those."""
+        """Discover backends for `pools` from now on, and stop for other pools named in `among`."""
         self._follow_pods(pools, among)
         wanted = {p.name: p for p in pools if isinstance(p.settings.discover, BackendSource)}
         for name, discovery in list(self._followed.items()):

@@ -1,4 +1,4 @@
-"""Tests a backend by the steps of its check: bytes to send and to expect, by TCP or UDP."""
+"""Runs a health check's send and expect steps over TCP or UDP, like HAProxy's `tcp-check`."""
 
 import socket
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Compares what a backend has sent with what its check expects, and words the difference."""
+"""Compares a backend's reply with what its health check expects, and describes any mismatch."""
 
 import json
 import re

@@ -1,8 +1,4 @@
-"""One HTTP/2 request that tests whether a backend works: for a page, or to gRPC's health service.
-
-Owns the connection of a probe, which is not shared, and the meaning of the response. Must not know
-when backends are probed.
-"""
+"""Runs a health check over its own HTTP/2 connection: for a page, or gRPC's health service."""
 
 import socket
 from collections.abc import Callable

@@ -1,7 +1,4 @@
-"""A backend that refuses connections for a moment, for instance while it restarts.
-
-Owns how long its sessions wait for it, and which of the waiting requests tries again. Must not know
-how a backend is connected to, nor where a request goes if the backend does not return in time.
+"""Lets requests wait for a backend that briefly refuses connections, as during a restart.
 
 A refused connection means that no process listens now. It does not mean that the sessions are lost:
 most applications keep them in files or in a database across a restart, and are back within seconds.

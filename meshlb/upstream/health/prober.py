@@ -1,8 +1,6 @@
 """Active health checks: regular probes that find out whether each backend can serve.
 
-Owns when backends are probed (`Prober`), how (`probe`), and the consequences for a backend. Must
-not know how addresses are found (`discovery.host_names`), nor how many good or bad probes it takes
-to change a backend's state (`core.upstream.rise_fall`).
+`Prober` schedules them, `probe` runs one, and `core.upstream.rise_fall` counts the results.
 
 A probe connects as requests do and reads the response with the same parser, so it finds what a new
 client would find. Its rules:
@@ -89,7 +87,7 @@ RETRY_S_MAX: Final = 1.0
 descriptors."""
 
 LATELY_S: Final = 10.0
-"""How long a failed probe leaves a doubt: on a lossy line, many probes pass."""
+"""How long a failed probe keeps a backend suspect: on a lossy link, many probes still pass."""
 
 PROOF_S_MAX: Final = 3.0
 """A probe that another node waits for is brought forward if it is due later than this."""
@@ -151,7 +149,7 @@ class ProbeState(NamedTuple):
     failing_for_s: float
     stands_by: bool = False
     starts_for_s: float = 0.0
-    """Releases up to 0.4.1 hand over neither of the two."""
+    """Releases up to 0.4.1 hand over neither `stands_by` nor `starts_for_s`."""
     asks_for_drain: bool = False
     lapses: Sequence[tuple[float, str]] = ()
 
@@ -173,7 +171,7 @@ class _Watch:
     """When the first of the latest failed probes ended."""
     failed_at: float = -math.inf
     passed_at: float = -math.inf
-    """When the latest probe of either kind began."""
+    """When the latest failed probe, and the latest passed one, began."""
     detector: mysql.Detector = field(default_factory=mysql.Detector)
     fault: str = ""
     """Why the latest probe has failed, unless it has timed out."""
@@ -219,7 +217,7 @@ class Prober:
         self._watches: dict[Backend, _Watch] = {}
         self._by_pool: dict[PoolName, set[Backend]] = {}
         self.await_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """Returns once the node's other processes have carried out all orders so far."""
+        """Returns once the node's other processes have applied all messages sent so far."""
         self._panics: dict[PoolName, tuple[float, set[Backend]]] = {}
         self._unprobed: set[Backend] = set()
         self._inherited: dict[ProbeTarget, ProbeState] = {}
@@ -359,7 +357,7 @@ class Prober:
         return all(w.failed_at > min(since, w.passed_at) for w in self._watches_of(backend))
 
     def passes(self, backend: Backend, *, since: float, steady: int) -> bool:
-        """Return whether `backend` has passed a probe `since` then, and failed none of `steady`."""
+        """Return whether a probe passed after `since`, and none failed in `steady` intervals."""
         for watch in self._watches_of(backend):
             settings = watch.pool.settings.health
             if max(watch.passed_at, watch.failed_at) < since:
