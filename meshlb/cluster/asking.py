@@ -1,7 +1,4 @@
-"""Collects the answers of members to this node's questions, and waits for them.
-
-Must not know what is asked, nor which members are expected to answer.
-"""
+"""Collects the answers of members to this node's questions, and waits for them."""
 
 import math
 import random

@@ -6,9 +6,6 @@ and tells the pins which peers are connected. Nothing here waits or reads a cloc
 stores nothing, so the effects of an event are carried out at once; `MembershipTimers` runs its
 timers in `meshlb.cluster.member_loop`.
 
-Must not know how pins are agreed on (`replicated_pins`), which of several overrides decides a
-backend's state (`backends.overrides`), nor the proxy.
-
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """
 
@@ -70,7 +67,7 @@ LAG_TOLD_S: Final = 0.01
 """Lag below this is the normal jitter of an event loop, and is not reported to the membership."""
 
 UPKEEP_OVERDUE_S: Final = 1.0
-"""After this long without `upkeep`, this process has stood still, and has yet to find out."""
+"""After this long without `upkeep`, this process was suspended, and has not noticed yet."""
 
 
 class MembershipTimers(Machine[swim.Effect]):
@@ -443,7 +440,7 @@ class Dispatcher:
     # Synchronisation ---------------------------------------------------------------------
 
     def _check_sync(self) -> None:
-        """Continue to get in sync; time in which nobody could have been heard must not count."""
+        """Take the next step of the initial sync, unless a suspension has yet to be deducted."""
         if self._syncing.is_complete:
             return
         if (now := self._now()) < self._upkept_at + UPKEEP_OVERDUE_S:

@@ -1,11 +1,14 @@
-"""What each member is fit for, as the rest of a node sees it.
+"""Moves work away from members that are alive but sick.
+
+A node with a starved CPU still answers probes, but delays all that wait for it. So it gives up
+*duties*, such as being the primary of session keys. Each member reports the *readings* of its
+sensors, also about its *lines*: the network links to its peers.
 
 `Fitness` reads the sensors, lets `meshlb.core.fitness` judge, and tells its watchers and the log
 when a duty moves. `ReportExchange` gets the reports to all members, even if a network link is bad.
 Nothing here waits, so the simulator runs it too.
 
-Fitness is a hint: members may disagree for a moment, and no promise depends on it. Must not know
-how a duty is carried out.
+Fitness is a hint: members may disagree for a moment, and no promise depends on it.
 
 Spec: protocol/spec/fitness.md.
 """
@@ -49,7 +52,7 @@ RELAYS_MAX: Final = 3
 """The number of members that pass a report around a cut line."""
 
 SHORT_BYTES_MAX: Final = 160
-"""The readings, and the reasons, of a report in a datagram: the line may drop large packets."""
+"""The size of a report's readings, and of its reasons, by UDP: a link may drop large packets."""
 
 INHERITED_S: Final = 12.0
 """How long the previous process's readings stay in the report, until the sensors have their own."""
@@ -58,7 +61,7 @@ JOINING_S: Final = 3.0
 """How long after an upgrade a node keeps its offers and decisions, while the reports arrive."""
 
 PADDING: Final = Broadcast(POSTED, TopicName("padding"), Payload(bytes(1_190)))
-"""Fills a datagram that has a ping to the longest name."""
+"""Pads a ping to test large packets; it leaves room for the longest node name."""
 
 NO_REPORT: Final = Report()
 
@@ -66,7 +69,7 @@ Sensor = Callable[[], Iterable[Reading]]
 
 
 class Transport(NamedTuple):
-    """The ways to other members; by default there are none."""
+    """The functions that send to other members; the defaults send nothing."""
 
     stream: Callable[[NodeName, tuple[Message, ...]], None] = lambda peer, messages: None
     datagram: Callable[[Address, tuple[Message, ...]], None] = lambda address, messages: None

@@ -1,7 +1,7 @@
-"""The loop of a member: hear, decide, commit, tell.
+"""Runs a member's state machines, and sends no result before it is stored.
 
-Membership, pins and values are each a `Machine`. This module owns when a machine gets a round, and
-the order within the round, on which the agreements rely:
+Membership, pins and values are each a `Machine`. A machine works in *rounds*, and returns
+*effects*: messages to peers and answers to clients. Consistency relies on this order:
 
 1. *Hear.* A machine takes events at any time, and wakes its `Lane`. The round starts once the
    reactor has handled the present batch, or at the machine's deadline.
@@ -15,7 +15,7 @@ The busier a node is, the more events share one commit and one frame to each pee
 a lane of its own, so a flush of values delays neither pins nor the timers of the membership.
 
 `MemberLoop` neither waits nor reads a clock of its own: `RealTimeLoop` runs it in a node, and the
-simulators run it in virtual time. Must not know what any event or effect means.
+simulators run it in virtual time.
 
 Spec: protocol/spec/replication.md, R6; protocol/spec/values.md.
 """

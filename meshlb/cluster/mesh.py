@@ -8,8 +8,6 @@ other members, the tasks that wait for datagrams and streams on their behalf, an
 that measures the lag of the event loop. A member that leaves first lets its peers read all that it
 knows, and then announces that it leaves.
 
-Decides nothing, and must not know the proxy.
-
 Spec: protocol/spec/pins.md, W2.
 """
 
@@ -238,7 +236,7 @@ class Mesh:
 
     @property
     def ended(self) -> Collection[NodeName]:
-        """The members that have ended, by their machines' reports; other silent ones may live."""
+        """The members whose processes have certainly ended; other silent ones may still run."""
         return () if self._member is None else self._member.dispatcher.ended.names
 
     @property
@@ -380,7 +378,7 @@ class Mesh:
         return merged(receipts)
 
     def review_overrides(self, elapsed_s: int) -> None:
-        """End the overrides whose subjects are long gone, and vouch for those of this node's."""
+        """Expire overrides whose subjects are long gone, and renew those that this node uses."""
         away = self.membership.voters - {self.name, *self.others()}
         hears_all = self.is_quorate and not away and not self.lacking(Feature.VOUCHING)
         due = self.overrides.review(elapsed_s, hears_all=hears_all)

@@ -1,6 +1,6 @@
 """The `[cluster]` table of the configuration, as a member uses it.
 
-Owns only its structure: `meshlb.config` has already checked all values.
+`meshlb.config` has already checked all values.
 """
 
 from dataclasses import field

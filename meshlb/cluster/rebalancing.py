@@ -1,11 +1,12 @@
 """Runs a rebalance of connections across the cluster, or takes part in that of another node.
 
-The node that was asked leads. At each step it surveys all nodes, and then posts the progress with
-an order for each. A node closes connections only on such an order, so nothing goes on without the
-leader. Every node has the progress, so any node can show or stop the rebalance.
+After a restart, a node has no WebSockets while the others keep theirs. A rebalance closes some at
+the busier nodes, so that clients reconnect elsewhere.
 
-Owns the messages, which nodes take part, and which one leads automatic rebalances. Must not know
-how many to close (`core.load.rebalancing`), nor the proxy.
+The node that got the command leads. At each step it *surveys* all nodes for their counts, and
+broadcasts the progress with an *order* for each: how many to close (see `core.load.rebalancing`).
+Nothing is closed without an order, so a rebalance ends with its leader. Every node has the
+progress, so any node can show or stop the rebalance.
 
 Spec: protocol/spec/broadcast.md, B25 to B28, B90 and B91.
 """

@@ -1,7 +1,7 @@
 """Keeps the latest report of each other member on a topic.
 
-Owns how reports are replaced, bounded and forgotten. Must not know what they say, nor when this
-node sends its own.
+For example, each member reports its connections to each backend. A new report replaces the last
+one. `Until` says whether it is dropped when its sender is gone or when its stream closes.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

@@ -1,14 +1,15 @@
 """The cluster's secrets at this node: kept on disk, agreed on with peers, changed by operators.
 
-Owns this node's keyring, the latest report of each peer about its own keyring, and the rules for
-refusing an operator's command. Once a change is on disk, a node sends its state on every stream,
-and on each new one: this is its acknowledgement. Must not know streams or datagrams: code that
-seals is notified of each change.
+A secret is rotated without downtime in three steps: `install` it on all members, `use` it to *seal*
+(encrypt), and `remove` the old one. These commands are *overrides*; the last two are refused if
+they would cut a member off. So once a change is on disk, a node reports its keyring on every
+stream, and on each new one.
 
-The keyring owns the secrets. The `secrets_file` can add to them. It follows each change from the
-first whole rotation on: in releases up to 0.4.1 only operators write it, and clusters may share it.
+The configured `secrets_file` can add secrets to the keyring. The node writes each change back to it
+from the first whole rotation on: in releases up to 0.4.1 only operators write it, and clusters may
+share it.
 
-After a theft, a node goes through three stages, in all of which it `is_locked_down`:
+After `meshlb keys rotate --stolen` (a *theft*), a node `is_locked_down` for three stages:
 
 1. It waits until all members hold the new secret. The thief may be one of them, so the node neither
    takes nor passes on any override. A false report can only end this stage early.
@@ -18,8 +19,8 @@ After a theft, a node goes through three stages, in all of which it `is_locked_d
 Meanwhile each `Topic`, `Inquiry` and admin route is refused, unless it declares `in_lockdown`. Code
 that writes or sends files or credentials checks again, as a lockdown may begin while it waits.
 
-The note of the theft stays in the `secrets_file` for longer, until the last push is withdrawn: a
-node with an empty disk has no other way to know that this push may be the thief's.
+The theft stays noted in the `secrets_file` until the last configuration push is withdrawn: a node
+with an empty disk has no other way to know that this push may be the thief's.
 
 Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """
@@ -49,7 +50,7 @@ PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
 
 FILES_FOLLOW: Final = KeyId(b"file")
-"""The id whose removal tells the members to keep their `secrets_file` up to date."""
+"""A dummy key id. Its removal tells the members to keep their `secrets_file` up to date."""
 
 LOCKED_DOWN: Final = (
     "refused while stolen secrets still work; first run `meshlb keys rotate --stolen` on every"

@@ -1,7 +1,7 @@
 """Lets a store wait for its disk in a thread, one job at a time, while its owner goes on.
 
 The owner polls for the end of a job, so the store needs no event loop. A store that is not durable
-never waits for a flush, and its jobs end at once. Must not know what is written.
+never waits for a flush, and its jobs end at once.
 """
 
 import time

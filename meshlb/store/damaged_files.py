@@ -1,4 +1,4 @@
-"""Moves a damaged file of `data_dir` out of the way, and says so. Must not know what it held."""
+"""Moves a damaged file of `data_dir` out of the way, and logs its new name."""
 
 from itertools import chain, count
 from pathlib import Path

@@ -1,9 +1,8 @@
 """Finds the directory of a node's store, and opens the store at the start.
 
-Owns the temporary directory of a node without `data_dir`. The last process of the node removes it,
-so a process that is upgraded leaves it to the next one. Also owns what happens to an unusable
-store: either the node stops with an error, or it sets the store aside and starts with an empty one.
-Must not know what is stored.
+A node without `data_dir` gets a temporary directory. The last process of the node removes it, so a
+process that is upgraded leaves it to the next one. An unusable store either stops the node with an
+error, or is set aside (renamed) and replaced by an empty one.
 """
 
 import contextlib

@@ -1,10 +1,10 @@
 """Does a member's work on small files in a thread, so that the event loop waits for no disk.
 
-Owns the order. Jobs run in batches, one job at a time, and a job that waits is replaced by a later
-one with the same key. Their results are delivered after the whole batch, so a result also says that
-all earlier jobs have ended. A disk that hangs holds one thread, and two jobs for each key.
+Jobs run in batches, one job at a time, and a job that waits is replaced by a later one with the
+same key. Their results are delivered after the whole batch, so a result also says that all earlier
+jobs have ended. A disk that hangs holds one thread, and two jobs for each key.
 
-Before and after `run`, no client is served, and jobs run at once. Must not know what they do.
+Before and after `run`, no client is served, and jobs run at once.
 """
 
 from collections import deque

@@ -1,7 +1,6 @@
 """The LMDB environment of a store: its files, who may open it, and what can go wrong.
 
-Owns the directory, its lock, the size of the memory map, and the translation of LMDB's errors. Must
-not know what is stored.
+`Environment` locks the directory, grows the memory map, and turns LMDB's errors into `StoreError`.
 
 Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
 writes the page that refers to them, and flushes that page too: a commit is on the disk once it

@@ -1,12 +1,9 @@
 """Small files next to the store: secrets, the overrides of operators, and the last members.
 
 Only this user can read them, and each is replaced as a whole or not at all. The keyring, the
-overrides of operators and the members belong to one cluster. Their files begin with its label,
-because a node that moves to another cluster must not take them along; if it moves back, it uses
-them again. A node without a cluster has a secret of its own, `cookie.secret`.
-
-Must not know what the contents mean: `meshlb.core.configuration.keyring` merges secrets, and
-`meshlb.cluster.backends.overrides` decides which of two overrides is in force.
+overrides of operators and the members belong to one cluster. Their files begin with its *label* (a
+hash of its name), because a node that moves to another cluster must not take them along; if it
+moves back, it uses them again. A node without a cluster has a secret of its own, `cookie.secret`.
 """
 
 import os

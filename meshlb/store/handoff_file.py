@@ -1,8 +1,9 @@
 """A file through which a process leaves some bytes to the next one in its directory.
 
-A process that starts removes the file of the one before, and creates an empty file of its own. So
-nothing is read twice, and nobody reads what an earlier process writes too late. The file need not
-survive the end of the machine, so it is not flushed. Must not know what the bytes mean.
+A voter uses it for the address leases that it has granted. A process that starts removes the file
+of the one before, and creates an empty file of its own. So nothing is read twice, and nobody reads
+what an earlier process writes too late. The file need not survive the end of the machine, so it is
+not flushed.
 """
 
 import contextlib

@@ -1,8 +1,8 @@
 """Checks whether the files in a data directory can be trusted, and sets them aside if not.
 
-Owns two files next to the store. `clean` says that nothing has touched the store since a node
-closed it; without it, every page is read at the start. `owner` names the cluster and the node of
-the store, because the data of one cluster must not reach another. Must not know what is stored.
+Two files next to the store help with that. `clean` says that nothing has touched the store since a
+node closed it; without it, every page is read at the start. `owner` names the cluster and the node
+of the store, because the data of one cluster must not reach another.
 """
 
 import os
@@ -153,7 +153,7 @@ def mark_clean(directory: Path) -> None:
 
 @contextmanager
 def distrusted(directory: Path) -> Iterator[None]:
-    """Have every page read when the store is opened: a bad block changes no time of its file."""
+    """Have every page read when the store is opened: a bad block does not change the mtime."""
     paths = [path for path in directory.iterdir() if path.name != LOCK]
     written_ns = max(path.lstat().st_mtime_ns for path in paths)
     (directory / CLEAN).unlink(missing_ok=True)

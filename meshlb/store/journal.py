@@ -1,19 +1,17 @@
-"""The journal of a store: recent commits that its tables do not have yet.
+"""The write-ahead log of a store: recent commits that its LMDB tables do not have yet.
 
 A commit of LMDB writes pages all over its file, and flushes the disk twice: first these pages, then
 the one that refers to them. A journal appends everything that has to be committed as one group, and
 flushes once, or for pins later. So a small change costs few bytes, and a whole commit is rare.
 
-Groups belong to a *generation*, which the tables name. A commit of the tables includes everything
-in the journal, and names a new generation: the next group is written at the beginning of the file
-again, and the old ones after it are ignored. A group that is cut short or damaged is the last one,
-and nobody was told that it was saved. A mark after the room for groups shows that the file as a
-whole has not been emptied, cut or filled with zeros.
+Groups belong to a *generation*, a random id that is stored in the tables. A commit of the tables
+includes everything in the journal, and names a new generation: the next group is written at the
+beginning of the file again, and the old ones after it are ignored. A group that is cut short or
+damaged is the last one, and nobody was told that it was saved. A mark after the room for groups
+shows that the file as a whole has not been emptied, cut or filled with zeros.
 
 Pins cannot wait for that commit, so their next generation begins in a second file, the *bridge*,
 while the first one is still needed. The one after it is in the first file again.
-
-Owns the files and the format of groups. Must not know what is in a group.
 """
 
 import errno

@@ -6,8 +6,6 @@ thin volumes, network disks), and on one that became read-only after an error. S
 the store is a link to a file in memory, all of whose pages are allocated at the start. Everybody
 who opens the store follows the link, including LMDB's tools. If there is no such memory, the file
 stays on the disk.
-
-Owns the link and the file behind it. Must not know what is stored.
 """
 
 import contextlib

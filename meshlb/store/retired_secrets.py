@@ -1,7 +1,8 @@
 """Remembers which secrets an operator has removed, even if the keyring's file is lost.
 
 A node without its keyring starts from the configuration, which may still list such a secret. So
-each removal is also the name of an empty file, which has no content to lose. Owns their folder.
+each removal is also the name of an empty file, which has no content to lose. The name is
+`<key id in hex>-<time of the removal in ms>`.
 """
 
 import re

@@ -1,7 +1,7 @@
 """The addresses at which clients reach each member, and how well it can serve them.
 
-A member sends each change to all others at once, and its full state on each new stream. Owns what
-is known of the others, for as long as the view contains them. Must not know what it is used for.
+The built-in name server answers with these addresses. A member sends each change to all others at
+once, and its full state on each new stream. Its last report is kept while the view contains it.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

@@ -1,7 +1,8 @@
-"""Floating addresses at a member: exchanges requests and leases, and configures interfaces.
+"""Holds floating (virtual) IP addresses: exchanges leases, and configures the interfaces.
 
-Every member answers as a voter, even if its configuration names no addresses yet. Owns when an
-address is announced to neighbours, and why this member cannot hold one. An address that moves
+A member keeps an address on its interface while a majority of the voters renew its lease. If one of
+only two voters is silent, the other probes the local network instead (`neighbour_probes`). Every
+member answers as a voter, even if its configuration names no addresses yet. An address that moves
 without a failure is released once its clients have gone, so that no request is lost.
 `meshlb.core.addresses` decides which member holds which address.
 
@@ -169,14 +170,14 @@ class FloatingAddresses:
         Args:
             mesh: the mesh of this member.
             addresses: the floating addresses in the configuration.
-            place: where the addresses would be, see `meshlb.core.addresses.leases`.
+            place: identifies this kernel and network namespace; see `core.addresses.leases`.
             interfaces: the network interfaces of this machine.
-            neighbours: asks the machines on these interfaces.
+            neighbours: sends ARP and NDP packets on these interfaces.
             lacks: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
             may_serve: returns whether this node serves clients that connect to it.
             without_clients: returns a context in which the given addresses have no clients.
-            will: the clean-up for this process.
+            will: removes the addresses if this process is killed.
         """
         self._mesh, self._interfaces = mesh, interfaces
         self._neighbours, self._warnings = neighbours, TakeoverWarnings()

@@ -1,9 +1,9 @@
 """Makes the clients of a floating address notice at once that their connections are lost.
 
-While this member holds an address, it reports the clients connected there to members that could
-take it over. When it takes one over, it notifies the clients that others had there. Owns how often
-it lists the connections of this machine, and how fast clients are notified, as each one reconnects
-at once. Must not know how connections are listed, nor which packet notifies a client.
+When a machine dies, its idle clients get no reset, and wait for their own timeouts. So while this
+member holds an address, it reports the clients connected there to members that could take it over.
+When it takes one over, it sends each of its clients a TCP "tickle" ACK, whose reply the kernel
+answers with a reset. This is paced, as each client reconnects at once.
 
 Spec: protocol/spec/addresses.md, A8 and A9.
 """

@@ -1,8 +1,9 @@
-"""Asks neighbours about floating addresses, and determines what their silence proves.
+"""Probes the local network by ARP or NDP to find out whether a floating address is free.
 
-Known neighbours are asked for their own addresses at the same time, because silence proves nothing
-if no answer could have arrived. Owns how the known neighbours of an interface are found, and the
-explanations for operators. Must not know who votes, nor what follows from an answer.
+If one of two voters is silent, no majority can lease an address. The other voter then asks who has
+it. But silence proves nothing if its own cable is cut. So it also probes known *neighbours*, such
+as the gateway; the silence is *unproven* unless their replies show that an answer could have
+arrived.
 
 Spec: protocol/spec/addresses.md, A11 and A14.
 """

@@ -2,10 +2,9 @@
 
 There are three loads: the number of connections, on which balancing is based, and those of tunnels
 and of queued requests, which are shown to operators. For backends with a connection limit, changes
-are sent sooner. Owns the latest numbers of each member, and those that this node has sent. A lost
-or late message makes one choice slightly worse, and the next message corrects that. So nothing
-waits for an acknowledgement, and a member's numbers are dropped when it leaves. Must not know pools
-or the proxy.
+are sent sooner. A lost or late message makes one choice slightly worse, and the next message
+corrects that. So nothing waits for an acknowledgement, and a member's numbers are dropped when it
+leaves.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

@@ -2,9 +2,8 @@
 
 An operator adds a backend to the file of one node after another. Until all nodes are reloaded,
 sessions that started on the new backend reach nodes that do not know it, and these ask the others.
-Owns the question and its answers, and which of two configurations decides: the one that was applied
-later. So a backend that was removed disappears from each node as soon as it is reloaded. Must not
-know pools.
+An answer is used only if its configuration was applied later than this node's. So a backend that
+was removed disappears from each node as soon as it is reloaded.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

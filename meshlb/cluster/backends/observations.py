@@ -1,7 +1,8 @@
 """Exchanges since when backends have served, so that a slow start is alike on all nodes.
 
-Owns the latest observations of each member with a stream, and those that this node has sent. Must
-not know pools, nor what follows from the observations: see `core.upstream.slow_start`.
+A node that has just started cannot know whether web1 is still warming up or has served for days. So
+members send their *observations*: since when each backend has taken new sessions. See
+`core.upstream.slow_start`.
 
 Spec: protocol/spec/broadcast.md, B29.
 """

@@ -2,7 +2,7 @@
 
 A new override is sent to all, each member that did not know it forwards it, and each new stream
 starts with the known ones. So an override also reaches members that were away, and those that its
-origin cannot reach. Must not know which override wins, nor when one ends: see `overrides`.
+origin cannot reach. `overrides` decides which override wins, and when it expires.
 
 Spec: protocol/spec/replication.md, "Overrides"; protocol/spec/broadcast.md, "Topics".
 """
@@ -105,7 +105,7 @@ class OverrideGossip:
         overrides = [message for message in messages if isinstance(message, Override)]
         if not overrides:
             return
-        if teller in self._older:  # It broadcasts its operator's order even if it has no room.
+        if teller in self._older:  # It broadcasts its own override even if it has no room.
             self._older[teller].note(overrides, are_held=not is_vouched)
         for override in self._overrides.merge(overrides, is_vouched=is_vouched):
             self._on_news(override)

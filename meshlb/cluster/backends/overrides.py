@@ -1,12 +1,11 @@
 """Operators' overrides of backend states and settings, the same on all nodes: the latest one wins.
 
-Owns their order, keeps them on disk, and ends them. An override lasts while some member has its
-subject: the backend, pool or split. Such a member vouches for it every few minutes, and each node
-forgets an override for which nobody has vouched for a week, unless it cannot know that the subject
-is gone. No message deletes one, so a node with a wrong file or clock cannot end it for the others,
-and gets back what it has forgotten too early.
-
-Must not know how overrides travel (`override_gossip`), nor health checks or routing.
+Suppose an operator drains web1. That override has to survive restarts, but must not stay forever
+once web1 is removed. So it is kept on disk while some member has its *subject*: the backend, pool
+or split. Such a member *vouches* for it (announces that it is in use) every few minutes, and each
+node forgets an override for which nobody has vouched for a week, unless it cannot know that the
+subject is gone. No message deletes one, so a node with a wrong file or clock cannot end it for the
+others, and gets back what it has forgotten too early.
 
 Spec: protocol/spec/replication.md, "Overrides".
 """
@@ -40,7 +39,7 @@ VOUCH_EVERY_S: Final = 600
 """How often one of the members that have a subject says so."""
 
 BRIEF_ABSENCE_S: Final = 3_600
-"""For this long, a missing subject keeps its place against overrides that nobody vouches for.
+"""For this long after its subject has gone, a full table prefers an override to unvouched ones.
 It is also the time that a member or a name server gets to show the subject when it returns."""
 
 VALUE_BYTES_MAX: Final = 2_048
@@ -94,7 +93,7 @@ WEIGHT: Final = Setting("weight", int, lambda weight: weight <= WEIGHT_MAX)
 """The weight of a backend; its scope is the pool."""
 
 Subject = tuple[str, ...]
-"""What is overridden: a pool and a backend, or a setting, a scope and a name."""
+"""What is overridden: `("app", "web1")` is a state, `("weight", "app", "web1")` a setting."""
 
 
 def subject_of(override: Override) -> Subject:
@@ -423,7 +422,7 @@ class Overrides:
         return tuple([entry.override for entry in self._latest.values()])
 
     def vouched(self) -> list[Override]:
-        """Return the overrides for new streams. The rest would outlive each node in the next."""
+        """Return the overrides for new streams; passing on the others would keep them alive."""
         return [
             entry.override
             for entry in self._latest.values()

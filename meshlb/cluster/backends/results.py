@@ -1,7 +1,6 @@
 """Asks every node for its counts of the clients that the backends of a pool have served and failed.
 
-The counts are cumulative, so whoever asks twice knows exactly what has happened in between. Owns
-these messages. Must not know how clients are counted, nor what is concluded from the counts.
+The counts are cumulative, so whoever asks twice knows exactly what has happened in between.
 
 Spec: protocol/spec/broadcast.md, B60 and B61.
 """

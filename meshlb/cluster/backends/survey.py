@@ -1,9 +1,8 @@
-"""Asks every node what it has of one backend right now, and orders it to close that one's tunnels.
+"""Asks every node for its current use of a backend, and has the backend's tunnels closed.
 
 The numbers of `loads` arrive unasked, and may be a second old. A script that is about to stop a
-backend needs fresh ones, and has to know which nodes have not answered. Owns these messages, and
-which nodes are expected to answer, also for questions whose answer takes time (`Inquiry`).
-Must not know the proxy, nor when a backend is empty.
+backend needs fresh ones, and has to know which nodes have not answered. `BackendSurvey` gets both.
+`Inquiry` does the same for any question whose answer takes time.
 
 Spec: protocol/spec/broadcast.md, B41 to B44.
 """
@@ -112,7 +111,7 @@ class BackendSurvey:
         """Answer the other members in `mesh` from now on.
 
         Args:
-            here: returns what this node has of a backend.
+            here: returns this node's requests, tunnels and pins at a backend.
             close: carries out a `TunnelOrder` at this node.
         """
         self._mesh, self._survey = mesh, Survey[BackendUse]()
@@ -122,7 +121,7 @@ class BackendSurvey:
         mesh.broadcasts.handle(CLOSE, self._receive_order)
 
     async def ask(self, backend: BackendId) -> ClusterUse:
-        """Return what each node has of `backend`."""
+        """Return each node's requests, tunnels and pins at `backend`."""
         reports = await self._survey.ask(
             self._mesh, QUESTION, lambda n: BackendQuestion(n, *backend)
         )

@@ -1,1 +1,1 @@
-"""What a member does about the others that `core.membership` reports, and how it finds them."""
+"""Finds the other members, and acts on the changes that `core.membership` reports."""

@@ -1,8 +1,7 @@
-"""Members that have certainly ended, because their machines say so.
+"""Tells a member whose process has ended from one that is only unreachable.
 
 A silent member may still be running behind a partition, and serve clients there. If its process has
-ended, it does not: its machine closes the stream, and refuses the next connection. Owns only this
-distinction. Must not know what follows from it, nor whether a member is considered dead.
+ended, it does not: its machine closes the stream, and refuses the next connection.
 """
 
 from collections.abc import Iterable

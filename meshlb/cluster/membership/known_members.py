@@ -1,7 +1,6 @@
 """The last known addresses of the other members, so that a node finds them at its next start.
 
-The addresses to join by are for new nodes: all of those machines may have been replaced since. Owns
-the file. Must not know how an address is dialled.
+`cluster.join` is not enough: all machines that it lists may have been replaced by then.
 """
 
 from collections.abc import Iterable

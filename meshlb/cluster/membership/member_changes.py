@@ -1,8 +1,8 @@
 """The consequences when a member appears, is suspected, dies or leaves.
 
-Owns these consequences: claims do not wait for a suspect, nothing waits for a member that is gone,
-and the log names each change. Also explains to operators that a live member cannot be dialled, and
-why this node is in a minority. Must not know how a change is detected.
+Claims do not wait for a suspect, nothing waits for a member that is gone, and the log names each
+change. Also explains to operators that a live member cannot be dialled, and why this node is in a
+minority.
 
 Spec: protocol/spec/membership.md, "View".
 """

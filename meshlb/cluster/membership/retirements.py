@@ -15,7 +15,7 @@ RETIRING: Final = Topic("retiring", bytes, in_lockdown=True)
 
 
 class Retirements:
-    """Does what `meshlb forget` does for each member that has asked for it, once that has left."""
+    """Runs the equivalent of `meshlb forget` once a member that has asked for it has left."""
 
     def __init__(
         self, membership: Membership, broadcasts: Broadcasts, forget: Callable[[NodeName], object]
@@ -25,7 +25,7 @@ class Retirements:
         broadcasts.handle(RETIRING, self._receive)
 
     def _receive(self, sender: NodeName, _: bytes) -> None:
-        """Note the request, which ends with this start of the sender."""
+        """Note the request; it is void if the sender restarts."""
         self._boots |= {m.name: m.boot_id for m in self._membership.members() if m.name == sender}
 
     def review(self) -> None:

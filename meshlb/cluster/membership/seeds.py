@@ -9,8 +9,6 @@ be taken for missing members.
 one of them, so the node owns no slots until all have been tried. An address that has not answered
 at all is not considered tried: the slow side may be this node.
 
-Must not know how an address is dialled.
-
 Spec: protocol/spec/replication.md, "Joining", R12; protocol/spec/membership.md, F3.
 """
 

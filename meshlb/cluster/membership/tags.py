@@ -1,8 +1,7 @@
 """Tags: short texts about itself that each member sends to the others, and to new members.
 
 `PROGRAM` is its release: during a rolling upgrade it shows which members are still to be upgraded.
-`ZONE` is its location, and empty if none is configured: votes are spread over zones. Must not know
-what follows from a tag.
+`ZONE` is its location, and empty if none is configured: votes are spread over zones.
 
 Spec: protocol/spec/broadcast.md, B12 and B24.
 """

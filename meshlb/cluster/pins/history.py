@@ -7,8 +7,6 @@
   healed when no other member has returned for `HEALING_S`. A pin may change in several steps while
   tables are merged: it has moved if its last backend is not its first.
 
-All of it is bounded. Must not know sockets or members.
-
 Spec: protocol/spec/pins.md, Q5.
 """
 
@@ -66,7 +64,7 @@ class History:
         self._whys: OrderedDict[tuple[SessionKey, int], str] = OrderedDict()
         """The reason why this node moves a key away from its pin, by key and epoch of that pin."""
         self._packed: deque[tuple[float, bytes]] = deque()
-        """Batches of the changes of expired pins, each behind the time at which it is dropped."""
+        """Batches of the changes of expired pins, as (time at which to drop it, pickle)."""
         self._packed_bytes = 0
         self._pack_at = math.inf
 

@@ -1,8 +1,7 @@
 """Interfaces of the store and the streams, as used by all parts that replicate pins.
 
-Owns only these interfaces. In a node, `meshlb.store.LmdbPins` and
-`meshlb.cluster.transport.links.LinkStreams` implement them; in the simulator, a disk and a network
-in memory do.
+In a node, `meshlb.store.LmdbPins` and `meshlb.cluster.transport.links.LinkStreams` implement them;
+in the simulator, a disk and a network in memory do.
 """
 
 from collections.abc import Collection
@@ -44,7 +43,7 @@ class IncomingCopy(Protocol):
     """An incoming copy of a peer's table, next to the table in use."""
 
     def add(self, run: TableRun, now: float) -> None:
-        """Append a run; raise WireError or StoreError if that fails."""
+        """Append a batch of packed records; raise WireError or StoreError if that fails."""
         ...
 
     def activate(self) -> None:
@@ -65,7 +64,7 @@ class TableStore(PinStore, Protocol):
 
     @property
     def buckets(self) -> Buckets:
-        """The sums of the table, which each `put` keeps up to date."""
+        """The checksums of the table's key ranges, which each `put` keeps up to date."""
         ...
 
     @property

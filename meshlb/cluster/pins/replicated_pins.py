@@ -1,19 +1,18 @@
-"""The pins of a member, as a machine of its loop: claims, replication and repair.
+"""Runs the claims, replication and repair of pins in the member's loop.
 
-`ReplicatedPins` owns which part handles each message about pins, and the callers that wait for
-their claims. Events are handled as they come; their effects leave with the next round of
-`meshlb.cluster.member_loop`, after a commit without a flush. Within a round the replication log is
-sent before the messages, so that a marker of the view never overtakes the pins that were confirmed
-before it.
+A *claim* asks the cluster to agree on the backend of a session key. `ReplicatedPins` passes each
+message about pins to the part that handles it, and calls back when a claim has ended. Events are
+handled as they come; their effects leave with the next round of `meshlb.cluster.member_loop`, after
+a commit without a flush. Within a round the replication log is sent before the messages, so that a
+*marker* ("you now have all my pins") never overtakes the pins that were confirmed before it.
 
-Also owns the choice between three ways to get a peer's table (`CatchingUp`):
+`CatchingUp` chooses among three ways to get a peer's table:
 
 * a *copy* replaces this node's table, if that is empty or out of date and not in use yet;
 * tables that can only differ a little are *compared*;
 * otherwise the peer sends all its records in *chunks*, and each record is merged.
 
-Nothing here waits or reads a clock of its own. All times are table time. Must not know membership,
-sockets or the proxy.
+Nothing here waits or reads a clock of its own. All times are table time.
 
 Spec: protocol/spec/pins.md; protocol/spec/replication.md, R21 and "Copies".
 """
@@ -213,7 +212,7 @@ class ReplicatedPins(Machine[Effect]):
         )
 
     def _use_pins_in_memory(self, proposal: Proposal) -> Proposal:
-        """Touch the pin or keep to its pool, as a worker would have done if it could read it."""
+        """Apply the pins that workers cannot see: touch the key's pin, or keep a session's pool."""
         room, key, now = self._store.room, proposal.key, self._now()
         known = None if proposal.moved_from else room.get(key)
         if (
@@ -228,7 +227,7 @@ class ReplicatedPins(Machine[Effect]):
         return proposal
 
     def _end_move(self, proposal: Proposal, on_done: Callable[[Pin], None], pin: Pin) -> None:
-        """Judge by the pin: the claim's outcome does not show a provisional move."""
+        """Call `on_moved` if the pin has moved; the claim's outcome hides provisional moves."""
         self._moving.remove(proposal.key)
         if pin.claimer == self._name and pin.backend != proposal.moved_from:
             self.on_moved(proposal)

@@ -1,18 +1,16 @@
 """The stick table of a member as its proxy sees it, and the clock by which its pins expire.
 
-`MemberTable` implements the verbs of `StickTable` with the replica, the claims and the replication
-log. It owns the strict mode. With `mode = "strict"`, only agreed pins start or move a session:
+`MemberTable` looks pins up in the local replica, and *claims* new ones: it asks the key's primary
+and backup to agree on a backend. A pin made without that agreement is *provisional*. With
+`mode = "strict"`, only agreed pins start or move a session:
 
 * a claim is refused if this node is in a minority;
 * a claim is refused if it ends in a pin that primary and backup have not agreed on;
 * a provisional pin is not used until it is agreed on;
-* a minted key is claimed like any other: until this node notices that the others are gone, no other
-  node could refuse it.
+* a key that the proxy has generated is claimed like any other: until this node notices that the
+  others are gone, no other node could refuse it.
 
 A claim that is under way when the majority is lost ends in a provisional pin: `core.pins.primary`.
-
-Must not know streams, members or the proxy. `meshlb.store.pins.expiry` knows which pins have
-expired.
 
 Spec: protocol/spec/pins.md.
 """

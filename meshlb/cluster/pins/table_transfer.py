@@ -1,10 +1,9 @@
 """Sends this node's table to other members.
 
-`PullServer` owns how much of the table each peer has been sent: packed runs of a copy, or chunks of
-records. A peer gets one part in each round of the loop, and only while its stream has room,
-so that it delays nobody.
-
-All times are table time. Must not know the format of packed records (`store`).
+A joining node *pulls* the whole stick table. It asks either for a *copy*, which replaces its own
+table and comes in *runs* (batches of records in the store's format), or for *chunks* of records
+that it merges one by one. A peer gets one part in each round of the loop, and only while its stream
+has room, so that it delays nobody. All times are table time.
 
 Spec: protocol/spec/replication.md, "Pulls" and "Copies".
 """
@@ -57,7 +56,7 @@ class CopySender:
         self._store = store
         self._after: SessionKey | None = None
         self._names = NameNumbers()
-        """The numbers of this copy: the store may give one of its own to another name meanwhile."""
+        """This copy's own numbering of names, as the store may reuse a number meanwhile."""
         self._names_told = 0
         self._sums_told: int | None = 0
         """The number of buckets whose sums were sent; None once the receiver has to compute

@@ -12,7 +12,7 @@
 
 In the lockdown after a theft, both drop the messages of topics that are not declared for it.
 
-Must not know sockets, nor the content of messages: see `meshlb.wire.topics`.
+Topics and their encoding are defined by `meshlb.wire.topics`.
 
 Spec: protocol/spec/broadcast.md.
 """

@@ -12,8 +12,6 @@
   starts with a datagram and continues over the stream if no answer comes, and an answer returns the
   way the probe came.
 
-Must not know which members are alive.
-
 Spec: protocol/spec/sealing.md, "Datagrams"; protocol/spec/membership.md, P1 and P4.
 """
 

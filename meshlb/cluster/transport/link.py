@@ -1,13 +1,11 @@
 """One established stream to a member: sealed, ordered and batched.
 
-`Link` owns the outbox, the frames, and when the link ends. Everything that is queued at a flush is
-sent as one sealed frame. A peer is disconnected if it does not read until the outbox is full,
-stalls in the middle of a frame, or falls silent; it resumes on a new link.
+Messages wait in an *outbox*. Everything that is queued at a flush is sent as one sealed frame. A
+peer is disconnected if it does not read until the outbox is full, stalls in the middle of a frame,
+or falls silent; it resumes on a new link.
 
 The reactor reads and writes, over plain TCP or inside TLS, so that no frame costs a task switch. A
 flush writes as much as the kernel accepts. The link's one task only checks timeouts.
-
-Must not know what the messages mean.
 
 Spec: protocol/spec/sealing.md, "Stream frames".
 """
@@ -237,7 +235,7 @@ class Link:
             self._stuck_since + STALL_S if self._unwritten else self._said_at + KEEPALIVE_S
         )
         due_at = min(self._heard_at + SILENCE_S, waits_until)
-        # The process is awake at the tick before, and mostly finds the time put off by then.
+        # Check at an earlier tick, when the process is awake anyway; mostly the deadline has moved.
         return next_tick(due_at - 2 * TICK_S) if due_at > now + 2 * TICK_S else due_at
 
     # Reading -----------------------------------------------------------------------------

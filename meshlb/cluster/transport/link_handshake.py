@@ -1,8 +1,8 @@
 """Runs the handshake of two members over a new connection, plain or inside TLS.
 
-Owns the reading and writing until a stream is established or refused, the meaning of TLS errors,
-and whether a certificate names the peer that the handshake has authenticated. Must not know which
-peers to admit (a `Judge` decides that), nor what the stream is for. The caller applies timeouts.
+`meshlb.wire.handshake` is the protocol. This module does its I/O, turns TLS errors into refusals,
+and can check that the certificate names the peer. A `Judge` callback decides which peers to admit.
+The caller applies timeouts.
 
 Spec: protocol/spec/handshake.md.
 """

@@ -12,8 +12,6 @@
   each address and reason until something changes there; a refusing node counts each refusal, and
   logs each reason at most once a minute. docs/troubleshooting.md says what to do about each reason.
 
-Must not know membership or pins.
-
 Spec: protocol/spec/handshake.md; protocol/spec/sealing.md, K5 and K6.
 """
 

@@ -1,6 +1,6 @@
-"""Finds out from the flushes of values whether the disk of this node is sick.
+"""Detects a slow, hung or failed disk by timing the flushes of the key-value store.
 
-It causes no flush itself, so an idle node stays asleep. Must not know what follows from a reading.
+It causes no flush itself, so an idle node stays asleep.
 
 Spec: protocol/spec/values.md, "Sick members".
 """

@@ -1,7 +1,8 @@
 """Tells the agreement on values which members there are, and passes on their messages.
 
-Owns when it is told: once for each change, and only about members that support values. Does nothing
-in a node that keeps none. Must not know how members agree.
+The *agreement* is the consensus on the keys of Redis clients (`core.consensus`). It gets one event
+for each change, and no streams of members that do not support values. In a node that keeps no
+values, the events are dropped.
 
 Spec: protocol/spec/values.md.
 """

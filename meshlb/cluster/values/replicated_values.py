@@ -1,8 +1,9 @@
-"""The replicated values of a node as its commands see them, and the agreement behind them.
+"""Reads and writes the replicated key-value store for this node's Redis commands.
 
-`ReplicatedValues` makes `core.consensus.agreement.Agreement` a machine of the member's loop
-(`meshlb.cluster.member_loop`). It owns the commands that wait for the agreement, and the room that
-values may take. Events are collected, and the next round handles them.
+A `SET` needs a majority of the voters. The consensus for that, the *agreement*, is a pure state
+machine (`core.consensus.agreement`). `ReplicatedValues` runs it in `meshlb.cluster.member_loop`,
+keeps the commands that wait for it, and enforces the size limits. Events are collected, and the
+next round handles them.
 
 Messages that depend on records of this node are sent once these are on disk. A thread waits for the
 disk while rounds continue; everything that they store meanwhile is written by the next commit,
@@ -11,8 +12,6 @@ however much it is. Messages that depend on the disks of others are sent at once
 While the disk accepts no writes, this member abstains: it does not vote, other members read and
 write for its clients, and it tries the disk again every second. The same happens if the disk is so
 slow that too much waits for it, or if the agreement finds that others would wait for this member.
-
-Must not know members, commands, nor how the agreement is reached.
 
 Spec: protocol/spec/values.md.
 """
@@ -97,7 +96,7 @@ GATHER_S_MAX: Final = 0.005
 """While the disk writes and at least `GATHER_FROM` commands wait, the next round collects events
 for `GATHER_S` per command, at most `GATHER_S_MAX`: each round sends a frame to every member, and
 wakes it up. As a write takes two or three rounds, a node could still do more than 1,000 a second,
-and it has time for fewer."""
+which is more than its CPU allows."""
 
 CHANGES_WAITING_MAX: Final = 20_000
 """The number of commands that may wait for the agreement; further ones are refused."""
@@ -531,7 +530,7 @@ class ReplicatedValues(Machine[Effect]):
     def receive(self, event: Event) -> None:
         """Pass an event to the agreement with the next round, which is soon.
 
-        The consent of the slower voters is dropped, as nothing waits for it.
+        Late votes of the slower voters are dropped, as nothing waits for them.
         """
         if not (type(event) is PeerMessages and self.machine.are_late(event.messages)):
             self._events.append(event)

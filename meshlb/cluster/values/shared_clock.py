@@ -1,6 +1,10 @@
-"""Runs this node's part in the cluster's clock: exchanges reports, and has the time stored.
+"""Keeps the cluster's clock, by which the keys of Redis clients expire, in step at this node.
 
-Must not know how the time is decided (`meshlb.core.clock.cluster_clock`), or what it times.
+Suppose one node's wall clock jumps an hour ahead: by that clock, it would expire keys an hour
+early. So members broadcast their clock readings, and `meshlb.core.clock.cluster_clock` derives a
+common time. This module exchanges these reports, has the time *reviewed* (checked against them and
+the wall clock), and saves it for the next start. A starting node has only a *guess*, from its saved
+time and its wall clock. A *step* is a jump of a clock.
 
 Spec: protocol/spec/broadcast.md, B11.
 """
@@ -39,7 +43,7 @@ CLOCK: Final = Topic("clock", ClockReport, in_lockdown=True)
 CLOCK_FILE: Final = "clock"
 """The file next to the values in which releases 0.3.2 and 0.4.0 keep the time.
 
-It is read only for a store that has no time of its own, and written for going back to them.
+It is read only for a store that has no time of its own, and written to allow a downgrade.
 """
 
 ANNOUNCE_EVERY_S: Final = 2.0
@@ -56,8 +60,8 @@ CALM_AFTER_S: Final = CORRECT_AFTER_S + 2 * ANNOUNCE_EVERY_S
 
 SAVE_EVERY_S: Final = 30.0
 IDLE_SAVE_EVERY_S: Final = 120.0
-"""How often the time is saved, and how often while no value changes. After a crash, this adds to
-the pause that is in doubt."""
+"""How often the time is saved, and how often while no value changes. After a crash, the node cannot
+tell the time since the last save from downtime."""
 
 FILE_EVERY_S: Final = 600.0
 """How often `CLOCK_FILE` is written, in addition to each change and the end."""
@@ -93,7 +97,7 @@ class SharedClock:
     ) -> None:
         """Continue from `stored`; `wall_ms` reads the wall clock, in milliseconds since 1970.
 
-        A reading without its fraction would leave the date behind that of local clients.
+        The reading must not be rounded down, or the date would lag behind that of local clients.
         `changes` returns a number that grows when values change.
         """
         self._mesh, self._wall_ms, self._peers = mesh, wall_ms, peers
@@ -113,7 +117,7 @@ class SharedClock:
 
     @property
     def frame(self) -> TimeFrame:
-        """How the clock relates to the date, and how certain it is."""
+        """The offset between stored expiry times and real dates, and whether time is a guess."""
         return self._clock.frame
 
     def now_ms(self) -> int:

@@ -7,8 +7,6 @@ end. Few records have one; these ends are sent next to the run.
 Everything that a peer sends is checked before it is stored: sizes, flags, numbers of names and
 lifetimes here, and the order of the keys where the records are stored.
 
-Must not know peers, or where records are stored.
-
 Spec: protocol/spec/replication.md, "Copies".
 """
 

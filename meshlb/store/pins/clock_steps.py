@@ -1,9 +1,9 @@
-"""Keeps the lifetimes of stored pins when table time does not continue where it stopped.
+"""Keeps the remaining lifetimes of stored pins across a restart if the wall clock has jumped.
 
-Table time starts from the wall clock and ignores its steps. So after a step, or a boot with a clock
-that is behind, the stored expiry times refer to another clock than the next process has.
-
-Owns the note of such a step, and the rewriting of records. Must not know who reads the wall clock.
+Pins expire by *table time*, which starts from the wall clock and then ignores its *steps* (jumps).
+If NTP sets the clock an hour ahead, the next process would expire all pins an hour early. So the
+offset is saved in a *note*, and the next start shifts the stored times; also if it boots with a
+clock that is behind. The *last contact* is when the node was last in the majority.
 """
 
 import struct

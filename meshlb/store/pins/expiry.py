@@ -1,10 +1,8 @@
-"""Decides what happens to the records that a sweep for expired ones examines.
+"""Decides which stored pins the periodic sweep retires or removes.
 
 An expired pin is first retired, which means that it is no longer counted, and removed later. A
 tombstone is removed when it expires, unless it is prolonged before that. Live provisional pins are
 reported, because the cluster has yet to agree on them.
-
-This is a pure function of the records and the time. Must not know LMDB, or when a sweep is due.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,14 +1,15 @@
 """Stores the pins of this node in LMDB: they survive a restart, and other processes can read them.
 
-Owns what has to be committed together: pins, the counts of live pins, and the sums of the buckets.
-Every record is stored as it is given; `meshlb.core.pins` decides which of two pins stays.
+Pins are committed together with the *counts* of live pins for each backend, and the *sums*: a
+checksum for each *bucket* (range of keys), by which nodes compare their tables. Every record is
+stored as it is given; `meshlb.core.pins` decides which of two pins stays.
 
 A read sees every `put` at once. `commit` makes them survive the end of the process (see
 `environment`), and is called once for each batch of events, before any message about them is sent.
 Two things are in memory: `RecentCache` has the records that were used lately, and `UnwrittenPins`
 those that are not committed yet.
 
-A commit is one group in the journal (`pin_journal`), which goes through this cycle:
+A commit is one *group* (entry) in a write-ahead journal (`pin_journal`), which has this cycle:
 
     filling    Commits go to the journal, and their rows stay in a `PinBatch`.
     emptying   The batch is large enough. The tables get it in slices, in the order of keys.
@@ -16,22 +17,22 @@ A commit is one group in the journal (`pin_journal`), which goes through this cy
                Until it is on the disk, each commit goes to both files, so the generation that a
                worker or the next start finds in the tables is complete.
 
-The bridge is emptied at once. A thread waits for the flushes of this cycle (`BackgroundWriter`).
-Whatever the journal cannot take goes to the tables while the caller waits: a failed write, freed
-names, the end of a copy, `close`, and all commits before `allow_journal`.
+The second file, the *bridge*, is emptied at once. A thread waits for the flushes of this cycle
+(`BackgroundWriter`). Whatever the journal cannot take goes to the tables while the caller waits: a
+failed write, freed names, the end of a copy, `close`, and all commits before `allow_journal`.
 
 On a full disk the node continues from memory: reads and writes still work, `degraded` has the
 reason, the log reports it, and `commit` tries again from time to time.
 
-Pins beyond the bound of the disk stay in `room`. They belong to the table like any other,
-but not to the sums and counts on disk, and other processes do not see them.
+Pins beyond the limit that free disk space sets stay in memory, in `room`. They belong to the table
+like any other, but not to the sums and counts on disk, and other processes do not see them.
 
 A copy of a peer's table is written next to the table in use (`IncomingTable`), and then replaces
 it. The replaced table is kept, also over a restart, until `drop_replaced` says that all of it was
 merged.
 
-Each round of the sweep also frees the names that no record uses. A commit that finds all numbers
-taken does so at once.
+Each round of the *sweep* for expired pins also frees the names that no record uses. A commit that
+finds all numbers taken does so at once.
 
 For one thread only, except `sync` and `prepare_journal`.
 """
@@ -155,8 +156,8 @@ JOURNAL_RETRY_S = 1.0
 """The time for which commits go to the tables after the journal has failed."""
 
 BUSY_S_MAX = 1.0
-"""How long a flush may have lasted for a commit that the journal cannot take to wait for the disk
-too. Beyond it, pins stay in memory as on a full disk."""
+"""The flush time above which the disk is too slow to wait for. Pins that the journal cannot take
+then stay in memory, as on a full disk."""
 
 SLICE_PINS = 1_024
 """The rows of a batch that one transaction writes. All at once would stop the node for too long,
@@ -166,8 +167,8 @@ UNUSED_NAMES_MAX: Final = 1_024
 """The unused names for which it is worth ending the journal."""
 
 IDLE_CONTACT_S: Final = 120.0
-"""How old the saved contact may get while no pin changes. After a crash this adds to the absence,
-so the node may copy a peer's table where it could have compared it."""
+"""How old the saved `last_contact` may get while no pin changes. After a crash the node seems to
+have been away that much longer, and may copy a peer's table instead of comparing it."""
 
 _COUNT_KEY = b"members"
 

@@ -7,8 +7,6 @@ collected by mark and sweep: `begin_collection` makes every name a candidate, `m
 On disk there is a row for each number up to the highest in use, because releases up to 0.4.1 number
 the rows by their order. The *generation* changes with each commit that frees a number, which tells
 other processes to forget the names that they have read.
-
-Must not know the format of a pin, or when to collect.
 """
 
 from collections.abc import Callable, Iterable

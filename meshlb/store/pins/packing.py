@@ -9,7 +9,7 @@
 
 All little-endian. A *retired* pin has expired and is no longer counted, but is not removed yet.
 
-Owns this format; `names` has the numbers. Must not know where values are stored.
+The *end* is the time beyond which no use extends the pin. `names` maps numbers to names.
 """
 
 import struct

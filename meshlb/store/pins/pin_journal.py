@@ -1,7 +1,8 @@
-"""The journal of the pins, and in memory the changes in it that the tables lack.
+"""The write-ahead log of pins, which saves LMDB from rewriting pages for each new session.
 
-A group is a MessagePack array. Its maps hold new rows, not differences, so a group may be applied
-to tables that have it already:
+Each commit appends one *group*. Its rows also stay in memory, in a `PinBatch`, until enough have
+gathered to be written to the LMDB tables. A group is a MessagePack array. Its maps hold new rows,
+not differences, so a group may be applied to tables that have it already:
 
     pins      key: value as in `packing`, or nil if the record was removed
     names     key: value, as in the table of that name
@@ -12,8 +13,6 @@ to tables that have it already:
 
 Nobody waits for a flush, so a power cut may keep a group and lose an earlier one. The journal then
 ends at that gap. It is damaged only if a later group says that the missing one was flushed.
-
-Owns this format and the size of a batch. Must not know what the rows mean.
 
 Decision: docs/adr/0086-pins-go-to-a-journal.md.
 """
@@ -31,13 +30,13 @@ from meshlb.store.journal import Journal, check_end, file_of, gap_before, number
 
 BATCH_PINS_MIN = 8_192
 BATCH_PINS_MAX: Final = 262_144
-"""The changed records at which the tables get them. Each takes 180 bytes in every process."""
+"""The number of changed records that fills a batch. Each takes 180 bytes in every process."""
 
 ROOM_BYTES_PER_PIN: Final = 400
 """The size of the sparse file for each record of a batch; a group with one pin takes about 100."""
 
 FILLED_MAX: Final = 0.3
-"""The part of the file at which the tables get the batch. The rest is for the commits meanwhile."""
+"""How full the file gets before the batch goes to LMDB. The rest is for the commits meanwhile."""
 
 Rows = dict[bytes, bytes]
 PinRows = dict[bytes, bytes | None]

@@ -1,8 +1,8 @@
 """Reads the pins of a running node in its workers, without locks or messages.
 
-Owns a read-only view of the environment that `LmdbPins` writes, with every committed pin and no
-other. No read transaction stays open between two look-ups, because a reader that sleeps or is
-stopped would keep the writer from reusing old pages.
+`PinReader` is a read-only view of the environment that `LmdbPins` writes, with every committed pin
+and no other. No read transaction stays open between two look-ups, because a reader that sleeps or
+is stopped would keep the writer from reusing old pages.
 
 A decoded record is cached together with its bytes. While `changes` returns the same number, not
 even the bytes are read again, so the writer has to count a commit before it tells anybody about it.
@@ -13,7 +13,7 @@ transaction begins: if that still names its generation, no group was overwritten
 journal is not mapped: the kernel copies it, and each group has a checksum. On a processor that
 reorders reads, `changes` has to be a barrier, because LMDB finds its latest commit without one.
 
-For one thread only. Must not know what pins are for.
+For one thread only.
 """
 
 import contextlib

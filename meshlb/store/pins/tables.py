@@ -5,14 +5,11 @@ a peer's table can be written next to the set in use, and replace it in one step
 is kept until it has been merged into the copy, also over a restart. Anything else that is found
 next to the set in use at the start is an unfinished copy, and is dropped.
 
-The *counts* are the live pins of each backend. The *sums* are those of the digest's buckets: a base
-with all sums, followed by the changes of each commit in order. So a commit costs one small value at
-the end of a table, rather than one at a random place for each pin. Once as many sums have changed
-as the base has, a new base replaces it. If a store has no base, all its records are summed up
-again.
-
-Owns the names of the tables and the version of the format. Must not know when a pin is live, or how
-sums are made.
+The *counts* are the live pins of each backend. The *sums* are the checksums of key ranges
+(*buckets*), by which nodes compare tables. They are stored as a base with all sums, followed by the
+changes of each commit in order. So a commit costs one small value at the end of a table, rather
+than one at a random place for each pin. Once as many sums have changed as the base has, a new base
+replaces it. If a store has no base, all its records are summed up again.
 """
 
 import contextlib

@@ -1,9 +1,8 @@
 """Keeps a few values of a node in one small file, encrypted with the node's secrets.
 
-Owns the file. A node without a cluster has its certificates there. A member of a cluster has a copy
-of them, so that it can serve clients before it has met the other members. A file that cannot be
-decrypted is replaced with the next change, because everything in it can be obtained again. Must not
-know what the values mean.
+A node without a cluster has its certificates there. A member of a cluster has a copy of them, so
+that it can serve clients before it has met the other members. A file that cannot be decrypted is
+replaced with the next change, because everything in it can be obtained again.
 """
 
 import os
@@ -38,7 +37,7 @@ _log = structlog.get_logger(__name__)
 
 
 class _DamageError(SealError):
-    """No other secret would decrypt it either."""
+    """The data is damaged, as opposed to encrypted with an unknown secret."""
 
 
 def wall_ms() -> int:

@@ -1,8 +1,8 @@
 """Stores the replicated values of this node in LMDB, where its promises survive a restart.
 
-Owns the encrypted records of an acceptor (see `value_key`) and, in the same commit, the number and
-the size of the live values and the state of the agreement. `meshlb.core.consensus` decides which
-record stays.
+Each key has the *record* of a Paxos acceptor: the promised ballot, the accepted ballot, and the
+encrypted value (see `value_key`). The same commit saves the number and the size of the live values
+and the state of the agreement. `meshlb.core.consensus` decides which record stays.
 
 A read sees every `put` at once. A commit writes everything that was put before it began, and nobody
 may be told of that before it ends. `begin_commit` leaves the part that waits for the disk to a

@@ -4,8 +4,6 @@ It is generated once for each store, and kept in a file next to it, encrypted wi
 the node holds. If the cluster's secrets are rotated, only this key is encrypted again, and no
 value. Somebody who has the disk but no secret can read no value.
 
-Owns that file, and the encryption of one value. Must not know what values are.
-
 No pair of key and nonce repeats: each time a store is opened, it derives a new key from the store's
 key and a random number, and counts its nonces. It counts in random steps, so that a process which
 is restored from a snapshot does not use the same ones again.
@@ -39,7 +37,7 @@ _STEP_BYTES: Final = 5
 """The size of a step between nonces; a derived key then lasts for about 30 million values."""
 _SEALED: Final = struct.Struct(f"{KEY_ID_BYTES}s{_NONCE_BYTES}s{_KEY_BYTES + _TAG_BYTES}s")
 _PLACE: Final = struct.Struct("!QQ")
-"""The random number of an opening, and the number of the value within it."""
+"""A value's prefix: the random number from which its key is derived, and its nonce."""
 
 
 class ValueKey:
@@ -97,7 +95,7 @@ class ValueKey:
         return AESGCM(derive(self._key, salt=b"", purpose=purpose, size_bytes=_KEY_BYTES))
 
     def encrypt(self, plain: bytes, about: bytes) -> bytes:
-        """Encrypt `plain`, so that `decrypt` needs the same `about`."""
+        """Encrypt `plain`, with `about` as associated data that `decrypt` needs too."""
         self._count += 1 + int.from_bytes(os.urandom(_STEP_BYTES), "big")
         if self._count >> 64:
             self._begin_opening()
