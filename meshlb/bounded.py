@@ -1,4 +1,4 @@
-"""The ways in which a dictionary stays within its limit. Must not know what it holds.
+"""Caches and dictionaries with a size limit, so that no client can make them grow without end.
 
     when it is full                            use
     it is emptied                              `cache`, `cache_key`, `empty_if_over`
@@ -32,7 +32,7 @@ ENTRY_BYTES: Final = 400
 """About what an entry of a few small objects takes, such as a pin or an opened cookie."""
 
 MEMO_COPIES: Final = 3
-"""How often a memo holds the bytes of a key: most values are the key in pieces, and rewritten."""
+"""The copies of a key that a memo holds: most values are the key in pieces, and rewritten."""
 
 BRIEF_S: Final = 4.0
 """How long an entry stays that takes only microseconds to make again."""

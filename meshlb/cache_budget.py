@@ -4,7 +4,7 @@ A cache asks for room as it grows. If it gets none, it is full, and replaces its
 `tidy` takes entries from a cache that was not called, and it runs between two batches of the
 reactor: the C code borrows entries of one cache while Python fills another.
 
-Must not know what is cached, nor read a clock; `net.memory` sets the size and calls `tidy`.
+`net.memory` sets the size and calls `tidy`.
 """
 
 import math

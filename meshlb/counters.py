@@ -1,9 +1,8 @@
 """The counters of a node: plain numbers, incremented where things happen, read on request.
 
-Owns the set of counters, their sum over several processes, and the format in which a worker reports
-them to its member. A new number is declared here, and exported in
-`meshlb.monitoring.prometheus.metrics`; sum and format then include it automatically. Must not know
-Prometheus.
+Workers report their counters to the node's main process, which adds them up. A new number is
+declared here, and exported in `meshlb.monitoring.prometheus.metrics`; sum and format then include
+it automatically.
 """
 
 import math

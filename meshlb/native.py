@@ -23,7 +23,7 @@ _REBUILD = "install meshlb again, so that both are built from the same source"
 
 @cache
 def is_compiled() -> bool:
-    """Whether that part is there, and `MESHLB_NATIVE=0` does not ask for plain Python."""
+    """Whether the C extension is installed, and `MESHLB_NATIVE=0` does not ask for plain Python."""
     return _is_wanted() and is_installed()
 
 
@@ -32,7 +32,7 @@ def _is_wanted() -> bool:
 
 
 def is_installed() -> bool:
-    """Whether that part was compiled for this Python."""
+    """Whether the C extension was compiled for this Python."""
     return find_spec("meshlb.proxy._fast_path") is not None
 
 

@@ -1,7 +1,6 @@
 """What can become of a request, tunnel, flow or connection: the closed table of reasons.
 
-Owns each reason's name in metrics and between nodes, its plain words, and who is to blame. Must not
-know protocols, nor how many failures make an outage.
+Each has a label for metrics and other nodes (`connect_refused`), a description, and a `Blame`.
 
 A request is served if its response has a status below 400, is not cut by the backend, and has no
 gRPC server error. A TCP connection is served if the backend sends a byte within 4 s, or the client
@@ -42,7 +41,7 @@ _DOUBT: Final = Blame.DOUBTFUL
 
 
 class Reason(enum.Enum):
-    """An outcome. Its `label` is released, and stays."""
+    """An outcome. Its `label` is a public interface, and must not change."""
 
     def __init__(self, blame: Blame, words: str) -> None:
         self.blame, self.words, self.label = blame, words, self.name.lower()
@@ -158,7 +157,7 @@ PROVOKABLE: Final = labels(
 
 
 class Remark(enum.StrEnum):
-    """What a node's past says about an outcome; between nodes it follows the label and a colon."""
+    """How an outcome compares with earlier traffic; nodes send it as in `served:slow`."""
 
     # The symptoms: clients were served, but worse than before.
     REDIRECTED = enum.auto()

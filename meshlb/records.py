@@ -1,8 +1,8 @@
-"""`dataclass` as in the standard library, but each method is written when it is first used.
+"""`dataclass` as in the standard library, but each method is generated when it is first used.
 
 The standard library compiles some five methods for each class when its module is imported. A node
 has hundreds of such classes, needs most of their constructors late or never, and prints or compares
-few: writing them took a quarter of its start-up time. Only the type checker enforces `frozen`,
+few: generating them took a quarter of its start-up time. Only the type checker enforces `frozen`,
 for a dataclass that is frozen at run time takes five times as long to make.
 """
 
@@ -25,7 +25,7 @@ _declared: list[type[Any]] = []
 
 
 def constructors() -> Iterator[str]:
-    """Write those that are yet unused, one a step, so that no later moment waits for many."""
+    """Generate the remaining constructors, one per step, so that they cause no pause later."""
     while _declared:
         cls = _declared.pop()
         if isinstance(cls.__dict__.get("__init__"), _Unwritten):

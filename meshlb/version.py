@@ -2,7 +2,7 @@
 
 The commit is known in a checkout, in an archive of one, and in whatever was built from these. It is
 read without the program `git`, which a machine may lack, and which refuses the checkout of another
-user. Imports little: every command is asked for its version.
+user. This module imports little, because every command loads it.
 """
 
 import os
@@ -10,14 +10,14 @@ import os
 from meshlb._revision import REVISION
 
 NEXT_RELEASE = "0.6.0.dev0"
-"""A release has no `dev`, and then no commit either."""
+"""The version without the commit, which is appended only if this contains `dev`."""
 
 REVISION_CHARACTERS = 9
 """The length of the revision that is shown: `g` and eight digits, as in `git describe`."""
 
 
 def current_version() -> str:
-    """As `pip` compares it, such as `0.4.0.dev0+g1a2b3c4d`."""
+    """Return the version in the form that `pip` compares, such as `0.4.0.dev0+g1a2b3c4d`."""
     return version_at(revision())
 
 
@@ -29,7 +29,7 @@ def version_at(found: str) -> str:
 
 
 def revision() -> str:
-    """`g` and the commit; empty where that is not known."""
+    """Return `g` followed by the commit's hash; empty if that is not known."""
     if not REVISION.startswith("$"):
         return REVISION
     commit = _commit_of(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -37,7 +37,7 @@ def revision() -> str:
 
 
 def _commit_of(checkout: str) -> str:
-    """What HEAD names, see gitrepository-layout(5)."""
+    """Return the hash of the commit at HEAD; see gitrepository-layout(5)."""
     try:
         place = os.path.join(checkout, ".git")
         if os.path.isfile(place):  # A worktree or a submodule.

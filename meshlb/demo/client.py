@@ -1,9 +1,9 @@
 """A simulated client: chats, shops, roams through all nodes, and checks that it is still known.
 
-Knows the nodes' addresses but not which of them are alive, like a browser with round-robin DNS.
-Must not know how the mesh works, only what the mesh promises: the same backend through any node,
-with the client's messages remembered, unless the process of that backend is gone; and at any
-backend the same session, with everything that was put into the basket.
+Knows the nodes' addresses but not which of them are alive, like a browser with round-robin DNS. It
+checks what the mesh promises: the same backend through any node, with the client's messages
+remembered, unless the process of that backend is gone; and at any backend the same session, with
+everything that was put into the basket.
 """
 
 import json

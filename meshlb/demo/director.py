@@ -1,7 +1,6 @@
 """Runs the demo: starts all processes and clients, kills some, and finally stops everything.
 
-Owns all tasks, in one nursery, and stops the processes after it, whatever has ended the demo. Must
-not judge the clients (see `client`), nor draw (see `view`).
+All tasks run in one nursery. The processes are stopped after it, whatever has ended the demo.
 """
 
 import math

@@ -1,7 +1,6 @@
 """Watches the mesh through the nodes' admin APIs, as any operator could.
 
-Owns the latest responses of every node, and adds their changes to the story. Must not know the
-processes behind the nodes, nor the clients.
+Changes, such as "lb-1 sees lb-2 dead", are added to the *story*, the demo's event log.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,6 @@
 """Free ports on loopback, for demos and for proxies that are started without a file.
 
-Makes sure that two of them on one machine never choose the same port. Must not know what a port is
-for.
+Makes sure that two demos or proxies on one machine never choose the same port.
 """
 
 import errno

@@ -1,8 +1,6 @@
 """The sessions of the demo's visitors: their names and their baskets.
 
-Owns the content of a session and where it is stored: at the nodes, which speak the Redis protocol,
-as any application would do it. Must not know which backend serves the visitor, nor how the nodes
-keep a value.
+The backends store them at the nodes with an ordinary Redis client, as any application would.
 """
 
 import json

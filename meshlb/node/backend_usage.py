@@ -1,7 +1,6 @@
-"""How much the nodes use each backend: what this node tells the others, and what it hears.
+"""Adds up the connections, tunnels and queued requests of each backend over all nodes.
 
-Owns where this node's numbers come from, and how they add up to those of the cluster. Must not know
-the messages (`cluster.backends`), nor what operators do with the numbers.
+Balancing and the admin API use these sums. `cluster.backends` exchanges the numbers.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,8 +1,8 @@
 """The secrets that authenticate operators and Redis clients.
 
-Owns when their files are read: together with the configuration, so that a new token or password
-takes effect with a reload, a push or a rotation, and at no other moment. Each of these, and a
-start, reads them here, so this is also where revoked credentials are refused.
+Their files are read together with the configuration, so that a new token or password takes effect
+with a reload, a push or a rotation, and at no other moment. Each of these, and a start, reads them
+here, so this is also where revoked credentials are refused.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Applies `on_unusable_store = "empty"` to the small files of `data_dir`, before they are used.
 
-Each part of a node then finds its file sound or missing. Must not know what the files mean.
+Each part of a node then finds its file sound or missing.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,7 +1,7 @@
 """Connects a node to Kubernetes: pods become backends, and Ingress objects become routes.
 
 It outlives a membership, as the data plane does. Most nodes are not in Kubernetes, so
-`meshlb.kubernetes` is imported only once a setting asks for it. Must not know the API.
+`meshlb.kubernetes` is imported only once a setting asks for it.
 """
 
 from collections.abc import Awaitable, Callable, Collection

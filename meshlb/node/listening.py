@@ -1,15 +1,14 @@
 """The listening sockets of a node: they outlive a membership, and pass to the next process.
 
-Owns the sockets of the cluster's two ports, of the name server, of the admin API and of publish and
-subscribe, and the listeners' sockets inherited from an earlier process. If the configuration has
-changed the address of a socket, the socket is closed and a new one is bound. Where the two
-addresses overlap, the new socket shares the port with that of the earlier process, which may yet
-resume.
+These are the sockets of the cluster's two ports, the name server, the admin API and the Redis port,
+and the listeners' sockets inherited from an earlier process. If the configuration has changed the
+address of a socket, the socket is closed and a new one is bound. Where the two addresses overlap,
+the new socket shares the port with that of the earlier process, which may yet resume.
 
-Also owns the addresses that a machine gets late: by DHCP, from a VPN, when a port gets its link, or
-after IPv6 duplicate address detection. Their sockets are bound like those at floating addresses, so
-the kernel serves them once they appear. An upgrade refuses an absent address only if it is new, as
-it is then probably mistyped.
+A machine may get addresses late: by DHCP, from a VPN, when a port gets its link, or after IPv6
+duplicate address detection. Their sockets are bound like those at floating addresses, so the kernel
+serves them once they appear. An upgrade refuses an absent address only if it is new, as it is then
+probably mistyped.
 """
 
 import math
@@ -91,7 +90,7 @@ def missing_addresses(settings: Settings) -> list[str]:
 
 
 class AbsentAddresses:
-    """Asks the kernel on demand, and tells the log and the supervisor of each change."""
+    """Finds the `bind` addresses that the machine lacks; reports changes to log and supervisor."""
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
         """Look for the first time; `settings` returns those in force."""

@@ -1,8 +1,7 @@
 """Puts operators' overrides in force on this node: the states and weights of backends, and splits.
 
-Owns what each kind of override changes, what its subject is, and what the log and a reload say
-about it. Must not know how overrides reach this node, which of several is the latest, nor when one
-ends: see `cluster.backends.overrides`.
+After `meshlb drain web1` at any node, this module drains web1 here, also if a reload or discovery
+adds it only later. `cluster.backends.overrides` stores the overrides, and lets them expire.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,9 +1,9 @@
 """One process of a node: runs memberships one after another, until the node stops or is upgraded.
 
-Owns everything that outlives a membership: signals, the reactor, the listening sockets and the data
-plane. A membership ends because the node stops, or for an upgrade. If the upgrade fails, the next
-membership starts with the same connections. If it succeeds, the process stays for as long as it has
-connections that could not move.
+A *membership* begins when the process joins the cluster. Signals, the reactor, the listening
+sockets and the data plane outlive it. A membership ends because the node stops, or for an upgrade.
+If the upgrade fails, the next membership starts with the same connections. If it succeeds, the
+process stays for as long as it has connections that could not move.
 """
 
 import contextlib

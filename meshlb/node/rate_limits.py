@@ -1,7 +1,6 @@
 """Cluster-wide request limits: the counts that nodes exchange, and each partition's share.
 
-Owns how much of each limit this node's side of a partition may use. Must not know how requests are
-counted: that is the subject of `core.load.rate_limits`.
+Each node broadcasts the requests that it has admitted, and `core.load.rate_limits` counts them.
 
 A silent member may still be running where this node cannot reach it, and admit clients there. So
 each side of a partition uses only its share of the limits, as soon as a member is late with an

@@ -1,7 +1,4 @@
-"""Counts this node's connections by kind for a rebalance, and passes its orders on.
-
-Owns which part of the node has each kind. Must not know how many are closed, nor which.
-"""
+"""Counts this node's connections by kind for a rebalance, and closes as many as requested."""
 
 from meshlb.cluster.rebalancing import KindCounts
 from meshlb.core.load.rebalancing import ConnectionKind

@@ -1,6 +1,6 @@
 """Gives the Redis port the address rules, the rate limit and the access log of a listener.
 
-They are in `proxy`, which `redis` may not import. Must not know connections or commands.
+These features are implemented in `proxy`, which `redis` may not import.
 """
 
 import trio

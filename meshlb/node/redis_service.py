@@ -1,6 +1,6 @@
-"""Publish and subscribe, wired to the mesh of this node.
+"""Runs this node's Redis server, and connects its keys and its pub/sub to the cluster.
 
-Owns when Redis clients are served: only while the mesh carries the messages that they publish.
+Redis clients are served only while the mesh carries the messages that they publish.
 """
 
 from collections import Counter
@@ -34,7 +34,7 @@ scripts."""
 
 
 class RedisService:
-    """Publish and subscribe at this node, during one membership.
+    """The Redis server of this node, during one membership.
 
     Attributes:
         ports: the sockets to which Redis clients connect; empty if the node serves none.

@@ -3,10 +3,11 @@
 A room is a session key that many clients share. Suppose that its pin moves from s1 to s2 while two
 WebSockets are open at s1: the next client would be alone at s2. So each process reports where its
 connections are (`tunnel.room_register`). This module compares a room with its pin whenever either
-changes, and has the connections closed that are apart. Without `shared`, it only counts them.
+changes, and has the connections closed that are *apart*: at another backend than the pin's. Without
+`shared`, it only counts them.
 
 It also keeps the pins of these rooms alive, and claims a pin again that has expired in spite of
-that, as after a long stall. Must not know how processes are reached, nor how a connection ends.
+that, as after a long stall. A *place* is a room together with the backend that its connections use.
 
 Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
 """

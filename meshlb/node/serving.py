@@ -1,7 +1,7 @@
 """The part of a node that serves clients: one data plane in this process, and one in each worker.
 
-Owns which process does what, so that no other part of the node has to know. All of them receive the
-same notices and commands: see `workers.control`.
+The rest of the node calls `Serving`, and need not know whether there are workers. All processes
+receive the same notices and commands: see `workers.control`.
 """
 
 import gc
@@ -476,7 +476,7 @@ class Serving:
         """Accept no clients; the stick table and its store are not used once this returns.
 
         Args:
-            lines: lead to the next process, one for each of `processes`; none if it is of a release
+            lines: sockets to the next process, one for each of `processes`; none for a release
                 that has no `earlier_line`.
         """
         assert self._nursery is not None

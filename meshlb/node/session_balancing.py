@@ -1,11 +1,11 @@
-"""Chooses the backend of a claim again, by the number of sessions that each backend has.
+"""Sends each new session to the backend with the fewest sessions in the whole cluster.
 
-Only the member has these numbers, and sees the claims of all its workers. It cannot see those that
-other nodes have under way, so in a burst every node would fill the same gap. Therefore claims leave
-in *waves*: each takes a part of those that wait, and the next one begins when it has been decided.
-By then the pins of the other nodes' waves have arrived. A single claim never waits.
-
-Must not know why a key is claimed, nor how the cluster agrees.
+A *claim* asks the cluster to pin a session. Only the node's main process has the session counts and
+sees the claims of all workers, so it replaces the backend that a claim proposes. It cannot see
+those that other nodes have under way, so in a burst every node would choose the same backend.
+Therefore claims leave in *waves*: each takes a part of those that wait, and the next one begins
+when it has been decided. By then the pins of the other nodes' waves have arrived. A single claim
+never waits.
 """
 
 import math
@@ -73,7 +73,7 @@ class SessionBalancer:
             self._mesh.table.claim_as_proposed(proposal, on_done)
 
     def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Claim a pin. The survivor of a pair stays a minority, but must not hash for good."""
+        """Claim a pin. A minority hashes only while missing members may still be serving."""
         if proposal.by_hash == ANY_BACKEND and not (self._mesh.is_quorate or self._misses_member()):
             proposal = replace(proposal, by_hash=NO_BACKEND)
         self._mesh.table.claim_as_proposed(proposal, on_done)

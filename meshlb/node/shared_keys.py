@@ -1,6 +1,7 @@
-"""Keeps the claims of shared keys from splitting a *room*, which is all clients of such a key.
+"""Keeps all clients of a shared session key (a *room*, such as one chat) at the same backend.
 
-A room leaves its backend only if `second_opinions` allows it. A new room is balanced only if all
+If the two sides of a partition each balanced a room, its clients could not see each other. So a
+room leaves its backend only if `second_opinions` allows it. A new room is balanced only if all
 members answer; otherwise it goes where the other side of a partition would send it too. Like second
 opinions, this only changes what a member proposes, and has no part in the agreement.
 
@@ -22,7 +23,7 @@ from meshlb.upstream.pool import Pool
 
 
 class SharedKeys:
-    """The way of a shared key's claim from the stick table to the cluster."""
+    """Delays or changes the claim of a shared key before it goes to the cluster."""
 
     def __init__(
         self, mesh: Mesh, pools: Callable[[], Mapping[PoolName, Pool]], opinions: SecondOpinions

@@ -1,8 +1,8 @@
 """Starts the monitoring and the admin API of a node, once its clients are served.
 
-Owns when they are imported, which takes longer than everything that clients need. Requests that
-arrive earlier wait in the socket's backlog. The node first copies its program, so one that is
-ready no longer needs the installed files.
+Importing them takes longer than importing everything that clients need. Requests that arrive
+earlier wait in the socket's backlog. The node first copies its program, so one that is ready no
+longer needs the installed files.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """Background tasks of a node for its disk and its memory.
 
-Owns the timing: when the store is swept and flushed, when contact with the majority is recorded,
-and when Python's garbage collector runs. Must not know how any of that is done.
+They sweep expired pins from the store, flush it, record contact with the majority, and expire
+overrides. This module also tunes Python's garbage collector.
 """
 
 import gc

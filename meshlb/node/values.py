@@ -1,6 +1,7 @@
 """Replicated values, wired to the store, the mesh and the secrets of this node.
 
-Owns the store during one membership, and when it is flushed to disk. Must not know commands.
+*Values* are the keys of Redis clients, and the cluster's own records such as certificates. This
+module opens their store, flushes it, and connects it to the consensus and the cluster's clock.
 """
 
 import random

@@ -1,7 +1,7 @@
 """A process of a demo or a drill: started, watched, and never left behind.
 
-Owns the start and the end of a process: the kernel kills it when its parent dies, however that
-happens, and an orderly end sends SIGTERM first. Must not know what the process does.
+The kernel kills it when its parent dies, however that happens, and an orderly end sends SIGTERM
+first.
 """
 
 import contextlib

@@ -1,9 +1,4 @@
-"""Clients with a session, which behave as browsers do and reconnect through any node.
-
-Owns how a client identifies its session and opens WebSockets, which node it tries next, the overall
-rate of many clients, and which errors mean a lost connection. Must not know what is sent over a
-connection, nor judge a return.
-"""
+"""Clients with a session, which behave as browsers do and reconnect through any node."""
 
 import random
 import time

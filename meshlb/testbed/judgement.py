@@ -2,8 +2,7 @@
 
 A session may leave its backend only for a reason: an outage of that backend, as reported by any
 node. Whatever the reason, its user must notice neither a worse response nor a long wait. Times are
-passed in, as seconds of one clock. Must not know how sessions connect, nor where the reports come
-from.
+passed in, as seconds of one clock.
 """
 
 from collections import defaultdict, deque

@@ -4,8 +4,6 @@ A machine is a network namespace, connected to a virtual switch. This process mu
 network of its own machine before (`meshlb.net.addresses.namespaces.isolate`): so the addresses may
 be those of a cluster in use, and neither its nodes nor any other machine can be reached from here.
 This process is connected to the switch too, where it plays the clients and the backends.
-
-Owns the switch, the nodes and their configuration. Must not know what the drill is for.
 """
 
 import base64

@@ -1,1 +1,1 @@
-"""Certificates that the cluster obtains by ACME; `acme_schedule` decides when, and who."""
+"""Certificates that the cluster obtains by ACME; `acme_schedule` decides when to order them."""

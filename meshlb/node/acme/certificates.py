@@ -1,7 +1,7 @@
 """The rest of the node's access to its automatic certificates.
 
-Owns when `meshlb.node.acme.orders` is imported: as soon as a listener has `acme`, even if
-that comes with a reload. In a node without such a listener, this module does nothing.
+`meshlb.node.acme.orders` is imported only once a listener has `acme`, even if that comes with a
+reload. In a node without such a listener, this module does nothing.
 """
 
 from collections.abc import Callable, Mapping, Sequence

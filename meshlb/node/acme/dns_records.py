@@ -1,7 +1,7 @@
 """Publishes the responses to DNS-01 challenges at other name servers, and removes them again.
 
-Owns the call of the user's program, and the wait until the name servers have the records. Must not
-know the order (`meshlb.node.acme.orders`). Imported when it is first needed.
+A TXT record is set by a dynamic DNS update or by the user's `dns_command`. Then this module waits
+until the name servers have it. Imported when it is first needed.
 """
 
 import os

@@ -1,10 +1,10 @@
-"""Carries out the orders of the certificates that a node and its cluster obtain automatically.
+"""Orders and renews ACME certificates, at one node for the whole cluster.
 
-Owns the task of each certificate: it reads and changes the shared value, takes an order through its
-steps, tells the other nodes the response to the authority's challenge, and gives the result to the
-listeners. Must not decide when a certificate is due, or which node may order it:
-`acme_schedule` does. `meshlb.net.acme_client` talks to the authority, in a thread, and
-is imported when it is first needed.
+The authority may send its challenge to any node. So each certificate's state is a replicated
+*value*. The node with the lease in that value takes the order through its steps, and sends the
+challenge response to the others. All nodes give the result to their listeners. `acme_schedule`
+decides when a certificate is due, and which node may order it. `meshlb.net.acme_client` talks to
+the authority, in a thread, and is imported when it is first needed.
 
 The names of a listener start out in one certificate. Names that fail get certificates of their own,
 so that each `acme` table of the configuration becomes a tree of certificates; see
@@ -201,7 +201,7 @@ class CertificateIssuer:
         tell: Callable[[ExpectedChallenge], Awaitable[Receipt]],
         open_client: "Callable[[AcmeSettings, bytes], AuthorityClient] | None" = None,
     ) -> None:
-        """Show the stored certificates to clients; `run` starts to order new ones.
+        """Give the stored certificates to the listeners; `run` starts to order new ones.
 
         Args:
             settings: the configuration of this node.

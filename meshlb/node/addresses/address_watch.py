@@ -1,8 +1,7 @@
 """Watches the floating addresses for operators: what is wrong with them, and why.
 
-Owns the reasons why this node cannot hold an address, the search for machines outside the cluster
-that use one, and the log messages about both. Changes nothing: which node holds an address is
-decided elsewhere.
+It reports why this node cannot hold an address, that no node holds one, or that another machine on
+the network answers for it too. It never moves an address.
 """
 
 from collections.abc import Callable, Mapping

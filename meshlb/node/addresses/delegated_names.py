@@ -1,7 +1,7 @@
-"""Delegated DNS names, wired to the mesh, the floating addresses and the name server of this node.
+"""Answers DNS queries for names that are delegated to the cluster, so clients avoid dead nodes.
 
-Owns which addresses a name resolves to: floating ones that some node holds, and if there are none,
-those of the nodes themselves. Must not know DNS messages.
+A name resolves to the floating addresses that some node holds, and if there are none, those of the
+nodes themselves.
 """
 
 import random

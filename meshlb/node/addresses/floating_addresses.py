@@ -1,7 +1,7 @@
 """Connects floating addresses to the mesh, the voters, the clients and this machine's interfaces.
 
-Owns how long clients get to finish before an address moves. Must not know which node should hold an
-address, nor how the nodes agree on that.
+Before an address moves on purpose, this module drains its clients: it waits for long requests,
+closes connections after their next response, and makes new ones wait for the next holder.
 """
 
 import contextlib

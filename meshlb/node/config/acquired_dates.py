@@ -1,6 +1,6 @@
-"""The dates of what a node gets while it runs: from Kubernetes, by ACME, and from backends.
+"""Collects the expiry dates of certificates that come from Kubernetes, ACME and backends.
 
-Each is asked of the part that holds it, so it is forgotten together with that part.
+Each date is read from the component that uses the certificate, so none outlives its use.
 """
 
 from collections.abc import Callable, Iterable, Iterator

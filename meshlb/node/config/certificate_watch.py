@@ -1,8 +1,7 @@
 """Picks up certificates, CAs and revocation lists whose files are replaced.
 
-Owns when files are looked at and tried. It polls, which works through any chain of links and on any
-file system, and does so in a thread, as a file server may hang. Must not know which contents are
-acceptable: see `config.certificates.replacements`.
+It polls, which works through any chain of links and on any file system, and does so in a thread, as
+a file server may hang. New contents are checked by `config.certificates.replacements`.
 """
 
 import math

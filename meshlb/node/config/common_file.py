@@ -1,11 +1,10 @@
-"""The configuration file shared by all nodes, from the point of view of one node.
+"""Takes part in `meshlb push`, which gives all nodes the same configuration file.
 
-Owns how a node tries out a proposed file, how it applies the one that was agreed on, and what it
-knows of the files of other members. A node keeps what it has prepared until the nodes have decided,
-so that all of them switch at the same time. A node that missed the decision follows the shared
-value as soon as it is back, unless the members have reloaded other files since. A file that it
-cannot apply changes nothing, and is reported. Must not know who proposes a file: see
-`meshlb.node.config.pushing`.
+A push is a two-phase commit. Each node *tries out* the proposed file: it prepares a reload, and
+votes. The decision is stored in a replicated *value*. A node keeps what it has prepared until then,
+so that all nodes switch at the same time. A node that missed the decision follows the shared value
+as soon as it is back, unless the members have reloaded other files since. A file that it cannot
+apply changes nothing, and is reported. The coordinator is `meshlb.node.config.pushing`.
 
 Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
 """

@@ -1,7 +1,7 @@
-"""Compares the tables of this node's configuration with those of the other members.
+"""Detects configuration drift: TOML tables that differ between members.
 
-Owns how their digests travel, when a difference has lasted long enough, and which member is said
-to differ. Must not know what a digest covers: see `meshlb.config.table_digests`.
+Suppose a pool was edited at one node of three. Members exchange a digest of each table (see
+`meshlb.config.table_digests`), and after `SETTLE_S` report the node that differs from most.
 
 Spec: protocol/spec/broadcast.md, B48.
 """
@@ -76,7 +76,7 @@ class TableComparison:
         return sorted(_unequal(ours, theirs)) if ours and theirs else []
 
     def lasting(self, members: Iterable[NodeName]) -> dict[NodeName, tuple[NodeName, list[str]]]:
-        """Return the members that differ from most, each with one of those and with the tables.
+        """Map each member that differs from most to (a typical member, the differing tables).
 
         Among equally large groups the first name decides, so that all nodes name the same members.
         """

@@ -1,9 +1,9 @@
 """The files that come with a pushed configuration, and which of them a node writes.
 
 Files that the push does not change stay as they are on this node, whoever wrote them. A file that
-was edited by hand since the previous push is overwritten only with `--force`. A credential that
-a rotation has replaced never comes back, not even with `--force`. Must not know when the files are
-moved into place: see `meshlb.node.config.common_file`.
+was edited by hand since the previous push is overwritten only with `--force`. A credential that a
+rotation has replaced never comes back, not even with `--force`. The files are moved into place by
+`meshlb.node.config.common_file`.
 """
 
 import glob

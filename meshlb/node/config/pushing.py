@@ -1,9 +1,8 @@
 """A push: all live members switch to another configuration file, or none does.
 
-Owns the order of the steps at the node that receives the request: the file is proposed, every live
-member tries it out and keeps what it has prepared, and then the file is put in force by changing a
-value on which a majority agrees. Must not know how a member tries out a file: see
-`meshlb.node.config.common_file`.
+The node that receives `meshlb push` coordinates a two-phase commit: the file is proposed, every
+live member tries it out and keeps what it has prepared, and then the file is put in force by
+changing a value on which a majority agrees. The members' side is `meshlb.node.config.common_file`.
 
 Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 """
@@ -152,7 +151,7 @@ class ConfigPusher:
     def _for_witnesses(
         self, document: Mapping[str, Any], changed: Iterable[str]
     ) -> dict[str, tuple[str, ...]]:
-        """Return by witness which of its copies a push outdates, with these `changed` files."""
+        """Return, for each witness, the changes that it needs too, as witnesses get no pushes."""
         options = [f"cluster.{key}" for key in WITNESS_KEEPS]
         lines = {line for each in self._effects.values() for line in each.lines(*options)}
         authorities = {name for _, name in paths.find(document, "cluster.tls.ca")}

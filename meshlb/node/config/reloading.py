@@ -1,9 +1,9 @@
 """A reload: the configuration file is read again and applied, without losing a connection.
 
-Owns the order of the steps: first everything is read and checked, then everything that can fail is
-prepared, and then all changes are made in one step. So a fault changes nothing. The name of a node,
-its ports and its directory stay the same until a restart: a file that changes them is refused as a
-whole, so that a node never applies half of a file.
+First everything is read and checked, then everything that can fail is prepared, and then all
+changes are made in one step. So a fault changes nothing. The name of a node, its ports and its
+directory stay the same until a restart: a file that changes them is refused as a whole, so that a
+node never applies half of a file.
 """
 
 import time

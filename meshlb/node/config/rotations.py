@@ -1,8 +1,9 @@
 """Replaces an admin token, the Redis password or the CA on all nodes that share it.
 
-It goes like a push: every live node tries to write the files, a shared value decides, and a node
-that was away follows that value. The value is not that of the configuration, so a rotation neither
-needs nor changes a common file, and pushes through releases up to 0.4.1 cannot drop it.
+A *rotation* works like a configuration push: every live node tries to write the files, a shared
+value decides, and a node that was away follows that value. The value is not that of the
+configuration, so a rotation neither needs nor changes a common file, and pushes through releases up
+to 0.4.1 cannot drop it.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
 keeps it, and neither that node nor a witness learns the token of the others. A thief of the old

@@ -1,9 +1,9 @@
 """Log warnings about a valid configuration: odd settings, and certificates that expire.
 
-Owns when and how often a warning is repeated. An expired certificate, or a rule that no request
-reaches, does not stop a node from serving. Certificates are judged as they were read, even if their
-files have changed since, because that is what clients and peers are shown. `meshlb check` prints
-the same warnings; `meshlb.config` finds them.
+An expired certificate, or a rule that no request reaches, does not stop a node from serving.
+Certificates are judged as they were read, even if their files have changed since, because that is
+what clients and peers are shown. `meshlb check` prints the same warnings; `meshlb.config` finds
+them.
 """
 
 from collections.abc import Callable, Iterable
@@ -75,7 +75,7 @@ class CertificateDates:
 
     @property
     def lifetimes(self) -> tuple[Lifetime, ...]:
-        """Those of the file's certificates, and of the sites' certificates checked so far."""
+        """The validity periods of configured certificates, and of Ingress ones checked so far."""
         return (*self.of_files, *(each for each in self._acquired() if isinstance(each, Lifetime)))
 
     def _other_facts(self) -> list[TrustFact]:

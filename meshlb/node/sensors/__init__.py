@@ -1,1 +1,1 @@
-"""The sensors of fitness that watch a node's ways to its clients and backends."""
+"""Checks whether a node reaches its clients and backends, so that a sick one can give up duties."""

@@ -1,10 +1,11 @@
 """Finds out whether this node is well connected to the networks of the floating addresses.
 
-The members ping each other at their own addresses there, whichever network the cluster uses. A line
-is bad only if both ends say so: then it is not a dead machine, nor a firewall that drops pings.
-A node whose lines are all bad asks the gateway, or else other neighbours, which end is at fault.
-The members also probe each other's listeners, which a firewall may have closed. If a port is closed
-in both directions, the gateway again shows at which end.
+The members ping each other at their own addresses there, whichever network the cluster uses. A
+*line* (the path between two members) is bad only if both ends say so: then it is not a dead
+machine, nor a firewall that drops pings. A node whose lines are all bad asks the gateway, or else
+other neighbours, which end is at fault. The members also probe each other's listeners, which a
+firewall may have closed. If a port is closed in both directions, the gateway again shows at which
+end.
 
 Spec: protocol/spec/addresses.md, A17 and A18.
 """

@@ -1,8 +1,10 @@
-"""Finds out whether many of this node's clients need what it has lost.
+"""Finds out whether a fault of this node affects enough clients to justify a failover.
 
-Moving an address cuts all its connections, which a page of statistics is not worth. So a failing
-check that `needs_demand` costs duties only once this module has given its reading an amount. It
-counts clients only while another member passes such a check, so a healthy node pays nothing.
+Suppose only this node cannot reach the pool of a statistics page. Moving its floating address would
+cut all connections, which that page is not worth. So for a *trouble* (a failing check and its
+subject) that `needs_demand`, the node gives up duties only once this module has set the reading's
+`amount`: the percentage of clients affected. It counts clients only while another member passes
+such a check, so a healthy node pays nothing.
 
 Spec: protocol/spec/fitness.md, F15.
 """
@@ -27,7 +29,7 @@ from meshlb.upstream.parent_proxies import parents_of
 from meshlb.upstream.pool import Pool
 
 MANY_PERCENT: Final = 25
-"""The share of a node's recent requests and open connections from which they are many."""
+"""The share of a node's recent requests and open connections that justifies a failover."""
 
 PORT_PERCENT: Final = 5
 """The share of all accepted connections from which a port matters. It is lower, because a port
@@ -45,7 +47,7 @@ _Trouble = tuple[Check, str]
 
 _NO_POOL: Final = ""
 _PARENTS_OF: Final = "/"
-"""A *service* is the name of a pool, this mark and the name of a forward proxy, or `_NO_POOL`."""
+"""A *service* is a pool (`app`), the parents of a forward proxy (`/egress`), or `_NO_POOL`."""
 
 
 class _Counts(NamedTuple):
@@ -192,7 +194,7 @@ class Demand:
         if behind[worst] - local:
             if lost | down >= {*pools, *clients} and not self._has_parent_but(behind):
                 return worst, 100  # It could serve nobody, so it need not wait for clients.
-            # A report names only a few of the pools that a cable has taken with it.
+            # A report lists only a few of the pools that one network fault has cut off.
             lost |= down - local - {*self._fitness.doubted(Check.POOL)}
         totals = {sum(counts.asked[each] for each in lost) for counts in rounds}
         # A local backend that restarts gently has closed its port, but serves its connections.

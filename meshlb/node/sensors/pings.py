@@ -1,4 +1,4 @@
-"""Pings a changing set of machines, one round at each tick. Must not know who they are."""
+"""Pings a changing set of machines, one round at each tick. Several sensors share the results."""
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress

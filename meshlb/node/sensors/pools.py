@@ -1,7 +1,9 @@
-"""Reports the pools, backends and names that fail here, and proves those that fail elsewhere.
+"""Finds the pools, backends and DNS names that fail at one node but work at others.
 
-Only probes and look-ups decide, which every node makes alike. So no client can make a node look
-sick. Whether a lost pool matters to its clients is a question for `demand`.
+If web1 is down for all nodes, no node is sick. So each reports what fails for it, and sends a
+*proof*, a passing reading, for what is *doubted*: failing at another node. Only probes and look-ups
+decide, which every node makes alike. So no client can make a node look sick. Whether a lost pool
+matters to its clients is a question for `demand`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -112,7 +114,7 @@ class PoolSensor:
 
 
 def _wanted(pool: Pool) -> list[Backend]:
-    """Return the backends that should serve sessions; a page of apology serves none."""
+    """Return the backends that should serve sessions; a sorry server serves none."""
     backends = (each for each in pool.backends.values() if each.is_sticky)
     return [each for each in backends if each.admin_state is not BackendState.MAINTENANCE]
 

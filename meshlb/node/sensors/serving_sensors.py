@@ -86,11 +86,11 @@ class ServingSensors:
 
     @property
     def _sends_pings(self) -> bool:
-        """Whether the nodes lead clients themselves; only such nodes are awake anyway."""
+        """Whether floating addresses or DNS steer clients; only such nodes are awake anyway."""
         return bool(self._floating.addresses or self._serving.plane.settings.dns)
 
     def _has_no_descriptors(self) -> bool:
-        """Return whether even the reserve is gone. Clients that use their share would follow."""
+        """Return whether even reserved descriptors are gone; a failover cannot cure mere load."""
         serving = self._serving
         if descriptors.next_free() is None:
             return True

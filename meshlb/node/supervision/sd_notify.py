@@ -1,8 +1,8 @@
 """Messages to a supervisor such as systemd: the node waits, serves, reloads, is alive, or stops.
 
-Owns their text and their delivery (sd_notify(3)): a datagram to the socket that the environment
-names. Without a supervisor, nothing is sent. If the supervisor is busy and its socket is full,
-messages are queued in order, and only `tell_main_process` waits for them.
+Each is an sd_notify(3) datagram to the socket that the environment names. Without a supervisor,
+nothing is sent. If the supervisor is busy and its socket is full, messages are queued in order, and
+only `tell_main_process` waits for them.
 """
 
 import contextlib

@@ -2,8 +2,8 @@
 
 They arrive at this process, or at one that the supervisor watches in its place (`stand_in`), which
 forwards them through a socket, called the *line*. A supervisor may signal both, so one request to
-stop may arrive twice; only a second signal from the same source means "stop at once". Also owns
-which process the supervisor watches. Must not know how the node reacts to a signal.
+stop may arrive twice; only a second signal from the same source means "stop at once". After an
+upgrade, this module also makes the supervisor watch the right process.
 """
 
 import contextlib

@@ -1,18 +1,18 @@
-"""Stands in for a node where its supervisor looks. After an upgrade the node is another process.
+"""Keeps the PID that a supervisor watches alive after an upgrade has replaced the node's process.
 
 A supervisor, a shell or a container takes the end of the process that it has started for the end of
 the node. So that process becomes this small program, and ends when the node does.
 
 systemd can be told of another process. But it does not wait for the end of one that is not its own
-child. A node that a script or a release up to 0.2.0.dev0 has started becomes that only once its
-parent has ended. Until then this is the main process of the unit: a child of systemd, as the
-process that has started it has ended.
+child. A node that a script or a release up to 0.2.0.dev0 has started becomes systemd's child only
+once its parent has ended. Until then this program is the unit's main process; it forks to become a
+child of systemd.
 
-What it hears by signals it tells the node over a socket, by the number of each. They may have been
-sent to the node as well, which has to tell one order from two.
+It forwards the number of each signal to the node over a socket, the *line*. The node may get the
+same signal directly too, and must not take that for a second one.
 
-Runs by its text, for an upgrade may have replaced this file; so it needs the standard library
-alone.
+It runs from a copy of its source text, because an upgrade may have replaced this file. So it may
+import only the standard library.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 STOPS = (signal.SIGTERM, signal.SIGINT)
 
 LOOK_S = 0.05
-"""How often to look whose child the node is."""
+"""How often to check the node's parent process."""
 
 LATE_S = 1.0
 """How long systemd may take to signal the new main process instead of this one."""
@@ -53,7 +53,7 @@ def adopt_orphans(*, wanted: bool = True) -> None:
 
 
 class StandIn:
-    """One per process."""
+    """Forwards signals to the node, and waits for it. A process has only one instance."""
 
     def __init__(self, line: socket.socket, node: int) -> None:
         """`line` leads to the process `node`, unless that is of a release up to 0.2.0.dev0."""
@@ -75,7 +75,7 @@ class StandIn:
     def wait(self) -> int:
         """Return the exit status of the node once it has ended.
 
-        A node that goes on in a further process says the number of that, which is adopted.
+        After a further upgrade, the node sends its new PID, and that process is adopted.
         """
         adopt_orphans()
         ended: dict[int, int] = {}
@@ -99,7 +99,7 @@ class StandIn:
     def be_main(self, before: int) -> int:
         """Be the main process of the unit until the node can be, or has ended.
 
-        The process `before` serves on where the node has not taken over from it; 0: there is none.
+        If the node ends before it has taken over, `before` is the main process again, unless 0.
         """
         starter = os.getpid()
         if os.fork():

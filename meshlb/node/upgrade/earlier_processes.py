@@ -1,9 +1,10 @@
 """The earlier processes of this node, which still serve connections that could not move.
 
-Owns what the node knows of them, and does for them what needs a node: it keeps their pins alive,
-makes their claims, counts their connections at listeners and backends, judges their clients by the
-current guards, tells them when to end, and kills those that do not. The messages are in
-`meshlb.workers.upgrade.earlier_line`. Must not know how an upgrade goes.
+After an upgrade, the old processes stay until those connections end, but are no longer in the
+cluster. So the current process acts for them, over a socket to each (its *line*): it keeps their
+pins alive, makes their claims, counts their connections at listeners and backends, checks their
+clients against the current access rules (a *verdict*), tells them when to end, and kills those that
+do not. The messages are in `meshlb.workers.upgrade.earlier_line`.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """

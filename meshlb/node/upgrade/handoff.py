@@ -1,8 +1,9 @@
 """The state that a membership leaves to the next one, in this process or in that of an upgrade.
 
-Owns its form between releases, in the facts of the message `sockets`: a reader ignores keys that it
-does not know, and takes the default for those that are missing. `tests/upgrade-state.toml` lists
-all state of a node, and says which of it is here. Must not know how it travels.
+For example, a drained node must still be drained after an upgrade. The state travels in the message
+`sockets` (see `upgrading`). Releases may differ, so a reader ignores keys that it does not know,
+and takes the default for those that are missing. `tests/upgrade-state.toml` lists all state of a
+node, and says which of it is here.
 """
 
 import time

@@ -3,8 +3,7 @@
 systemd waits only for the end of its own children, and looks whose child a process is when it is
 told of it. So under systemd the new program is the child of a small *launcher*. Once the upgrade
 has succeeded the launcher is killed, and the program becomes a child of systemd although the old
-one still runs. Until then the launcher passes its exit status on. Must not know what the two
-programs tell each other.
+one still runs. Until then the launcher passes its exit status on.
 
 Decision: docs/adr/0042-a-small-process-stands-in-for-a-node.md.
 """

@@ -1,6 +1,6 @@
 """Finds out beforehand whether a node needs an upgrade, and what would make that fail.
 
-Changes nothing. Must not know who asks.
+For example, the installed release may reject the configuration, or a new port may be in use.
 """
 
 import math
@@ -84,7 +84,7 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
 def downgrade_warnings(
     release: str, keys: ClusterKeys | None, cookies: Iterable[KeyRule], unfinished: Iterable[str]
 ) -> Iterator[str]:
-    """Yield what going back to `release` now would cost, with these `unfinished` rotations."""
+    """Yield what a downgrade to `release` now would cost, with these `unfinished` rotations."""
     if release != "0.4.1":
         return
     if keys is not None and keys.retired_at_s:

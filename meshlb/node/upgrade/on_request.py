@@ -1,7 +1,7 @@
 """Upgrades that another member asks for, so that one admin API can upgrade a whole cluster.
 
-Owns this node's answers. A node remembers nothing of the whole job: the command
-decides whose turn it is, see `meshlb.cli.steer.rolling_upgrade`.
+A node remembers nothing of the whole job: the command decides whose turn it is, see
+`meshlb.cli.steer.rolling_upgrade`.
 
 Spec: protocol/spec/broadcast.md, B120.
 """
@@ -64,7 +64,7 @@ class RequestedUpgrades:
         )
 
     async def run(self) -> None:
-        """Answer, and carry out orders, until cancelled."""
+        """Answer, and upgrade this node when asked to, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._inquiry.run)
             while True:

@@ -1,6 +1,6 @@
 """An upgrade: a new process continues as this node, with its sockets and its connections.
 
-Owns both sides of the protocol. Over a socket pair, the two processes send these messages:
+A *line* is a socket pair between two processes. The old and the new one send these messages:
 
     new   hello     it runs, has a valid configuration, and is the same node
                     (or `faults` if not)
@@ -23,7 +23,7 @@ Owns both sides of the protocol. Over a socket pair, the two processes send thes
 
 Until `ready` the old process can resume: it reopens its store and continues to serve with
 everything that it has. If the new process ends later, the old one can still do so, but without the
-connections that have moved by then. Must not know how connections move, nor how a node is wired.
+connections that have moved by then.
 
 Decisions: docs/adr/0022-a-new-program-takes-a-node-over.md,
 docs/adr/0053-connections-that-cannot-move-stay.md.
