@@ -1,7 +1,7 @@
 """Finds out, after a command, whether it holds at every node and worker.
 
 Owns what a node checks before it confirms a change or the health of a backend, and how the answers
-add up. Must not know HTTP, nor how questions travel (`cluster.backends.survey`).
+add up. Must not know HTTP, nor how questions travel (`cluster.asking`).
 
 Spec: protocol/spec/broadcast.md, B44 to B46.
 """
@@ -20,9 +20,9 @@ from typing import (
 import trio
 
 from meshlb.admin.commands import consequences
+from meshlb.cluster.asking import Inquiry, unreachable_nodes
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.backends.split_overrides import SPLIT
-from meshlb.cluster.backends.survey import Inquiry, unreachable_nodes
 from meshlb.model import BackendId, BackendName, MemberState, NodeName, PoolName, SessionKey
 from meshlb.workers.health import CAUGHT_UP_S_MAX
 

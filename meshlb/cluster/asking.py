@@ -1,17 +1,23 @@
-"""Collects the answers of members to this node's questions, and waits for them."""
+"""Collects the answers of members to this node's questions, and waits for them.
+
+A `Survey` suits answers that are at hand, and an `Inquiry` those that need a check, such as a probe
+of a backend.
+"""
 
 import math
 import random
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import trio
 
 from meshlb.cluster.mesh import Mesh
-from meshlb.model import NodeName
+from meshlb.model import MemberState, NodeName
 from meshlb.net import own_time
-from meshlb.wire.topics import Topic
+from meshlb.wire.messages import Payload
+from meshlb.wire.topics import PayloadCodec, Topic
+from meshlb.wire.versions import Feature
 
 ANSWER_S_MAX: Final = 1.0
 """How long a node may take to answer a broadcast; then it is missing from the result."""
@@ -19,6 +25,16 @@ ANSWER_S_MAX: Final = 1.0
 FAULTS_BYTES_MAX: Final = 12_000
 FAULT_CHARACTERS_MAX: Final = 1_000
 """Limits for the reported faults of a file, so that they fit a payload."""
+
+SILENT: Final = "it does not answer"
+
+QUESTIONS_MAX: Final = 64
+"""How many questions of an `Inquiry` a node works on at a time; it ignores others."""
+
+REPEAT_S: Final = 0.25
+"""How often a question is repeated: a node that is starting, or has lost its stream, misses it."""
+
+POLL_S: Final = 0.01
 
 Q = TypeVar("Q")
 A = TypeVar("A")
@@ -97,3 +113,123 @@ class Waiter:
                 with trio.move_on_after(poll_s):
                     await woken.wait()
         return is_done()
+
+
+def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
+    """Return the nodes that are out of contact, with the reasons.
+
+    A dead member is among them, because it may be serving clients behind a partition.
+    """
+    known = {member.name for member in mesh.members()}
+    found = dict.fromkeys(mesh.membership.voters - known, "it has not been seen since the start")
+    reasons = {MemberState.SUSPECT: SILENT, MemberState.DEAD: "it is dead"}
+    return found | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
+
+
+class InquiryResult(NamedTuple, Generic[A]):
+    """The result of an `Inquiry`: each node that may have clients is in one of the three."""
+
+    answers: dict[NodeName, A]
+    missing: dict[NodeName, str]
+    older: tuple[NodeName, ...]
+
+
+class Inquiry(Generic[Q, A]):
+    """One kind of question, which each node answers by a check that begins when it is asked."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        name: str,
+        question: type[Q],
+        answer: type[A],
+        check: Callable[[Q], Awaitable[A]],
+        *,
+        feature: Feature = Feature.CONFIRM,
+        with_witnesses: bool = False,
+        in_lockdown: bool = False,
+        refusal: Callable[[], A] | None = None,
+    ) -> None:
+        """Collect the questions of other members; `run` answers them with `check`.
+
+        Only members with `feature` are asked. Without `in_lockdown`, a node that is locked down
+        after a theft asks nobody, and answers with `refusal`.
+        """
+        assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
+        self._refusal = refusal
+        self._feature, self._with_witnesses = feature, with_witnesses
+        self._mesh, self._check, self._survey = mesh, check, Survey[A]()
+        self._question, self._answer = PayloadCodec(question), PayloadCodec(answer)
+        self._question_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
+        self._answer_topic = Topic(f"{name}-report", tuple[int, Payload], in_lockdown=True)
+        self._checking: set[tuple[NodeName, int]] = set()
+        self._queue, self._queued = trio.open_memory_channel[tuple[NodeName, int, Q]](QUESTIONS_MAX)
+        mesh.broadcasts.handle(self._question_topic, self._receive_question)
+        mesh.broadcasts.handle(self._answer_topic, self._receive_answer)
+
+    async def run(self) -> None:
+        """Answer until cancelled."""
+
+        async def answer(sender: NodeName, number: int, question: Q) -> None:
+            found = self._answer.pack(await self._own_answer(question))
+            self._mesh.best_effort.post(self._answer_topic, (number, found), to=sender)
+            self._checking.remove((sender, number))
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                nursery.start_soon(answer, *await self._queued.receive())
+
+    async def ask(
+        self, question: Q, *, timeout_s: float, ignored: Collection[str] = ()
+    ) -> InquiryResult[A]:
+        """Ask all nodes. Suspect, dead, older and `ignored` ones are left out."""
+        mesh, older = self._mesh, tuple(self._mesh.lacking(self._feature))
+
+        def silent() -> set[NodeName]:
+            asked = mesh.proxies()
+            if self._with_witnesses:
+                asked = tuple(m for m in mesh.members() if self._feature in m.versions.features)
+            alive = {m.name for m in asked if m.state is MemberState.ALIVE}
+            return alive.difference(answers, older)
+
+        async def send() -> None:
+            said = number, self._question.pack(question)
+            while self._refused() is None:
+                for name in silent().difference(ignored):
+                    mesh.best_effort.post(self._question_topic, said, to=name)
+                await trio.sleep(REPEAT_S)
+
+        number = question_number()
+        with self._survey.collecting(number) as answers, own_time.move_on_after(timeout_s):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(send)
+                answers[mesh.name] = await self._own_answer(question)
+                await Waiter().until(lambda: silent().issubset(ignored), poll_s=POLL_S)
+                nursery.cancel_scope.cancel()
+        missing = dict.fromkeys(silent(), SILENT) | unreachable_nodes(mesh)
+        return InquiryResult(
+            {name: answers[name] for name in sorted(answers)},
+            {name: missing[name] for name in sorted(missing) if name not in answers},
+            older,
+        )
+
+    def _refused(self) -> A | None:
+        """Return the refusal, if a lockdown forbids this inquiry now."""
+        if self._refusal and self._mesh.keys and self._mesh.keys.is_locked_down:
+            return self._refusal()
+        return None
+
+    async def _own_answer(self, question: Q) -> A:
+        if (refusal := self._refused()) is not None:
+            return refusal
+        answer = await self._check(question)
+        return answer if (refusal := self._refused()) is None else refusal
+
+    def _receive_question(self, sender: NodeName, said: tuple[int, Payload]) -> None:
+        number, question = said[0], self._question.unpack(said[1])
+        if (sender, number) not in self._checking and len(self._checking) < QUESTIONS_MAX:
+            self._checking.add((sender, number))
+            self._queue.send_nowait((sender, number, question))
+
+    def _receive_answer(self, sender: NodeName, said: tuple[int, Payload]) -> None:
+        self._survey.answers_to(said[0])[sender] = self._answer.unpack(said[1])

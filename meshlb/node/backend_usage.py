@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping
 
 import trio
 
+from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.backends.loads import CONNECTIONS, TUNNELS, WAITING, BackendLoads
-from meshlb.cluster.backends.survey import BackendSurvey, BackendUse, unreachable_nodes
+from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendState
 from meshlb.monitoring.views import ClusterLoadView, CountedNodesView

@@ -19,8 +19,7 @@ from typing import Final, NamedTuple
 import trio
 
 from meshlb.bounded import keep_newest
-from meshlb.cluster.asking import Survey, Waiter, question_number
-from meshlb.cluster.backends.survey import unreachable_nodes
+from meshlb.cluster.asking import Survey, Waiter, question_number, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
 from meshlb.errors import UpstreamError

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from operator import add
 from typing import Annotated, TypedDict
 
+from meshlb.cluster.asking import SILENT, unreachable_nodes
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.backends.results import ResultsSurvey
-from meshlb.cluster.backends.survey import SILENT, unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.monitoring.comparison import Tally, tally_of
 from meshlb.counters import WorkerCounters

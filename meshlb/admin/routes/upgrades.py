@@ -6,7 +6,7 @@ from meshlb.admin.call import Call
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, Parameter, route
-from meshlb.cluster.backends.survey import SILENT
+from meshlb.cluster.asking import SILENT
 from meshlb.config.releases import UNKNOWN_TO
 from meshlb.errors import AdminError
 from meshlb.model import MemberState

@@ -13,8 +13,7 @@ from typing import Final
 
 import trio
 
-from meshlb.cluster.asking import ANSWER_S_MAX
-from meshlb.cluster.backends.survey import Inquiry
+from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.monitoring.facts.traffic import POINTS_MAX, STEP_S, Period, point_of
 from meshlb.monitoring.views import ClusterTrafficView, CountedNodesView, iso_time

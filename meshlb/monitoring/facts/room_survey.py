@@ -5,8 +5,7 @@ Spec: protocol/spec/broadcast.md, "Topics".
 
 from collections.abc import Callable, Mapping
 
-from meshlb.cluster.asking import ANSWER_S_MAX
-from meshlb.cluster.backends.survey import Inquiry
+from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendName, SessionKey
 from meshlb.monitoring.views import RoomView

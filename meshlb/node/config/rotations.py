@@ -27,8 +27,7 @@ import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from meshlb.cluster.asking import FAULT_CHARACTERS_MAX
-from meshlb.cluster.backends.survey import Inquiry
+from meshlb.cluster.asking import FAULT_CHARACTERS_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN
 from meshlb.cluster.values.replicated_values import OWN_KEYS, ReplicatedValues

@@ -14,8 +14,7 @@ from typing import Final
 
 import trio
 
-from meshlb.cluster.asking import shortened
-from meshlb.cluster.backends.survey import Inquiry
+from meshlb.cluster.asking import Inquiry, shortened
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN
 from meshlb.errors import UpgradeError

@@ -6,17 +6,14 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from meshlb.cluster.asking import ANSWER_S_MAX
+from meshlb.cluster.asking import ANSWER_S_MAX, QUESTIONS_MAX, SILENT, Inquiry
 from meshlb.cluster.backends.survey import (
     CLOSE,
     QUESTION,
-    QUESTIONS_MAX,
     REPORT,
-    SILENT,
     BackendReport,
     BackendSurvey,
     BackendUse,
-    Inquiry,
 )
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import POSITIONS, BackendName, MemberState, PoolName
