@@ -28,12 +28,12 @@ from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import trust_warnings
 from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.facts.machine_limits import SPACE, measure
+from meshlb.monitoring.facts.machine_limits import measure
 from meshlb.monitoring.findings.finding import WARNING, Finding, some
 from meshlb.monitoring.rules.certificates import of_certificates
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.members import of_clocks
-from meshlb.monitoring.rules.outlook import of_near_limit
+from meshlb.monitoring.rules.outlook import as_for_doctor, of_near_limit
 from meshlb.monitoring.views import KeyView, MemberView, StatusView
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
@@ -41,10 +41,6 @@ from meshlb.text.host_port import split_port
 
 OTHER_FILES: Final = 1_000
 """Open files that a node needs in addition to those of its clients."""
-
-FREE_BYTES_LEAST: Final = 1 << 30
-FREE_LEAST: Final = 0.05
-"""The least free space and share of the disk. A node, which raises alarms, may warn later."""
 
 SLOW_FLUSH_S: Final = 0.02
 """Writes of sessions wait for the disks of a majority."""
@@ -161,11 +157,7 @@ def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
         trust=list(trust_warnings((it for it in facts if not isinstance(it, Lifetime)), today)),
     )
     fills = measure(map(_existing, filter(None, [settings.node.data_dir])), [])
-    fills = [
-        it._replace(margin=max(FREE_BYTES_LEAST, FREE_LEAST * it.most)) if it.limit == SPACE else it
-        for it in fills
-    ]
-    near = (of_near_limit(each) for each in fills if each.is_near())
+    near = (of_near_limit(each) for each in map(as_for_doctor, fills) if each.is_near())
     known = {each.id for each in answers.findings}
     for each in (*of_certificates(evidence), *of_clocks(evidence, CLOCK_OFF_S), *near):
         if each.id not in known and not each.after_s:

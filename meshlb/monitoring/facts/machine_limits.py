@@ -10,37 +10,11 @@ import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
+
+from meshlb.monitoring.rules.outlook import Fill, of_disk
 
 NETWORK: Final = Path("/proc/sys/net")
-
-NEAR_SHARE: Final = 0.2
-"""A limit is near once no more than this share of it is left."""
-
-SPACE: Final = "bytes"
-"""The `limit` of the space on a disk."""
-
-DISK_SHARE: Final = 0.1
-DISK_BYTES: Final = 2 << 30
-DISK_INODES: Final = 100_000
-"""A disk is nearly full once it has neither this share nor this amount left."""
-
-
-class Fill(NamedTuple):
-    """How much of something is used."""
-
-    limit: str
-    where: str
-    used: int
-    most: int
-    remedy: str
-    margin: float | None = None
-    """The limit is near if no more than this is left; by default `NEAR_SHARE` of it."""
-
-    def is_near(self, factor: float = 1.0) -> bool:
-        """Return whether at most `factor` times the margin is left."""
-        margin = NEAR_SHARE * self.most if self.margin is None else self.margin
-        return self.most > 0 and self.most - self.used <= factor * margin
 
 
 def measure(folders: Iterable[Path], pids: Iterable[int], network: Path = NETWORK) -> list[Fill]:
@@ -60,16 +34,6 @@ def local_ports() -> int:
         first, last = map(int, (NETWORK / "ipv4/ip_local_port_range").read_text().split())
         return last - first + 1
     return 0
-
-
-def of_disk(path: Path, about: os.statvfs_result) -> Iterator[Fill]:
-    """Yield the use of space and inodes; what is reserved for root counts as used."""
-    most, free = about.f_blocks * about.f_frsize, about.f_bavail * about.f_frsize
-    margin = min(DISK_BYTES, DISK_SHARE * most)
-    yield Fill(SPACE, f"the disk with {path}", most - free, most, "free some space", margin)
-    most, free = about.f_files, about.f_favail
-    margin = min(DISK_INODES, DISK_SHARE * most)
-    yield Fill("inodes", f"the disk with {path}", most - free, most, "delete some files", margin)
 
 
 def _disks(paths: Iterable[Path]) -> Iterator[Fill]:

@@ -22,7 +22,8 @@ from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.counters import ProxyCounters
 from meshlb.logs import log_output
 from meshlb.model import UnixAddress
-from meshlb.monitoring.facts.machine_limits import Fill, local_ports, measure
+from meshlb.monitoring.facts.machine_limits import local_ports, measure
+from meshlb.monitoring.rules.outlook import Fill
 from meshlb.monitoring.rules.symptoms import PINS_AT_BOUND, PINS_CROWDED
 from meshlb.monitoring.views import LimitView
 from meshlb.net import alarms

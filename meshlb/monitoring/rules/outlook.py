@@ -3,15 +3,31 @@
 Only failures count. A design without redundancy, and what an operator has drained, is intended.
 """
 
+import os
 from collections.abc import Collection, Iterator, Sequence
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
-from meshlb.monitoring.facts.machine_limits import Fill
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 
 LOST_S: Final = 10.0
 """How long redundancy must be lost to be a finding; an upgrade or a join takes less."""
+
+NEAR_SHARE: Final = 0.2
+"""A limit is near once no more than this share of it is left."""
+
+SPACE: Final = "bytes"
+"""The `limit` of the space on a disk."""
+
+DISK_SHARE: Final = 0.1
+DISK_BYTES: Final = 2 << 30
+DISK_INODES: Final = 100_000
+"""A disk is nearly full once it has neither this share nor this amount left."""
+
+DOCTOR_SHARE: Final = 0.05
+DOCTOR_BYTES: Final = 1 << 30
+"""`meshlb doctor` warns unless both are left. A node, which raises alarms, may warn later."""
 
 NEAR_LIMIT: Final = Trouble(
     "limits_near",
@@ -59,6 +75,39 @@ LAST_HOLDER: Final = Trouble(
     detail="{why}",
 )
 NO_HOLDER: Final = LAST_HOLDER.stage(WARNING, "No node can hold the floating address {address}")
+
+
+class Fill(NamedTuple):
+    """How much of something is used."""
+
+    limit: str
+    where: str
+    used: int
+    most: int
+    remedy: str
+    margin: float | None = None
+    """The limit is near if no more than this is left; by default `NEAR_SHARE` of it."""
+
+    def is_near(self, factor: float = 1.0) -> bool:
+        """Return whether at most `factor` times the margin is left."""
+        margin = NEAR_SHARE * self.most if self.margin is None else self.margin
+        return self.most > 0 and self.most - self.used <= factor * margin
+
+
+def of_disk(path: Path, about: os.statvfs_result) -> Iterator[Fill]:
+    """Yield the use of space and inodes; what is reserved for root counts as used."""
+    most, free = about.f_blocks * about.f_frsize, about.f_bavail * about.f_frsize
+    margin = min(DISK_BYTES, DISK_SHARE * most)
+    yield Fill(SPACE, f"the disk with {path}", most - free, most, "free some space", margin)
+    most, free = about.f_files, about.f_favail
+    margin = min(DISK_INODES, DISK_SHARE * most)
+    yield Fill("inodes", f"the disk with {path}", most - free, most, "delete some files", margin)
+
+
+def as_for_doctor(fill: Fill) -> Fill:
+    """Return `fill` with the margin that `meshlb doctor` wants."""
+    margin = max(DOCTOR_BYTES, DOCTOR_SHARE * fill.most)
+    return fill._replace(margin=margin) if fill.limit == SPACE else fill
 
 
 def of_near_limit(fill: Fill, after_s: float = 0.0) -> Finding:

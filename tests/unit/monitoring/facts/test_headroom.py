@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 import trio
 
-from meshlb.monitoring.facts.machine_limits import Fill, measure, of_disk
+from meshlb.monitoring.facts.machine_limits import measure
 from meshlb.monitoring.facts.reached_limits import ReachedLimits, port_fills
-from meshlb.monitoring.rules.outlook import of_address, of_voters
+from meshlb.monitoring.rules.outlook import Fill, of_address, of_disk, of_voters
 
 LAST = "One more failure stops writes"
 
