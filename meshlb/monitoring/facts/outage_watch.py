@@ -21,7 +21,7 @@ from meshlb.monitoring.facts.client_outcomes import client_outcomes
 from meshlb.monitoring.facts.recent_clients import RecentClients
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.rules.blame import WITHOUT_BACKEND
-from meshlb.monitoring.views import EventView
+from meshlb.monitoring.rules.evidence import RecentChange
 from meshlb.net import alarms
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, ClientSample, Reason, Remark
 
@@ -193,7 +193,10 @@ def _files_in(value: object) -> Iterator[Path]:
             yield from _files_in(each)
 
 
-def recent_changes() -> list[EventView]:
+def recent_changes() -> list[RecentChange]:
     """Return the recent reloads, upgrades and orders, oldest first."""
     changes = (each for each in recent.all() if each.event.startswith(CHANGES))
-    return event_views(changes, "", EVENTS_MAX)
+    return [
+        RecentChange(each.at, each.text, *map(each.fields.get, ("changes", "pool", "split")))
+        for each in event_views(changes, "", EVENTS_MAX)
+    ]

@@ -120,6 +120,26 @@ class Finding(NamedTuple):
     """The grade of its trouble."""
 
     @property
+    def listener(self) -> str | None:
+        """The listener that the finding is about, if any."""
+        return self.about.get("listener")
+
+    @property
+    def pool(self) -> str | None:
+        """The pool that the finding is about, if any."""
+        return self.about.get("pool")
+
+    @property
+    def backend(self) -> str | None:
+        """The backend that the finding is about, if any."""
+        return self.about.get("backend")
+
+    @property
+    def file(self) -> str | None:
+        """The file that the finding is about, if any."""
+        return self.about.get("file")
+
+    @property
     def extent(self) -> int:
         """A figure that grows when the finding gets worse at the same severity; 0 without one."""
         return len(self.backends) or self.grade

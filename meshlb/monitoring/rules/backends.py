@@ -65,7 +65,7 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
     for each in incidents:
         may_pass = (
             each.trouble in PASSING
-            and each.about["pool"] not in failing
+            and each.pool not in failing
             and iso_time(evidence.now - grace_s) < (each.since or "") <= iso_time(evidence.now)
         )
         yield each._replace(severity=WARNING) if may_pass else each

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 from meshlb.core.fitness.checks import Diagnosis
 from meshlb.core.monitoring.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.views import EventView, MemberView, StatusView
+from meshlb.monitoring.views import MemberView, StatusView
 
 if TYPE_CHECKING:  # Commands start sooner without these.
     from meshlb.config.certificates.dates import Lifetime
@@ -45,6 +45,16 @@ class BackendFacts(NamedTuple):
         return self.is_starting or not self.is_wanted
 
 
+class RecentChange(NamedTuple):
+    """A reload with its `differences`, an override for a `pool` or a `split`, or an upgrade."""
+
+    at: str
+    text: str
+    differences: Sequence[str] | None = None
+    pool: str | None = None
+    split: str | None = None
+
+
 class Evidence(NamedTuple):
     """What findings are made from; of a node up to 0.2.0, only the first four parts are known."""
 
@@ -62,7 +72,7 @@ class Evidence(NamedTuple):
     outages: Sequence[Outage] = ()
     tls_files: Callable[[TrafficScope], Iterable[object]] = lambda place: ()
     """The certificates, CAs and revocation lists on which the clients of a place depend."""
-    changes: Sequence[EventView] = ()
+    changes: Sequence[RecentChange] = ()
     """The recent reloads, upgrades and orders, oldest first."""
     panics: Sequence[tuple[str, str]] = ()
     """Each pool that ignores its health checks, and why a backend fails them."""

@@ -179,7 +179,7 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
-    pool, backend = finding.about.get("pool"), finding.about.get("backend")
+    pool, backend = finding.pool, finding.backend
     if diagnosis.check is Check.BACKEND:
         return diagnosis.subject.startswith(f"{pool}/{backend} ")
     return diagnosis.subject == pool or finding.kind == "disk"

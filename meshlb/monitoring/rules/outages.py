@@ -50,13 +50,10 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
     """Yield a finding for each outage, with those of the `others` that may explain it."""
     for outage in evidence.outages[:OUTAGES_MAX]:
         reasons = "; ".join(map(describe, outage.reasons[:NAMES_SHOWN]))
-        about = _about(outage)
+        common, scope = _common_place(outage), outage.scopes[0]
         causes = [each.sentence for each in others if _explains(each, outage, evidence)]
-        where = "".join(
-            f"; {part} {about[part]}"
-            for part in ("listener", "backend")
-            if part in about and not getattr(outage.scopes[0], part)
-        )
+        where = f"; listener {common.listener}" if common.listener and not scope.listener else ""
+        where += f"; backend {common.backend}" if common.backend and not scope.backend else ""
         yield CLIENTS_FAIL(
             severity=WARNING if outage.is_minor else ERROR,
             service="\n".join(outage.service),
@@ -67,7 +64,7 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
             where=where,
             since=iso_time(outage.since),
         )._replace(
-            about=about,
+            about={part: name for part, name in common._asdict().items() if name},
             backends=tuple(sorted({(it.pool, it.backend) for it in outage.places if it.backend})),
             causes=(*causes[:NAMES_SHOWN], *_latest_change(evidence, outage)),
         )
@@ -76,39 +73,37 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
 def _subject(scopes: Sequence[TrafficScope]) -> str:
     """Return, for instance, "backends s1, s2 of pool app"."""
 
-    def named(part: str) -> str:
-        names = sorted({getattr(scope, part) for scope in scopes} - {"", EVERY_ROUTE})
+    def named(part: str, given: Sequence[str]) -> str:
+        names = sorted({*given} - {"", EVERY_ROUTE})
         if part == "listener" and names and names[0] in OWN_PORTS:
             return OWN_PORTS[names[0]]
         return f"{part}{'s' * (len(names) > 1)} {some(names)}" if names else ""
 
-    groups = (("backend", "pool"), ("route", "listener"), ("node",))
-    return " at ".join(filter(None, (" of ".join(filter(None, map(named, g))) for g in groups)))
+    node, listener, route, pool, backend = map(
+        named, TrafficScope._fields, zip(*scopes, strict=True)
+    )
+    groups = ((backend, pool), (route, listener), (node,))
+    return " at ".join(filter(None, (" of ".join(filter(None, group)) for group in groups)))
 
 
-def _about(outage: Outage) -> dict[str, str]:
-    """Return the names that all failures have in common."""
-    about = {}
-    for part in ("listener", "route", "pool", "backend"):
-        name, *others = {getattr(place, part) for place in outage.places}
-        if name and not others:
-            about[part] = name
-    return about
+def _common_place(outage: Outage) -> TrafficScope:
+    """Return the names that all failures have in common, except that of the node."""
+    common = (names[0] if len({*names}) == 1 else "" for names in zip(*outage.places, strict=True))
+    return TrafficScope(*common)._replace(node="")
 
 
 def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
     if finding.kind in ("redundancy", "limits_near"):  # These have done no harm yet.
         return False
-    for part in ("pool", "listener"):
-        if part in finding.about:
-            return any(getattr(place, part) == finding.about[part] for place in outage.places)
+    if finding.pool:
+        return any(place.pool == finding.pool for place in outage.places)
+    if finding.listener:
+        return any(place.listener == finding.listener for place in outage.places)
     reasons = map(Reason.find, outage.reasons[:NAMES_SHOWN])
     if finding.severity != ERROR or EXPLAINS.get(finding.kind, set()).isdisjoint(reasons):
         return False
     return finding.kind != "certificates" or any(
-        str(file) == finding.about.get("file")
-        for place in outage.places
-        for file in evidence.tls_files(place)
+        str(file) == finding.file for place in outage.places for file in evidence.tls_files(place)
     )
 
 
@@ -116,10 +111,8 @@ def _touches(difference: str, outage: Outage) -> bool:
     """Return whether a line of a reload's `changes` is about a listener or pool that fails."""
     table = difference.partition(".")[0]
     if table in ("listener", "pool"):
-        return any(
-            re.match(rf'{table}\."?{re.escape(getattr(place, table))}"?[.:]', difference)
-            for place in outage.places
-        )
+        names = (place.pool if table == "pool" else place.listener for place in outage.places)
+        return any(re.match(rf'{table}\."?{re.escape(name)}"?[.:]', difference) for name in names)
     return f"[{table}]" == outage.service.listener
 
 
@@ -128,13 +121,13 @@ def _latest_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
     pools = {place.pool for place in outage.places}
     for change in reversed(evidence.changes):
         text = change.text
-        if isinstance(differences := change.fields.get("changes"), list | tuple):
-            own = [each for each in differences if _touches(each, outage)]
+        if isinstance(change.differences, list | tuple):
+            own = [each for each in change.differences if _touches(each, outage)]
             is_related, text = bool(own), f"A reload changed {', '.join(own)}"
-        elif "pool" in change.fields:
-            is_related = change.fields["pool"] in pools
-        elif "split" in change.fields:
-            splits = (it for it in evidence.status.splits if it.name == change.fields["split"])
+        elif change.pool is not None:
+            is_related = change.pool in pools
+        elif change.split is not None:
+            splits = (it for it in evidence.status.splits if it.name == change.split)
             is_related = any(pool.name in pools for split in splits for pool in split.pools)
         else:
             is_related = True

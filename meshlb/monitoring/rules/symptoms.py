@@ -27,10 +27,10 @@ def of_clients(evidence: Evidence) -> Iterator[Finding]:
     for finding in evidence.unserved:
         if evidence.is_joining and finding.trouble in (STRICT, NO_HOLDER):
             yield finding._replace(severity=WARNING)
-        elif finding.trouble is not UNROUTED or finding.about["listener"] in failing:
+        elif finding.trouble is not UNROUTED or finding.listener in failing:
             yield finding
-        if "pool" in finding.figures and finding.trouble is not POOL_FULL:
-            yield NO_ROOM(pool=finding.about["pool"], after_s=ONLY_IF_OPEN)
+        if finding.pool and finding.trouble not in (None, POOL_FULL):
+            yield NO_ROOM(pool=finding.pool, after_s=ONLY_IF_OPEN)
     if not status.ready:
         is_sick = any(  # Then another finding already says why.
             each.members == (status.node,) and Duty.REDIS in each.given_up and not each.is_over

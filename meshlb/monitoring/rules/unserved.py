@@ -19,7 +19,8 @@ if TYPE_CHECKING:  # Commands start sooner without these.
 
 BACKENDS_NAMED_MAX = 3
 """The number of backends that are named for each pool; the others are only counted."""
-_EFFECTS = {"http": "get 503", "tcp": "are disconnected", "udp": "get no answer"}
+_HTTP_EFFECT = "get 503"
+_EFFECTS = {"http": _HTTP_EFFECT, "tcp": "are disconnected", "udp": "get no answer"}
 """What clients notice if no backend accepts them, by the protocol of their listener."""
 
 NONE_UP: Final = Trouble(
@@ -129,7 +130,7 @@ def protocols_by_pool(listeners: Iterable["ListenerSettings"]) -> dict[str, set[
 
 def _effect_on_clients(protocols: Collection[str]) -> str:
     effects = [effect for protocol, effect in _EFFECTS.items() if protocol in protocols]
-    return " or ".join(effects) or _EFFECTS["http"]
+    return " or ".join(effects) or _HTTP_EFFECT
 
 
 def _describe(backend: BackendView) -> str:

@@ -12,10 +12,11 @@ from meshlb.monitoring.findings.finding import ERROR, Finding
 from meshlb.monitoring.rules.backends import DOWN, with_grace
 from meshlb.monitoring.rules.blame import counts_of, is_failure
 from meshlb.monitoring.rules.certificates import of_certificates
+from meshlb.monitoring.rules.evidence import RecentChange
 from meshlb.monitoring.rules.outages import CHANGE_BEFORE_S, OUTAGES_MAX, of_outages
 from meshlb.monitoring.rules.symptoms import of_clients
 from meshlb.monitoring.rules.unserved import NONE_UP, POOL_FULL, why_node
-from meshlb.monitoring.views import EventView, iso_time
+from meshlb.monitoring.views import iso_time
 from tests.fakes.evidence import evidence_from
 
 POOL = TrafficScope(pool="app")
@@ -57,10 +58,10 @@ def test_only_a_certificate_in_use_is_a_cause() -> None:
 
 
 def test_only_related_findings_and_changes_are_causes() -> None:
-    def change(at: float, text: str, **fields: object) -> EventView:
-        return EventView(at=iso_time(at), level="", subject="", text=text, event="", fields=fields)
+    def change(at: float, text: str, **fields: object) -> RecentChange:
+        return RecentChange(iso_time(at), text, **fields)
 
-    def causes(*changes: EventView) -> tuple[str, ...]:
+    def causes(*changes: RecentChange) -> tuple[str, ...]:
         known = [{"name": f"{it}+new", "pools": [{"name": it}]} for it in ("app", "app-2")]
         evidence = evidence_from({"splits": known}, (), outages=[OUTAGE], changes=changes)
         return next(of_outages(evidence, others)).causes
@@ -77,7 +78,7 @@ def test_only_related_findings_and_changes_are_causes() -> None:
     splits = change(890, "ours", split="app+new"), change(891, "app-2", split="app-2+new")
     assert causes(*splits)[1:] == ("Shortly before: ours",)
     ours, theirs = (str(Difference(("pool", name, "tls"), "added")) for name in ("app", "app-2"))
-    reloads = change(890, "", changes=[theirs, ours]), change(891, "", changes=[theirs])
+    reloads = change(890, "", differences=[theirs, ours]), change(891, "", differences=[theirs])
     assert causes(*reloads)[1:] == (f"Shortly before: A reload changed {ours}",)
 
 
