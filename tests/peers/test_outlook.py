@@ -75,6 +75,6 @@ def test_a_move_ends_event_streams_and_only_failures_cost_redundancy(
             "The certificate chain of backend s1 of pool app expires soon",
             "Nearly used up: max_connections of listener web",
             "Pool app is down to its last backend",
-            "One more failure stops writes",
+            "One more failure loses the majority",
         ):
             wait_until(lambda text=text: text in texts(node), text)

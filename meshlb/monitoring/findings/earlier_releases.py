@@ -12,6 +12,8 @@ from meshlb.monitoring.views import BackendView
 
 _UNMET = "No node answers at "
 
+_FORMER_TEXTS = {"One more failure loses the majority": "One more failure stops writes"}
+
 
 def of_sentences(status: Fields) -> Iterator[Finding]:
     """Yield the findings about pools and listeners in the status of a node up to 0.2.0."""
@@ -85,7 +87,9 @@ def _former_texts(found: Sequence[Finding]) -> dict[str, str]:
     def text_of(each: Finding) -> str:
         if is_of_one_backend(each):
             return _backends_down(each.about["pool"], down[each.about["pool"]])
-        return _UNMET + ", ".join(unmet) if _is_of_one_address(each) else each.text
+        if _is_of_one_address(each):
+            return _UNMET + ", ".join(unmet)
+        return _FORMER_TEXTS.get(each.text, each.text)
 
     return {each.id: text_of(each) for each in found}
 

@@ -52,6 +52,7 @@ NO_SPARE_VOTER: Final = Trouble(
     "redundancy",
     WARNING,
     "One more failure stops writes",
+    text="One more failure loses the majority",
     detail="only {voting} of {voters} voters vote; bring back {missing} before you stop another"
     " node, or run `meshlb forget NAME` for each that will not return",
 )

@@ -12,9 +12,11 @@ import trio
 
 from meshlb.monitoring.facts.machine_limits import measure
 from meshlb.monitoring.facts.reached_limits import ReachedLimits, port_fills
+from meshlb.monitoring.findings.earlier_releases import former_ids
+from meshlb.monitoring.findings.finding import id_of
 from meshlb.monitoring.rules.outlook import Fill, of_address, of_disk, of_voters
 
-LAST = "One more failure stops writes"
+LAST = "One more failure loses the majority"
 
 
 @pytest.mark.parametrize(
@@ -96,3 +98,8 @@ async def test_measuring_goes_on_while_no_thread_can_be_started(
     with trio.move_on_after(60):
         await ReachedLimits(MagicMock())._measure()
     assert in_thread.await_count > 1
+
+
+def test_the_lack_of_a_spare_voter_keeps_the_id_of_its_released_text() -> None:
+    released = id_of("redundancy", "One more failure stops writes")
+    assert former_ids([*of_voters(frozenset("abc"), {*"ab"}, {*"ab"})]) == {released: released}
