@@ -62,7 +62,7 @@ class PoolViews:
         counts, covered = self._node.store.counts(), covered_pools(self._serving.plane)
         loads = self._node.usage.everywhere() if with_loads else {}
         lately, waiting = self._traffic.answers.everywhere(), self._serving.waiting()
-        protocols = protocols_by_pool(self._node.settings.listeners)
+        protocols = protocols_by_pool(self._serving.plane.settings.listeners)
         failing = failing_backends(self._node.verdict.current() if with_loads else ())
         of_pool = self._outages.clients.by("pool") if with_loads else {}
         of_backend = self._outages.clients.by("pool", "backend") if with_loads else {}
@@ -127,7 +127,7 @@ class PoolViews:
             or not any(backend.takes_new for backend in pool.backends.values())
         ]
         views = self._views_of(suspects, with_loads=False) if suspects else ()
-        protocols = protocols_by_pool(self._node.settings.listeners) if suspects else {}
+        protocols = protocols_by_pool(self._serving.plane.settings.listeners) if suspects else {}
         for pool, view in zip(suspects, views, strict=True):
             used_by = protocols.get(pool.name, ())
             found = why_pool(pool.name, pool.settings, view.backends, view.discovery, used_by)

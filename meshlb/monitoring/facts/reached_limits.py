@@ -222,7 +222,7 @@ def uses(node: "Node") -> Iterator[LimitUsage]:
 
     live = sum(member.is_live for member in node.mesh.members())
     yield state("live members", MEMBERS_LIVE_MAX, live, "further nodes are refused")
-    if node.serving.workers or node.settings.cluster is not None:
+    if node.serving.workers or node.reloader.settings.cluster is not None:
         backends = sum(1 for _ in node.serving.backends())
         beyond = "for the remaining backends `max_connections` is enforced per process"
         yield LimitUsage(
@@ -293,7 +293,7 @@ def _of_names(node: "Node") -> Iterator[LimitUsage]:
 def _of_clients(node: "Node", proxy: ProxyCounters) -> Iterator[LimitUsage]:
     """Yield the use of the limits that affect clients and their requests."""
     processes = node.serving.accepting_processes
-    settings = {each.name: each for each in node.settings.listeners}
+    settings = {each.name: each for each in node.reloader.settings.listeners}
     for name, each in proxy.listeners.items():
         if name in settings:
             yield LimitUsage(
@@ -319,7 +319,7 @@ def _of_clients(node: "Node", proxy: ProxyCounters) -> Iterator[LimitUsage]:
     yield LimitUsage(
         "bytes of buffered bodies on the disk",
         "",
-        node.settings.node.buffers.disk_bytes,
+        node.reloader.settings.node.buffers.disk_bytes,
         False,
         (proxy.buffers.refused + proxy.buffers.streamed)[NODE_LIMIT],
         "requests get 503, and responses continue at the pace of their clients",
