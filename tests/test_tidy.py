@@ -55,6 +55,8 @@ EXPLAINED = re.compile(
 
 # Modules that no test file of their own folder imports, and where they are tested instead.
 UNMIRRORED = {
+    "meshlb/cluster/backends/mute_overrides.py": "tests/unit/admin/commands/test_muting.py",
+    "meshlb/text/name_lists.py": "tests/unit/monitoring/rules/test_findings.py",
     "meshlb/cli/fips_mode.py": "tests/peers/test_machine_policy.py",
     "meshlb/monitoring/facts/room_survey.py": "tests/peers/test_following_pins.py",
     "meshlb/node/rooms.py": "tests/peers/test_following_pins.py",
@@ -108,7 +110,7 @@ UNMIRRORED = {
     "meshlb/net/requests_trust.py": "tests/unit/test_webhook_and_history.py",
     "meshlb/monitoring/history_files.py": "tests/unit/test_webhook_and_history.py",
     "meshlb/cli/steer/muting.py": "tests/peers/test_verdict.py",
-    "meshlb/monitoring/findings/quiet_witness.py": "tests/peers/test_verdict.py",
+    "meshlb/monitoring/facts/member_parts.py": "tests/peers/test_verdict.py",
     "meshlb/net/tls/ssl_internals.py": "tests/peers/test_private_names.py",
     "meshlb/monitoring/rules/tracing.py": "tests/runtime/proxy/traces/test_tracers.py",
     "meshlb/monitoring/rules/fallbacks.py": "tests/peers/test_private_names.py",
@@ -176,6 +178,9 @@ UNMIRRORED = {
             "monitoring/prometheus/metrics",
             "monitoring/split_views",
             "monitoring/status",
+            "monitoring/state",
+            "node/config/parts",
+            "node/monitoring_wiring",
             "node/process",
         )
     },

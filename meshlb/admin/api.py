@@ -104,8 +104,8 @@ async def _respond(
     route = methods["GET" if request.method == "HEAD" else request.method]
     if (token := token_of(request.scope)) is not None:
         route.check_role(token)
-    if not route.in_lockdown and parts.node.mesh.keys is not None:
-        parts.node.mesh.keys.refuse_in_lockdown()
+    if not route.in_lockdown and parts.mesh.keys is not None:
+        parts.mesh.keys.refuse_in_lockdown()
     answer = partial(_answer, route, Call(parts, request))
     response = await (_while_wanted(request, answer) if request.method == "GET" else answer())
     if token is not None:

@@ -31,7 +31,8 @@ class Call:
     """
 
     def __init__(self, parts: AdminParts, request: Request) -> None:
-        self.parts, self.node, self.monitor = parts, parts.node, parts.monitor
+        self.parts, self.monitor = parts, parts.monitor
+        self.mesh, self.serving, self.config = parts.mesh, parts.serving, parts.config
         self.request, self.path, self.query = request, request.path_params, request.query_params
         self.parsed_body: dict[str, Any] = {}
         self.status = 200
@@ -39,7 +40,7 @@ class Call:
 
     def pool(self) -> Pool:
         """Return the pool that the path names."""
-        return pool_named(self.node, self.path["pool"])
+        return pool_named(self.serving, self.path["pool"])
 
     def backend(self) -> tuple[Pool, Backend]:
         """Return the pool and the backend that the path names."""

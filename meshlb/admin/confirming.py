@@ -9,25 +9,20 @@ Spec: protocol/spec/broadcast.md, B44 to B46.
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Final,
-    NamedTuple,
-    TypedDict,
-)
+from typing import Any, Final, NamedTuple, TypedDict
 
 import trio
 
 from meshlb.admin.commands import consequences
+from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.asking import Inquiry, unreachable_nodes
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.backends.split_overrides import SPLIT
+from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendName, MemberState, NodeName, PoolName, SessionKey
+from meshlb.node.config.reloading import Reloader
+from meshlb.node.serving import Serving
 from meshlb.workers.health import CAUGHT_UP_S_MAX
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 TRAVEL_S: Final = 1.5
 """The time for a question and its answer, in addition to that for the check itself."""
@@ -121,14 +116,15 @@ class ProbeResults(TypedDict):
 class Confirmations:
     """Asks all nodes for confirmations, and gives this node's."""
 
-    def __init__(self, node: "Node") -> None:
-        self._node = node
+    def __init__(
+        self, mesh: Mesh, serving: Serving, reloader: Reloader, addresses: FloatingAddresses
+    ) -> None:
+        self._mesh, self._serving = mesh, serving
+        self._reloader, self._addresses = reloader, addresses
         self._changes = Inquiry(
-            node.mesh, "change", ChangeQuestion, ChangeReport, self._check, in_lockdown=True
+            mesh, "change", ChangeQuestion, ChangeReport, self._check, in_lockdown=True
         )
-        self._probes = Inquiry(
-            node.mesh, "probe", ProbeQuestion, str, self._probe, in_lockdown=True
-        )
+        self._probes = Inquiry(mesh, "probe", ProbeQuestion, str, self._probe, in_lockdown=True)
 
     async def run(self) -> None:
         """Answer the other nodes until cancelled."""
@@ -138,12 +134,12 @@ class Confirmations:
 
     async def of_health(self, backend: BackendId, ignored: Collection[str]) -> ProbeResults:
         """Have every node probe a backend now, whatever its state, and return the results."""
-        timeout_s = self._node.serving.plane.pools[backend[0]].settings.health.timeout_s
+        timeout_s = self._serving.plane.pools[backend[0]].settings.health.timeout_s
         found = await self._probes.ask(
             ProbeQuestion(*backend), timeout_s=2 * timeout_s + TRAVEL_S, ignored=ignored
         )
         missing = {name: why for name, why in found.missing.items() if name not in ignored}
-        is_silent = any(m.is_live and m.name in missing for m in self._node.mesh.proxies())
+        is_silent = any(m.is_live and m.name in missing for m in self._mesh.proxies())
         return {
             "passed": not (is_silent or any(found.answers.values())),
             "nodes": found.answers,
@@ -152,7 +148,7 @@ class Confirmations:
         }
 
     async def _probe(self, question: ProbeQuestion) -> str:
-        plane, backend = self._node.serving.plane, self._node.serving.backend(*question)
+        plane, backend = self._serving.plane, self._serving.backend(*question)
         if backend is None:
             return "it is not configured"
         fault = await plane.backend_watch.probe_now(backend, plane.pools[question.pool])
@@ -160,8 +156,8 @@ class Confirmations:
 
     def before_change(self) -> StateBefore:
         """Return the argument for `of_change`."""
-        overrides = consequences.OverridesInForce(self._node.serving.plane)
-        return StateBefore(overrides, self._node.reloader.loaded_at)
+        overrides = consequences.OverridesInForce(self._serving.plane)
+        return StateBefore(overrides, self._reloader.loaded_at)
 
     async def of_change(
         self,
@@ -174,14 +170,14 @@ class Confirmations:
         unconfirmed: dict[NodeName, str] = {}
         carried = await self._carry_over(before.overrides) if change.affects_all_pools else []
         if change.is_local:
-            reports = {self._node.mesh.name: await self._check(question)}
+            reports = {self._mesh.name: await self._check(question)}
             older: Collection[NodeName] = ()
         else:
             late = answer.get("waiting_for", ())  # The command has waited for them already.
             timeout_s = TRAVEL_S + (0 if change.drains_node else CAUGHT_UP_S_MAX)
             found = await self._changes.ask(question, timeout_s=timeout_s, ignored=late)
             reports, unconfirmed, older = found.answers, found.missing, found.older
-            for name in (unconfirmed.keys() & late) - unreachable_nodes(self._node.mesh).keys():
+            for name in (unconfirmed.keys() & late) - unreachable_nodes(self._mesh).keys():
                 unconfirmed[name] = "it is late; its disk or network may be slow"
         unconfirmed |= {name: each.doubt for name, each in reports.items() if each.doubt}
         warnings = [*_merged(reports), *carried, *self._of_overrides(before, answer)]
@@ -207,7 +203,7 @@ class Confirmations:
 
     async def _carry_over(self, before: consequences.OverridesInForce) -> list[str]:
         """Set the weights of a split under its new name, unless that has a later order; say so."""
-        mesh, said = self._node.mesh, []
+        mesh, said = self._mesh, []
         for old, new, weights in list(before.extended_splits()):
             source, target = (mesh.overrides.setting(SPLIT, name, "") for name in (old, new))
             with suppress(OverrideLimitError):  # A warning then says that the weights have ended.
@@ -218,10 +214,10 @@ class Confirmations:
         return said
 
     def _of_overrides(self, before: StateBefore, answer: Mapping[str, Any]) -> list[str]:
-        plane, reloader = self._node.serving.plane, self._node.reloader
+        plane, reloader = self._serving.plane, self._reloader
         is_pushed = "taken_by" in answer and reloader.loaded_at != before.loaded_at
         found = [
-            *consequences.overruled(plane, self._node.mesh.overrides, answer),
+            *consequences.overruled(plane, self._mesh.overrides, answer),
             *consequences.hidden_effects(plane, answer),
             *before.overrides.ended(),
             *(reloader.overrides_met if is_pushed else ()),  # A reload has them in `changes`.
@@ -229,18 +225,18 @@ class Confirmations:
         return _shortened(iter(dict.fromkeys(found)))
 
     async def _check(self, question: ChangeQuestion) -> ChangeReport:
-        serving = self._node.serving
+        serving = self._serving
         with trio.move_on_after(CAUGHT_UP_S_MAX):
             while not self._has_arrived(question):  # noqa: ASYNC110 - gossip brings it
                 await trio.sleep(POLL_S)
             await serving.caught_up()
         doubt = serving.why_behind if self._has_arrived(question) else "it has not heard of it yet"
         closed = consequences.without_backend(serving.plane, question.scope)
-        return ChangeReport(doubt, self._node.addresses.is_away, tuple(_shortened(closed)))
+        return ChangeReport(doubt, self._addresses.is_away, tuple(_shortened(closed)))
 
     def _has_arrived(self, question: ChangeQuestion) -> bool:
         """Return whether a change is known here that may travel more slowly than the question."""
-        mesh = self._node.mesh
+        mesh = self._mesh
         if question.unpinned:
             pin = mesh.table.look_up(question.unpinned[0], mesh.clock.now())
             return pin is None or pin.epoch > question.epoch

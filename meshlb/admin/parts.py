@@ -1,7 +1,9 @@
-"""Builds the parts that the routes of the admin API use. Must not know the routes."""
+"""The parts that the routes of the admin API use. Must not know the routes."""
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 
+from meshlb.admin.commands.backup import SessionStores
 from meshlb.admin.commands.draining import DrainCommands
 from meshlb.admin.commands.inviting import Inviter
 from meshlb.admin.commands.keys import KeyCommands
@@ -14,29 +16,47 @@ from meshlb.admin.commands.route_lookup import routes_at
 from meshlb.admin.commands.splits import SplitCommands
 from meshlb.admin.confirming import Confirmations
 from meshlb.admin.orders import OrderLog
+from meshlb.cluster.membership.tags import Tag
+from meshlb.cluster.membership.wall_clocks import WallClocks
+from meshlb.cluster.rebalancing import Rebalancer
 from meshlb.monitoring.monitor import Monitor
 from meshlb.monitoring.prometheus.exposition import make_registry
+from meshlb.node.upgrade.on_request import RequestedUpgrades
+from meshlb.node.upgrade.upgrading import Successor
 
 
 class AdminParts:
-    """The node, its monitoring, and the commands that are too long for a route or keep state."""
+    """What routes use directly, and the commands that are too long for a route or keep state."""
 
-    def __init__(self, monitor: Monitor) -> None:
-        node, mesh = monitor.node, monitor.node.mesh
-        self.node, self.monitor = node, monitor
-        self.confirmations = Confirmations(node)
-        self.draining = DrainCommands(mesh, node.store, node.usage.survey, node.wall_clocks.ahead_s)
-        self.find_routes = partial(routes_at, node)
-        self.inviter = Inviter(node)
+    def __init__(
+        self,
+        monitor: Monitor,
+        stores: SessionStores,
+        *,
+        wall_clocks: WallClocks,
+        programs: Tag,
+        rebalancer: Rebalancer,
+        upgrades_on_request: RequestedUpgrades,
+        upgrade: Callable[[], Awaitable[Successor]],
+        leave: Callable[[], None],
+    ) -> None:
+        own, ahead_s = monitor.own, wall_clocks.ahead_s
+        mesh, store, serving = own.mesh, own.store, own.serving
+        self.monitor, self.mesh, self.serving, self.config = monitor, mesh, serving, own.config
+        self.stores, self.readiness, self.addresses = stores, own.readiness, own.addresses
+        self.programs, self.upgrades_on_request = programs, upgrades_on_request
+        self.upgrade, self.leave = upgrade, leave
+        self.confirmations = Confirmations(mesh, serving, own.config.reloader, own.addresses)
+        self.draining = DrainCommands(mesh, store, monitor.pools.usage.survey, ahead_s)
+        self.find_routes = partial(routes_at, mesh, store, serving)
+        self.inviter = Inviter(mesh, own.config, monitor.members)
         self.keys = KeyCommands(
-            mesh,
-            cookies_last_s=lambda: node.serving.cookies_last_s,
-            ahead_s=node.wall_clocks.ahead_s,
+            mesh, cookies_last_s=lambda: serving.cookies_last_s, ahead_s=ahead_s
         )
         self.metrics = make_registry(monitor.metrics)
-        self.mutes = MuteCommands(mesh.overrides, node.verdict, partial(override_setting, mesh))
+        self.mutes = MuteCommands(mesh.overrides, monitor.verdict, partial(override_setting, mesh))
         self.orders = OrderLog(mesh)
-        self.pins = PinCommands(node)
-        self.rebalance = RebalanceCommands(node.rebalancer)
-        self.rollouts = RolloutCommands(mesh, node.serving.counters)
-        self.splits = SplitCommands(node)
+        self.pins = PinCommands(mesh, store, serving)
+        self.rebalance = RebalanceCommands(rebalancer)
+        self.rollouts = RolloutCommands(mesh, serving.counters)
+        self.splits = SplitCommands(mesh, store, serving)

@@ -1,14 +1,10 @@
 """The errors that several subjects of the admin API share, and the look-ups that raise them."""
 
-from typing import TYPE_CHECKING
-
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName
+from meshlb.node.serving import Serving
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 
 def bad_request(message: str) -> AdminError:
@@ -16,9 +12,9 @@ def bad_request(message: str) -> AdminError:
     return AdminError(400, "bad_request", message)
 
 
-def pool_named(node: "Node", name: str) -> Pool:
+def pool_named(serving: Serving, name: str) -> Pool:
     """Return a pool; raise `AdminError` if there is none of this name."""
-    pools = node.serving.plane.pools
+    pools = serving.plane.pools
     if (pool := pools.get(PoolName(name))) is None:
         there = ", ".join(pools) or "none"
         raise AdminError(404, "unknown_pool", f"there is no pool {name!r}; the node has: {there}")

@@ -24,6 +24,7 @@ from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible
 
 if TYPE_CHECKING:
+    from meshlb.admin.parts import AdminParts
     from meshlb.monitoring.monitor import Monitor
 
 PORT: Final = 8080
@@ -169,14 +170,14 @@ def _serve(
     _check_port(listen_at)
     survives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # nohup(1) has set that.
 
-    def ready(monitor: "Monitor") -> None:
+    def ready(parts: "AdminParts") -> None:
         # A node takes this signal for a reload. This one has no file, and its terminal is gone.
         signal.signal(
             signal.SIGHUP,
             signal.SIG_IGN if survives_terminal else lambda *_: signal.raise_signal(signal.SIGTERM),
         )
         with contextlib.suppress(OSError):  # Nobody reads it any more.
-            lines = _introduction(monitor, listen_at, admin, origins, typed, rooms=rooms)
+            lines = _introduction(parts.monitor, listen_at, admin, origins, typed, rooms=rooms)
             click.echo("\n".join(lines))
         log_output.configure(level="info", form="text")
 

@@ -18,10 +18,10 @@ from meshlb.cli.exit_codes import NodeRefusedError, echo, print_error
 from meshlb.errors import ConfigError, MeshlbError, first_of
 
 if TYPE_CHECKING:
+    from meshlb.admin.parts import AdminParts
     from meshlb.config import Settings
     from meshlb.config.checks import Document
     from meshlb.config.file import ConfigFile
-    from meshlb.monitoring.monitor import Monitor
 
 CONFIG: Final = click.Path(path_type=Path)
 LEVELS: Final = ("debug", "info", "warning", "error")
@@ -76,7 +76,7 @@ def run(config: Path, log_level: str, log_format: str) -> None:
 
 
 def run_node(
-    settings: "Settings", file: "ConfigFile", ready: "Callable[[Monitor], None] | None" = None
+    settings: "Settings", file: "ConfigFile", ready: "Callable[[AdminParts], None] | None" = None
 ) -> None:
     """Run a node in this process until it has left; `ready` is called once it serves.
 

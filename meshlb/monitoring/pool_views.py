@@ -5,9 +5,10 @@ Changes nothing, and asks no other node.
 
 import time
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from meshlb.cluster.backends.overrides import WEIGHT
+from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import ServicePort
 from meshlb.model import Address, BackendName, KeySource, PoolName
 from meshlb.monitoring.facts.outage_watch import OutageWatch
@@ -16,6 +17,7 @@ from meshlb.monitoring.facts.response_statistics import ResponseStatistics
 from meshlb.monitoring.facts.stickiness import SessionFigures
 from meshlb.monitoring.facts.traffic import Traffic, quantile
 from meshlb.monitoring.findings.merging import failing_backends
+from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.pool_filter import first_pools, matching_pools
 from meshlb.monitoring.rules.unserved import protocols_by_pool, why_pool
 from meshlb.monitoring.split_views import covered_pools
@@ -29,21 +31,32 @@ from meshlb.monitoring.views import (
     iso_time,
 )
 from meshlb.net.dns.host_names import ResolvedAddress
+from meshlb.node.backend_usage import BackendUsage
+from meshlb.node.serving import Serving
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.store import LmdbPins
 from meshlb.upstream.backend import ASKS_FOR_DRAIN, Backend, DnsPresence
 from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.pool import Pool
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 
 class PoolViews:
     """Describes the pools of one node, with the figures that it has of the cluster."""
 
     def __init__(
-        self, node: "Node", traffic: Traffic, outages: OutageWatch, sessions: SessionFigures
+        self,
+        mesh: Mesh,
+        store: LmdbPins,
+        serving: Serving,
+        *,
+        usage: BackendUsage,
+        verdict: ClusterVerdict,
+        traffic: Traffic,
+        outages: OutageWatch,
+        sessions: SessionFigures,
     ) -> None:
-        self._node, self._mesh, self._serving = node, node.mesh, node.serving
+        self._mesh, self._store, self._serving = mesh, store, serving
+        self.usage, self._verdict = usage, verdict
         self._traffic, self._outages, self._sessions = traffic, outages, sessions
 
     def all(self) -> tuple[PoolView, ...]:
@@ -52,18 +65,18 @@ class PoolViews:
 
     def matching(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
         """Return at most `limit` of the pools that contain `match`, and the number of all these."""
-        failing = failing_backends(self._node.verdict.current())
+        failing = failing_backends(self._verdict.current())
         matching = matching_pools(self._serving.plane.pools.values(), match, failing)
         return self._views_of(first_pools(matching, limit, failing)), len(matching)
 
     def _views_of(
         self, pools: Collection[Pool], *, with_loads: bool = True
     ) -> tuple[PoolView, ...]:
-        counts, covered = self._node.store.counts(), covered_pools(self._serving.plane)
-        loads = self._node.usage.everywhere() if with_loads else {}
+        counts, covered = self._store.counts(), covered_pools(plane := self._serving.plane)
+        loads = self.usage.everywhere() if with_loads else {}
         lately, waiting = self._traffic.answers.everywhere(), self._serving.waiting()
         protocols = protocols_by_pool(self._serving.plane.settings.listeners)
-        failing = failing_backends(self._node.verdict.current() if with_loads else ())
+        failing = failing_backends(self._verdict.current() if with_loads else ())
         of_pool = self._outages.clients.by("pool") if with_loads else {}
         of_backend = self._outages.clients.by("pool", "backend") if with_loads else {}
         sessions = self._sessions.views(pools) if with_loads else {}
@@ -100,7 +113,7 @@ class PoolViews:
                 )
                 for backend in pool.backends.values()
             )
-            discovery, used_by = discovery_view(self._node, pool), protocols.get(pool.name, ())
+            discovery, used_by = discovery_view(plane, pool), protocols.get(pool.name, ())
             unserved = why_pool(pool.name, pool.settings, backends, discovery, used_by)
             return PoolView(
                 name=pool.name,
@@ -151,9 +164,9 @@ class PoolViews:
         )
 
 
-def discovery_view(node: "Node", pool: Pool) -> DiscoveryView | None:
+def discovery_view(plane: DataPlane, pool: Pool) -> DiscoveryView | None:
     """Return where `pool` finds its backends; None if the configuration lists them."""
-    known = node.serving.plane.backend_watch.discoverer.of(pool.name)
+    known = plane.backend_watch.discoverer.of(pool.name)
     if known is None:
         return None
     return DiscoveryView(

@@ -2,9 +2,9 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 from meshlb.cluster.backends.split_overrides import SPLIT
+from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema import Settings
 from meshlb.config.schema.sites import Sites
 from meshlb.config.values.pool_weights import PoolWeights
@@ -13,25 +13,22 @@ from meshlb.model import PoolName
 from meshlb.monitoring.views import SplitOverrideView, SplitPoolView, SplitView, iso_time
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.routing.routes_from_settings import all_routes
+from meshlb.store import LmdbPins
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.pool import Pool
 
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
-
-def split_views(node: "Node") -> dict[PoolWeights, SplitView]:
+def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeights, SplitView]:
     """Return all splits by their configured weights, then the overrides whose routes are gone."""
-    plane = node.serving.plane
     splits, overrides = plane.route_splits, plane.splits.overrides
     routes = _routes_of_splits(plane.settings) if splits else {}
     pins = Counter[PoolName]()
-    for (pool, backend), count in node.store.counts().items() if splits else ():
+    for (pool, backend), count in store.counts().items() if splits else ():
         pins[pool] += 0 if is_endpoint(backend) else count
 
     def view(weights: PoolWeights, pools: Iterable[SplitPoolView]) -> SplitView:
         name, override = weights.name, None
-        if name in overrides and (made := node.mesh.overrides.setting(SPLIT, name, "")):
+        if name in overrides and (made := mesh.overrides.setting(SPLIT, name, "")):
             override = SplitOverrideView(by=made.by, at=iso_time(made.stamp_ms / 1000))
         places = tuple(routes.get(weights, ()))
         return SplitView(name=name, routes=places, override=override, pools=tuple(pools))

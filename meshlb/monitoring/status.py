@@ -5,23 +5,29 @@ Changes nothing, and asks no other node. Must not know the rules that judge a st
 
 import os
 import time
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from meshlb import __version__
+from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.membership.member_changes import cost_of_leaving, why_minority
+from meshlb.cluster.membership.tags import Tag
+from meshlb.cluster.membership.wall_clocks import WallClocks
+from meshlb.cluster.mesh import Mesh
+from meshlb.config import Settings
 from meshlb.core.configuration.acme_schedule import SECOND_MS, Issuance, next_order_ms
 from meshlb.core.membership.members import Member
-from meshlb.model import BackendState
+from meshlb.model import BackendState, MemberState
+from meshlb.monitoring.facts.client_outcomes import OwnPorts
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.reached_limits import ReachedLimits
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.pool_views import discovery_view
-from meshlb.monitoring.prometheus.metrics import members_by_state
 from meshlb.monitoring.rules.unserved import full_listeners, why_node
 from meshlb.monitoring.split_views import split_views
 from meshlb.monitoring.views import (
@@ -29,7 +35,6 @@ from meshlb.monitoring.views import (
     ConfigView,
     DiscoveryView,
     EarlierProcessView,
-    FloatingAddressView,
     GatewayApiView,
     KernelRelayView,
     KubernetesView,
@@ -45,83 +50,103 @@ from meshlb.monitoring.views import (
 from meshlb.native import is_compiled
 from meshlb.net.descriptors import allowed
 from meshlb.net.tls.openssl import why_unavailable
+from meshlb.node.addresses.address_watch import AddressWatch
+from meshlb.node.config.parts import ConfigParts
+from meshlb.node.kubernetes import NodeKubernetes
+from meshlb.node.readiness import Readiness
+from meshlb.node.serving import Serving
+from meshlb.node.upgrade.upgrading import Upgrader
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.records import dataclass
+from meshlb.store import LmdbPins
 from meshlb.upstream.backend import is_endpoint
 from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
 
-if TYPE_CHECKING:
-    from meshlb.node.addresses.address_watch import AddressWatch
-    from meshlb.node.wiring import Node
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusSources:
+    """The parts that a status describes."""
+
+    mesh: Mesh
+    store: LmdbPins
+    serving: Serving
+    ports: OwnPorts
+    config: ConfigParts
+    readiness: Readiness
+    limits: ReachedLimits
+    addresses: FloatingAddresses
+    address_watch: AddressWatch
+    upgrader: Upgrader
+    is_taking_over: Callable[[], bool]
+    started_at: float
 
 
 def status_view(
-    node: "Node",
-    states: PoolStates,
-    unserved: tuple[Finding, ...],
-    limits: ReachedLimits,
-    watch: "AddressWatch",
+    own: StatusSources, states: PoolStates, unserved: tuple[Finding, ...]
 ) -> StatusView:
-    """Return the facts about `node`."""
-    ready, reason = node.readiness()
-    cluster, addresses = node.settings.cluster, watch.view()
+    """Return the facts about this node."""
+    reason, settings = own.readiness.explain(), own.config.reloader.settings
+    cluster, addresses = settings.cluster, own.address_watch.view()
     return StatusView(
-        node=node.mesh.name,
+        node=own.mesh.name,
         version=__version__,
         pid=os.getpid(),
         cluster=cluster.name if cluster is not None else None,
-        zone=node.settings.node.zone,
-        uptime_s=time.monotonic() - node.parts.started_at,
-        members=members_by_state(node.mesh.members()),
+        zone=settings.node.zone,
+        uptime_s=time.monotonic() - own.started_at,
+        members=members_by_state(own.mesh.members()),
         backends={state.value: states.backends[state] for state in BackendState},
-        pins=len(node.store)
-        - sum(n for (_, name), n in node.store.counts().items() if is_endpoint(name)),
-        in_sync=node.mesh.readiness()[0],
-        ready=ready,
+        pins=len(own.store)
+        - sum(n for (_, name), n in own.store.counts().items() if is_endpoint(name)),
+        in_sync=own.mesh.readiness()[0],
+        ready=not reason,
         reason=reason,
-        quorate=node.mesh.is_quorate,
+        quorate=own.mesh.is_quorate,
         unserved=tuple(each.sentence for each in unserved),
         unserved_pools={pool: each.sentence for pool, each in states.unserved.items()},
         backends_down=states.down,
-        limits=limits.view(),
-        unmet=tuple(sorted(map(str, node.mesh.membership.unmet))),
-        minority=why_minority(node.mesh.membership),
-        voters=tuple(sorted(node.mesh.membership.voters)),
-        witnesses=tuple(sorted(m.name for m in node.mesh.members() if m.is_witness)),
-        cost_of_leaving=cost_of_leaving(node.mesh.membership),
+        limits=own.limits.view(),
+        unmet=tuple(sorted(map(str, own.mesh.membership.unmet))),
+        minority=why_minority(own.mesh.membership),
+        voters=tuple(sorted(own.mesh.membership.voters)),
+        witnesses=tuple(sorted(m.name for m in own.mesh.members() if m.is_witness)),
+        cost_of_leaving=cost_of_leaving(own.mesh.membership),
         duties_given_up={
-            each.name: duties for each in node.mesh.members() if (duties := _given_up(node, each))
+            each.name: duties
+            for each in own.mesh.members()
+            if (duties := _given_up(own.mesh, each))
         },
         addresses=addresses,
-        dns=node.names.view(),
-        protocol=_protocol(node),
-        listeners={name: str(address) for name, address in node.serving.plane.addresses.items()},
-        sync=sync_views(node),
-        store=_store(node),
-        workers=node.serving.workers,
-        upgrade=_upgrade(node),
-        discovery=_discoveries(node),
-        splits=tuple(split_views(node).values()),
-        kubernetes=_kubernetes(node),
-        config=_configuration(node),
+        dns=own.ports.names.view(),
+        protocol=_protocol(own.mesh),
+        listeners={name: str(address) for name, address in own.serving.plane.addresses.items()},
+        sync=sync_views(own.mesh),
+        store=_store(own.store),
+        workers=own.serving.workers,
+        upgrade=_upgrade(own),
+        discovery=_discoveries(own.serving.plane, settings),
+        splits=tuple(split_views(own.mesh, own.store, own.serving.plane).values()),
+        kubernetes=_kubernetes(own.config.kubernetes),
+        config=_configuration(own.config),
         kernel_relay=KernelRelayView(reason="this release has no kernel relay"),
-        pubsub=node.redis.view(),
-        values=None if node.values is None else node.values.view(),
-        certificates=tuple(map(_certificate, node.certificates.known())),
+        pubsub=own.ports.redis.view(),
+        values=None if own.ports.values is None else own.ports.values.view(),
+        certificates=tuple(map(_certificate, own.config.certificates.known())),
         compiled=is_compiled(),
         openssl=OpenSslView(available=not why_unavailable(), reason=why_unavailable()),
     )
 
 
-def _discoveries(node: "Node") -> dict[str, DiscoveryView]:
+def _discoveries(plane: DataPlane, settings: Settings) -> dict[str, DiscoveryView]:
     return {
         pool.name: found
-        for pool in node.serving.plane.pools.values()
-        if pool.name in node.reloader.settings.pools  # An Ingress has no line here.
-        and (found := discovery_view(node, pool)) is not None
+        for pool in plane.pools.values()
+        if pool.name in settings.pools  # An Ingress has no line here.
+        and (found := discovery_view(plane, pool)) is not None
     }
 
 
-def _kubernetes(node: "Node") -> KubernetesView | None:
-    own = node.parts.kubernetes
+def _kubernetes(own: NodeKubernetes) -> KubernetesView | None:
     if own.mirror is None:
         return None
     if own.controller is None:
@@ -143,8 +168,7 @@ def _kubernetes(node: "Node") -> KubernetesView | None:
     )
 
 
-def _store(node: "Node") -> StoreView:
-    store = node.store
+def _store(store: LmdbPins) -> StoreView:
     return StoreView(
         written=store.degraded is None,
         reason=store.degraded or "",
@@ -153,48 +177,47 @@ def _store(node: "Node") -> StoreView:
     )
 
 
-def unserved_at(
-    node: "Node", traffic: Traffic, addresses: Mapping[str, FloatingAddressView]
-) -> tuple[Finding, ...]:
-    """Return why clients of `node` do not reach their pools."""
-    cluster = node.settings.cluster
+def unserved_at(own: StatusSources, traffic: Traffic) -> tuple[Finding, ...]:
+    """Return why clients of this node do not reach their pools."""
+    cluster = own.config.reloader.settings.cluster
+    addresses = own.address_watch.view()
     is_strict = cluster is not None and cluster.mode == "strict"
-    listeners = node.serving.counters().proxy.listeners
-    processes = node.serving.accepting_processes
+    listeners = own.serving.counters().proxy.listeners
+    processes = own.serving.accepting_processes
     return (
         *why_node(
-            is_strict=is_strict and not node.mesh.is_quorate,
-            minority=why_minority(node.mesh.membership),
+            is_strict=is_strict and not own.mesh.is_quorate,
+            minority=why_minority(own.mesh.membership),
             addresses={
-                a: it for a, it in addresses.items() if not node.addresses.is_held_unheard(a)
+                a: it for a, it in addresses.items() if not own.addresses.is_held_unheard(a)
             },
-            unrouted=traffic.unrouted(node.reloader.loaded_at),
+            unrouted=traffic.unrouted(own.config.reloader.loaded_at),
             full=full_listeners(listeners, processes=processes, descriptors=allowed()),
         ),
         *traffic.overload.findings(listeners, trio.current_time()),
     )
 
 
-def _configuration(node: "Node") -> ConfigView:
-    failure = node.reloader.last_failure
+def _configuration(config: ConfigParts) -> ConfigView:
+    failure = config.reloader.last_failure
     return ConfigView(
-        loaded_at=iso_time(node.reloader.loaded_at),
+        loaded_at=iso_time(config.reloader.loaded_at),
         failed_at=None if failure is None else iso_time(failure.at),
         faults=() if failure is None else failure.faults,
-        digest=node.parts.config.digest.hex(),
-        **_pushed(node),
-        **_rotations(node),
+        digest=config.file.digest.hex(),
+        **_pushed(config),
+        **_rotations(config),
     )
 
 
-def _upgrade(node: "Node") -> UpgradeView:
-    upgrader, earlier = node.parts.upgrader, node.serving.earlier.all
+def _upgrade(own: StatusSources) -> UpgradeView:
+    upgrader, earlier = own.upgrader, own.serving.earlier.all
     ahead_s = time.time() - time.monotonic()
     settled = [each for each in earlier if each.pid and each.listeners]
     return UpgradeView(
         failed_at=None if upgrader.failed_at is None else iso_time(upgrader.failed_at),
         reason=upgrader.failure,
-        taking_over=node.is_taking_over or len(settled) < len(earlier),
+        taking_over=own.is_taking_over() or len(settled) < len(earlier),
         earlier=tuple(
             EarlierProcessView(
                 pid=each.pid,
@@ -207,62 +230,68 @@ def _upgrade(node: "Node") -> UpgradeView:
     )
 
 
-def _protocol(node: "Node") -> int | None:
-    spoken = common_of(member.versions for member in node.mesh.members() if member.is_live)
+def _protocol(mesh: Mesh) -> int | None:
+    spoken = common_of(member.versions for member in mesh.members() if member.is_live)
     return None if spoken is None else spoken.version
 
 
-def member_views(node: "Node") -> tuple[MemberView, ...]:
+def member_views(
+    mesh: Mesh, programs: Tag, zones: Tag, wall_clocks: WallClocks, *, has_cluster: bool
+) -> tuple[MemberView, ...]:
     """Return all members in the view, sorted by name."""
-    sync = sync_views(node)
+    sync = sync_views(mesh)
     return tuple(
         MemberView(
             name=member.name,
-            address=str(member.address) if node.settings.cluster is not None else "",
+            address=str(member.address) if has_cluster else "",
             state=member.state.name.lower(),
             incarnation=member.incarnation,
             boot_id=f"{member.boot_id:016x}",  # Too large for a JSON number.
             synced=member.synced,
-            is_self=member.name == node.mesh.name,
+            is_self=member.name == mesh.name,
             for_s=max(0.0, trio.current_time() - member.since),
             protocol=(member.versions.lowest, member.versions.highest),
             features=_feature_names(ALL_FEATURES & member.versions.features),
             sync=sync.get(member.name),
-            version=node.programs.of(member.name),
-            zone=node.zones.of(member.name) or None,
+            version=programs.of(member.name),
+            zone=zones.of(member.name) or None,
             witness=member.is_witness,
-            duties_given_up=_given_up(node, member),
-            clock_ahead_s=0.0
-            if member.name == node.mesh.name
-            else node.wall_clocks.ahead_s(member.name),
+            duties_given_up=_given_up(mesh, member),
+            clock_ahead_s=0.0 if member.name == mesh.name else wall_clocks.ahead_s(member.name),
         )
-        for member in sorted(node.mesh.members(), key=lambda member: member.name)
+        for member in sorted(mesh.members(), key=lambda member: member.name)
     )
 
 
-def _given_up(node: "Node", member: Member) -> tuple[str, ...]:
-    duties = node.mesh.fitness.given_up(member.name) if member.is_live else ()
+def members_by_state(members: Iterable[Member]) -> dict[str, int]:
+    """Return the number of members in each state."""
+    counts = Counter(member.state for member in members)
+    return {state.name.lower(): counts[state] for state in MemberState}
+
+
+def _given_up(mesh: Mesh, member: Member) -> tuple[str, ...]:
+    duties = mesh.fitness.given_up(member.name) if member.is_live else ()
     return tuple(str(each.name).lower() for each in duties)
 
 
-def sync_views(node: "Node") -> dict[str, SyncView]:
+def sync_views(mesh: Mesh) -> dict[str, SyncView]:
     """Return the latest comparison of the table with that of each peer."""
-    now = node.mesh.clock.now()
+    now = mesh.clock.now()
     return {
         peer: SyncView(age_s=max(0.0, now - sync.as_of), differing_keys=sync.differing)
-        for peer, sync in node.mesh.pins.repair.sync().items()
+        for peer, sync in mesh.pins.repair.sync().items()
     }
 
 
-def _rotations(node: "Node") -> dict[str, Any]:
-    if (rotator := node.rotator) is None:
+def _rotations(config: ConfigParts) -> dict[str, Any]:
+    if (rotator := config.rotator) is None:
         return {}
     return {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
 
 
-def _pushed(node: "Node") -> dict[str, Any]:
+def _pushed(config: ConfigParts) -> dict[str, Any]:
     """Return the fields about the configuration that all nodes have in common."""
-    if (pushing := node.pushing) is None:
+    if (pushing := config.pushing) is None:
         return {}
     agreed = pushing.common.agreed
     if agreed.file is None:

@@ -9,11 +9,11 @@ from datetime import UTC, datetime
 
 import structlog
 
+from meshlb.cluster.backends.mute_overrides import MUTE
 from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting, is_reset, subject_of
 from meshlb.cluster.backends.split_overrides import SPLIT, split_override_of, split_overrides
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.model import BackendName, BackendState, PoolName
-from meshlb.monitoring.findings.mutes import MUTE
 from meshlb.node.serving import Serving
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Among, Pool

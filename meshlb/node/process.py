@@ -44,7 +44,7 @@ from meshlb.store.directory import StoreDirectory
 from meshlb.workers.worker_process import Standby
 
 if TYPE_CHECKING:
-    from meshlb.monitoring.monitor import Monitor
+    from meshlb.admin.parts import AdminParts
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
@@ -59,7 +59,7 @@ async def run(
     settings: Settings,
     config: ConfigFile,
     *,
-    ready: "Callable[[Monitor], None] | None" = None,
+    ready: "Callable[[AdminParts], None] | None" = None,
 ) -> None:
     """Run a node until it is told to stop, or another process takes over.
 
@@ -93,7 +93,7 @@ async def _run(
     settings: Settings,
     config: ConfigFile,
     *,
-    ready: "Callable[[Monitor], None] | None",
+    ready: "Callable[[AdminParts], None] | None",
     inheritance: NodeHandoff | None,
 ) -> None:
     async with contextlib.AsyncExitStack() as stack:

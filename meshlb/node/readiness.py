@@ -1,12 +1,18 @@
 """Whether this node serves clients, for `/readyz` and for DNS answers."""
 
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
 from meshlb.model import MemberState
+from meshlb.node.kubernetes import NodeKubernetes
+from meshlb.node.listening import AbsentAddresses
 from meshlb.node.serving import Serving
+from meshlb.records import dataclass
+
+if TYPE_CHECKING:
+    from meshlb.node.values import NodeValues
 
 
 def why_closed(mesh: Mesh, serving: Serving) -> str:
@@ -17,24 +23,6 @@ def why_closed(mesh: Mesh, serving: Serving) -> str:
     if not in_sync:
         return reason
     return "" if serving.accepting else "the listeners do not accept clients yet"
-
-
-def why_not_ready(
-    mesh: Mesh, serving: Serving, addresses: FloatingAddresses, lacks: Callable[[], str]
-) -> str:
-    """Return why others should not rely on this node; empty if they may.
-
-    Args:
-        mesh: the mesh of this node.
-        serving: the part of this node that serves clients.
-        addresses: the floating addresses, which an operator can keep away from this node.
-        lacks: returns what is still missing before others may rely on it; empty for nothing.
-    """
-    if reason := why_closed(mesh, serving):
-        return reason
-    if addresses.is_away:
-        return "an operator has drained the node; `meshlb ready --node` undoes that"
-    return lacks()
 
 
 def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
@@ -49,3 +37,35 @@ def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
     ):
         return "the node leaves its clients to fitter nodes; `meshlb status` says why"
     return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Readiness:
+    """Says whether others may rely on this node. Each method returns a reason, or an empty text."""
+
+    mesh: Mesh
+    serving: Serving
+    addresses: FloatingAddresses
+    voting: "NodeValues | None"
+    kubernetes: NodeKubernetes
+    absent: AbsentAddresses
+
+    def lacks(self) -> str:
+        """Return what this node still lacks as a voter."""
+        return "" if self.voting is None else self.voting.lacks
+
+    def why_not_ready(self) -> str:
+        """Return why others should not rely on this node when one of them stops."""
+        if reason := why_closed(self.mesh, self.serving):
+            return reason
+        if self.addresses.is_away:
+            return "an operator has drained the node; `meshlb ready --node` undoes that"
+        return self.lacks()
+
+    def explain(self) -> str:
+        """Return `why_not_ready` for operators, or its cause if the node waits for Kubernetes."""
+        return (reason := self.why_not_ready()) and (self.kubernetes.lacks or reason)
+
+    def why_unfit(self) -> str:
+        """Return why clients should use other nodes although this one is ready."""
+        return self.absent.why_unreachable() or why_unfit(self.mesh)

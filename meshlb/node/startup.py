@@ -17,16 +17,18 @@ import trio
 
 from meshlb.files import kept_program
 from meshlb.files.disk_threads import in_own_thread
-from meshlb.monitoring.findings.quiet_witness import wait_until_needed
 from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
 from meshlb.net.sockets.tcp import describe
 from meshlb.node.upkeep import freeze_gc
 from meshlb.node.wiring import Node
 
 if TYPE_CHECKING:
+    from meshlb.admin.parts import AdminParts
+    from meshlb.monitoring.facts.member_parts import MemberParts
     from meshlb.monitoring.monitor import Monitor
 
-MONITORING: Final = ("meshlb.monitoring.monitor", "meshlb.node.addresses.address_watch")
+RULE_LIST: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
+MONITORING: Final = ("meshlb.node.monitoring_wiring",)
 ADMIN_API: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
 LOADING_TURN_S: Final = 0.0005
@@ -40,11 +42,13 @@ WAIT_S: Final = 0.2
 """How long importing the admin API is put off while clients are not served yet, so that it does not
 compete for the CPU."""
 
+LOOK_EVERY_S: Final = 10.0
+"""How often a witness without monitoring looks for something to report."""
 
 log = structlog.get_logger()
 
 
-async def serve_operators(node: Node, ready: "Callable[[Monitor], None] | None") -> None:
+async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | None") -> None:
     """Watch the node and serve its admin API until cancelled; call `ready` once all is served.
 
     A witness should stay small. It imports its monitoring when it has a finding, and that and the
@@ -55,35 +59,72 @@ async def serve_operators(node: Node, ready: "Callable[[Monitor], None] | None")
         await node.serves.wait()
     await in_own_thread(partial(keep_program, kept_program.complete))
     if is_witness:
-        await wait_until_needed(node)
+        await _wait_until_needed(node)
     async with trio.open_nursery() as nursery:
         monitor = await _start_monitoring(node, nursery)
         if is_witness:
             await trio.lowlevel.wait_readable(node.parts.listening.admin.sock)
-        await _start_admin_api(monitor, nursery)
+        parts = await _start_admin_api(node, monitor, nursery)
         if ready is not None:
             await node.serves.wait()
-            ready(monitor)
+            ready(parts)
+
+
+async def _wait_until_needed(witness: Node) -> None:
+    """Return once the admin API has a request, or the witness has something to report."""
+    await _load_while_serving(RULE_LIST)
+    from meshlb.monitoring.rules.all_rules import RULES
+
+    while True:
+        with trio.move_on_after(LOOK_EVERY_S):
+            await trio.lowlevel.wait_readable(witness.parts.listening.admin.sock)
+            return
+        member = _member_parts(witness)
+        if any(rule.wakes_witness(member) for rule in RULES):
+            return
+
+
+def _member_parts(node: Node) -> "MemberParts":
+    from meshlb.monitoring.facts.member_parts import MemberParts
+
+    return MemberParts(
+        mesh=node.mesh,
+        voting=node.voting,
+        reloader=node.reloader,
+        upgrader=node.parts.upgrader,
+        certificate_watch=node.certificate_watch,
+        absent=node.absent,
+        directory=node.parts.directory,
+    )
 
 
 async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
     await _load_while_serving(MONITORING)
-    from meshlb.monitoring.monitor import Monitor
-    from meshlb.node.addresses.address_watch import watch
+    from meshlb.node.monitoring_wiring import build_monitor
 
-    notices = await in_own_thread(HistoryFile(node.parts.directory.path / WEBHOOK_FILE).load)
-    monitor = Monitor(node, watch(node.addresses, node.mesh, node.serving), notices)
+    file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
+    monitor = build_monitor(node, _member_parts(node), file, await in_own_thread(file.load))
     nursery.start_soon(monitor.run)
     return monitor
 
 
-async def _start_admin_api(monitor: "Monitor", nursery: trio.Nursery) -> None:
+async def _start_admin_api(node: Node, monitor: "Monitor", nursery: trio.Nursery) -> "AdminParts":
     await _load_while_serving(ADMIN_API)
     from meshlb.admin.api import build_app
+    from meshlb.admin.commands.backup import SessionStores
     from meshlb.admin.parts import AdminParts
     from meshlb.admin.serve import serve
 
-    node, parts = monitor.node, AdminParts(monitor)
+    parts = AdminParts(
+        monitor,
+        SessionStores(node.mesh, node.store, node.ports, node.voting, node.hash_key),
+        wall_clocks=node.wall_clocks,
+        programs=node.programs,
+        rebalancer=node.rebalancer,
+        upgrades_on_request=node.upgrades_on_request,
+        upgrade=node.upgrade,
+        leave=node.leave,
+    )
     nursery.start_soon(parts.confirmations.run)
     await nursery.start(
         partial(
@@ -96,6 +137,7 @@ async def _start_admin_api(monitor: "Monitor", nursery: trio.Nursery) -> None:
             named_tokens=lambda: node.reloader.credentials.named_tokens,
         )
     )
+    return parts
 
 
 async def _load_while_serving(modules: Sequence[str]) -> None:

@@ -37,13 +37,17 @@ from meshlb.config.schema.cluster import RebalanceSettings
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.core.consensus.value import NO_VOTERS
 from meshlb.core.fitness.checks import Duty
-from meshlb.core.monitoring.outages import OutageDetector
 from meshlb.errors import ConfigError, UpgradeError
 from meshlb.logs.recent_events import recent
 from meshlb.model import Address, BackendName, BackendState, HashKey, MemberState, PoolName
-from meshlb.monitoring.facts.client_outcomes import missing_port_outcomes, pack_port_outcomes
+from meshlb.monitoring.facts.client_outcomes import (
+    OwnPorts,
+    missing_port_outcomes,
+    pack_port_outcomes,
+)
 from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.history_files import keep_events, restore_events
+from meshlb.monitoring.state import MonitoringState
 from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
@@ -58,7 +62,7 @@ from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses, ListeningSockets
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.rate_limits import ClusterLimits
-from meshlb.node.readiness import why_closed, why_not_ready, why_unfit
+from meshlb.node.readiness import Readiness, why_closed, why_unfit
 from meshlb.node.rebalancing import close_surplus, count_kinds
 from meshlb.node.redis_gate import RedisGate
 from meshlb.node.redis_service import RedisService
@@ -152,12 +156,7 @@ class ProcessParts:
     """The failed reload that the previous membership has reported last, if any."""
     state: NodeState = field(default_factory=NodeState)
     """What the previous membership has left, in this process or in the one before."""
-    outages: OutageDetector = field(default_factory=OutageDetector)
-    """Which clients have been served or have failed lately."""
-    rule_faults: Sequence[Sequence[str]] = ()
-    """The sticky rules that do not work; see `RuleChecks.pack`."""
-    onsets: dict[str, str] = field(default_factory=dict)
-    """When each finding was first seen; see `meshlb.monitoring.findings.incidents`."""
+    monitoring: MonitoringState = field(default_factory=MonitoringState)
 
 
 class Node:
@@ -201,8 +200,6 @@ class Node:
         else:
             parts.serving.attach_table(store, self.mesh.table, self.mesh.clock.now)
         self.serving = parts.serving
-        cookie_secrets, key_secret = self._secrets()
-        self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self._watch_sessions()
         self._watch_fitness()
         self._overrides: AppliedOverrides = self._apply_overrides()
@@ -222,8 +219,10 @@ class Node:
         self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
         self.reloader = self._new_reloader()
         self.certificate_watch = CertificateWatch(self.reloader)
-        self.absent, self.names = AbsentAddresses(lambda: self.reloader.settings), self._new_names()
-        self.earlier_outcomes = parts.state.port_outcomes or {}
+        self.absent = AbsentAddresses(lambda: self.reloader.settings)
+        self.readiness = self._new_readiness()
+        self.names = self._new_names()
+        self.ports = OwnPorts(self.redis, self.values, self.names, parts.state.port_outcomes or {})
         self.pushing, self.upgrades_on_request = self._new_pushing(values), self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
         self.serves, self._has_all = trio.Event(), trio.Event()
@@ -263,7 +262,9 @@ class Node:
         return reloader
 
     def _watch_sessions(self) -> None:
-        """Count and explain moves, and keep the faults of sticky rules that are known."""
+        """Use the secrets, count and explain moves, and keep the known faults of sticky rules."""
+        cookie_secrets, key_secret = self._secrets()
+        self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.pins.on_moved = self.serving.plane.count_move
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.follow(self.store)
@@ -281,7 +282,7 @@ class Node:
             sessions_at=self.store.count_at,
             misses_member=self._opinions.misses_member,
         ).claim
-        self.parts.rule_faults = self.parts.state.rule_faults
+        self.parts.monitoring.restore_faults(self.parts.state)
 
     def _watch_fitness(self) -> None:
         """Follow `on_sickness`, and leave given-up duties where they are."""
@@ -435,18 +436,10 @@ class Node:
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
         self._sensors = ServingSensors(self.mesh, self.serving, self.addresses, pinged)
 
-    def lacks(self) -> str:
-        """Return what is still missing before others may rely on this node; empty for nothing."""
-        return "" if self.voting is None else self.voting.lacks
-
-    def readiness(self) -> tuple[bool, str]:
-        """Return whether others may rely on this node when one stops; if not, also the reason."""
-        reason = why_not_ready(self.mesh, self.serving, self.addresses, self.lacks)
-        return not reason, reason and (self.parts.kubernetes.lacks or reason)
-
-    def why_unfit(self) -> str:
-        """Return why clients should use other nodes although this one is ready; empty if not."""
-        return self.absent.why_unreachable() or why_unfit(self.mesh)
+    def _new_readiness(self) -> Readiness:
+        return Readiness(
+            self.mesh, self.serving, self.addresses, self.voting, self.parts.kubernetes, self.absent
+        )
 
     def _patience_s(self) -> float:
         """Return how long an address that moves on purpose may wait for long requests."""
@@ -459,7 +452,7 @@ class Node:
         self.mesh.fitness.offer(
             Duty.DNS,
             lambda: (
-                self.readiness()[0]
+                not self.readiness.why_not_ready()
                 and not (self._leaving.is_set() or self.absent.why_unreachable())
             ),
         )
@@ -471,7 +464,7 @@ class Node:
             absent=lambda: self.absent.hosts(),
             texts=self.certificates.text_records,
             why_closed=lambda: why_closed(self.mesh, self.serving),
-            lacks=lambda: self.lacks() or self.why_unfit(),
+            lacks=lambda: self.readiness.lacks() or self.readiness.why_unfit(),
         )
 
     def _new_upgrades(self) -> RequestedUpgrades:
@@ -479,7 +472,7 @@ class Node:
             if self.is_taking_over or self.serving.is_paused:
                 return UPGRADING
             minority = "" if self.mesh.is_quorate else "it is not in the majority"
-            return why_closed(self.mesh, self.serving) or self.lacks() or minority
+            return why_closed(self.mesh, self.serving) or self.readiness.lacks() or minority
 
         return RequestedUpgrades(
             self.mesh,
@@ -512,8 +505,7 @@ class Node:
     def _load(self) -> NodeLoad:
         """Return this node's WebSockets, and why a rebalance must not send it more."""
         counters = self.serving.counters()
-        reason = why_not_ready(self.mesh, self.serving, self.addresses, self.lacks)
-        reason = reason or self.why_unfit()
+        reason = self.readiness.why_not_ready() or self.readiness.why_unfit()
         if self._leaving.is_set():
             reason = "the node is leaving"
         elif self.serving.is_paused or self.is_taking_over:
@@ -527,9 +519,8 @@ class Node:
         keys = self.mesh.keys
         return Keyring((own_secret(self.parts.directory.path),)) if keys is None else keys.keyring
 
-    @property
     def hash_key(self) -> HashKey:
-        """The key under which session keys are hashed."""
+        """Return the key under which session keys are hashed."""
         return HashKey(self._secrets()[1])
 
     def _secrets(self) -> tuple[tuple[bytes, ...], bytes]:
@@ -585,7 +576,7 @@ class Node:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._handle_signals, nursery)
             if self._is_first:
-                await parts.nursery.start(self._serve_clients)
+                await parts.nursery.start(partial(self.serving.run, may_listen=self._may_listen))
                 if parts.inheritance is not None:
                     parts.inheritance.equip(self.serving)
             await nursery.start(self.mesh.run)
@@ -657,9 +648,6 @@ class Node:
         if self.voting is not None:
             self.voting.close()
 
-    async def _serve_clients(self, *, task_status: trio.TaskStatus[None]) -> None:
-        await self.serving.run(may_listen=self._may_listen, task_status=task_status)
-
     def _announce(self, admin: object) -> None:
         log.info(
             "node started",
@@ -693,7 +681,9 @@ class Node:
         self._inherit_times()
         self.serving.resume()
         self.redis.open(parts.state.redis)
-        self.earlier_outcomes = missing_port_outcomes(self, parts.state.port_outcomes or {})
+        self.ports.earlier_outcomes = missing_port_outcomes(
+            self.ports, parts.state.port_outcomes or {}
+        )
         self.redis.adopt(parts.redis_clients)
         parts.redis_clients, parts.state = (), NodeState()
         freeze_gc()
@@ -710,8 +700,7 @@ class Node:
 
     def _inherit_times(self) -> None:
         """Date findings, and unchanged states of backends, as the previous process did."""
-        self.parts.outages.restore(self.parts.state.outages or {})
-        self.parts.onsets.update(self.parts.state.onsets)
+        self.parts.monitoring.restore_incidents(self.parts.state)
         for pool, name, state, since in self.parts.state.backends_since:
             backend = self.serving.backend(pool, name)
             if backend is not None and backend.state.value == state:
@@ -822,17 +811,15 @@ class Node:
             backends=self.serving.plane.backend_watch.pack(),
             admitted=self.serving.known_admitted(),
             redis=self.redis.state(),
-            port_outcomes=pack_port_outcomes(self),
+            port_outcomes=pack_port_outcomes(self.ports),
             reloads=(self.reloader.succeeded, self.reloader.failed),
             revoked=[*self.reloader.credentials.revoked],
             claims=dict(self.mesh.counters.claims),
             was_reloaded=self.reloader.succeeded > self._reloads_before_upgrade,
             is_reload_due=self._reloads_due > 0,
             events=recent.all(),
-            outages=self.parts.outages.pack(),
-            rule_faults=self.parts.rule_faults,
             fitness=self.mesh.fitness.pack(),
-            onsets=dict(self.parts.onsets),
+            **self.parts.monitoring.pack(),
             backends_since=[
                 (*name, backend.state.value, backend.state_since)
                 for name, backend in self.serving.backends()

@@ -28,8 +28,8 @@ from meshlb.monitoring.events import event_views
 from meshlb.monitoring.findings.earlier_releases import of_sentences
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.incidents import Incidents
-from meshlb.monitoring.prometheus.exposition import collect, make_registry
-from meshlb.monitoring.prometheus.metrics import FAMILIES, numbers
+from meshlb.monitoring.prometheus.exposition import make_registry
+from meshlb.monitoring.prometheus.metrics import current_metrics
 from meshlb.monitoring.rules.all_rules import findings_of
 from meshlb.monitoring.views import (
     BackendView,
@@ -126,6 +126,16 @@ def _proxy_counters() -> ProxyCounters:
     return ProxyCounters(pins_hit=5, pins_new=2, listeners={"web": web}, queues=queues)
 
 
+def _config_parts() -> SimpleNamespace:
+    issuance, dates = Issuance(ends_ms=5_000, failures=1), SimpleNamespace(ends={})
+    return SimpleNamespace(
+        pushing=None,
+        reloader=SimpleNamespace(succeeded=2, failed=1, last_failure=None, dates=dates),
+        kubernetes=SimpleNamespace(fault="", rejected_count=0, gateway_rejected_count=0),
+        certificates=SimpleNamespace(known=lambda: [(("shop.example",), issuance)]),
+    )
+
+
 class NoConfirmations:
     """Adds nothing to the answers of commands, like a node of release 0.3."""
 
@@ -193,14 +203,16 @@ class FakeNode:
     def parts(self) -> SimpleNamespace:
         """Return a stand-in for `meshlb.admin.parts.AdminParts`."""
         return SimpleNamespace(
-            node=self._node(),
+            **vars(self._node()),
             monitor=SimpleNamespace(
                 status=self.status,
                 members=self.members,
                 events=self.events,
                 traffic=self.traffic,
                 cluster_traffic=SimpleNamespace(view=self.cluster_traffic),
-                pools=SimpleNamespace(matching=self.some_pools),
+                pools=SimpleNamespace(
+                    matching=self.some_pools, usage=SimpleNamespace(counted=self.counted_nodes)
+                ),
                 outages=SimpleNamespace(clients=SimpleNamespace(by=lambda *labels: {})),
             ),
             confirmations=NoConfirmations(),
@@ -228,8 +240,7 @@ class FakeNode:
             for each in self.members()
         ]
         return SimpleNamespace(
-            readiness=self.ready,
-            why_unfit=str,
+            readiness=SimpleNamespace(explain=lambda: self.unready, why_unfit=str),
             upgrade=self.upgrade,
             leave=self.leave,
             addresses=SimpleNamespace(is_away=True, stay_away=self._drain, come_back=self._undrain),
@@ -241,15 +252,16 @@ class FakeNode:
                 set_backend_states=self.set_backend_states,
                 pins=SimpleNamespace(healed_partitions=SimpleNamespace(all=self.healed_partitions)),
             ),
-            pushing=self,
-            reloader=SimpleNamespace(
-                reload=self.reload, overrides_met=(), dates=SimpleNamespace(lifetimes=())
+            config=SimpleNamespace(
+                pushing=self,
+                reloader=SimpleNamespace(
+                    reload=self.reload, overrides_met=(), dates=SimpleNamespace(lifetimes=())
+                ),
             ),
             serving=SimpleNamespace(
                 plane=SimpleNamespace(pools=pools, settings=SimpleNamespace(listeners=())),
                 counters=lambda: WorkerCounters(_proxy_counters()),
             ),
-            usage=SimpleNamespace(counted=self.counted_nodes),
         )
 
     def status(self) -> StatusView:
@@ -304,9 +316,6 @@ class FakeNode:
                 differing={"lb-2": "its file was edited after push 7"} if self.last_push else {},
             ),
         )
-
-    def ready(self) -> tuple[bool, str]:
-        return not self.unready, self.unready
 
     def members(self) -> tuple[MemberView, ...]:
         states = {"lb-1": "alive", "lb-2": "alive", "lb-3": "dead"}
@@ -432,13 +441,10 @@ class FakeNode:
         return ClusterTrafficView(traffic=points, nodes=nodes, since={"lb-2": points[1].at})
 
     def metrics(self) -> Iterator[Metric]:
-        issuance = Issuance(ends_ms=5_000, failures=1)
-        node = SimpleNamespace(
-            pushing=None,
-            rotator=None,
-            earlier_outcomes={},
-            verdict=SimpleNamespace(current=lambda names_this_node: self.more_findings),
-            rebalancer=SimpleNamespace(progress=None),
+        sync = {"lb-2": SimpleNamespace(as_of=0.0, differing=4)}
+        own = SimpleNamespace(
+            limits=SimpleNamespace(view=tuple),
+            address_watch=SimpleNamespace(others=["10.0.0.101"]),
             serving=SimpleNamespace(
                 counters=lambda: WorkerCounters(_proxy_counters()),
                 backends=lambda: [((POOL, "s1"), SimpleNamespace(state="down", is_standby=True))],
@@ -456,7 +462,9 @@ class FakeNode:
                 pins=SimpleNamespace(
                     claims=SimpleNamespace(counters=ClaimCounters()),
                     healed_partitions=SimpleNamespace(count=0, moved=0),
+                    repair=SimpleNamespace(sync=lambda: sync),
                 ),
+                clock=SimpleNamespace(now=lambda: 3.5),
                 name="lb-1",
                 members=list,
                 is_quorate=self.quorate,
@@ -468,24 +476,21 @@ class FakeNode:
                 held_for_s=lambda: {"10.0.0.101": 60.0},
                 taken=1,
             ),
-            lost_clients=SimpleNamespace(known=90, told=40),
-            names=SimpleNamespace(outcomes={"answered": 4}),
-            reloader=SimpleNamespace(
-                succeeded=2, failed=1, last_failure=None, dates=SimpleNamespace(ends={})
-            ),
-            parts=SimpleNamespace(
-                upgrader=SimpleNamespace(failed_at=None),
-                kubernetes=SimpleNamespace(fault="", rejected_count=0, gateway_rejected_count=0),
-            ),
+            upgrader=SimpleNamespace(failed_at=None),
+            config=_config_parts(),
             store=SimpleNamespace(
                 counts=lambda: {(POOL, "s1"): 1}, degraded=None, unwritten=0, forgotten=0
             ),
-            redis=IDLE_REDIS,
-            values=SimpleNamespace(shared=THREE_VALUES),
-            certificates=SimpleNamespace(known=lambda: [(("shop.example",), issuance)]),
+            ports=SimpleNamespace(
+                redis=IDLE_REDIS,
+                values=SimpleNamespace(shared=THREE_VALUES),
+                names=SimpleNamespace(outcomes={"answered": 4}),
+                earlier_outcomes={},
+            ),
         )
-        sync = {"lb-2": SyncView(age_s=3.5, differing_keys=4)}
-        return collect(FAMILIES, numbers(node, sync=sync, doubled=["10.0.0.101"], limits=[]))
+        verdict = SimpleNamespace(current=lambda names_this_node: self.more_findings)
+        lost_clients = SimpleNamespace(known=90, told=40)
+        return current_metrics(own, verdict, SimpleNamespace(progress=None), lost_clients)
 
     async def unpin(self, pool: PoolName, key: str) -> bool:
         return self.pinned.pop(key, None) is not None

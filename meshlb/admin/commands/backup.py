@@ -1,24 +1,28 @@
 """Lists pins for a backup, and makes them again. Must not know HTTP or files."""
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from meshlb.cluster.mesh import Mesh
 from meshlb.config.credential_files import digest_of
 from meshlb.config.kept_files import OF_NODE, contents_of
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, StoreError
-from meshlb.model import KeySource, NodeName, SessionKey
+from meshlb.model import HashKey, KeySource, NodeName, SessionKey
+from meshlb.monitoring.facts.client_outcomes import OwnPorts
 from meshlb.net.callbacks import answers_of
+from meshlb.node.config.parts import ConfigParts
+from meshlb.store import LmdbPins
+from meshlb.upstream.pool import Pool
 from meshlb.wire.backup import PAGE_KEYS, ForeignPin, SavedCluster, SavedPin
 
 if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
-    from meshlb.upstream.pool import Pool
+    from meshlb.node.values import NodeValues
 
 CLAIMS_AT_A_TIME: Final = 128
 """The claims of clients wait behind at most so many."""
@@ -29,27 +33,37 @@ COMPARISONS_S_MAX: Final = 100.0
 POLL_S: Final = 0.01
 
 
-async def fetch_missed_pins(node: "Node") -> list[NodeName]:
+class SessionStores(NamedTuple):
+    """The parts that a backup reads and a restore writes."""
+
+    mesh: Mesh
+    store: LmdbPins
+    ports: OwnPorts
+    voting: "NodeValues | None"
+    hash_key: Callable[[], HashKey]
+
+
+async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
     """Compare the table with those of the other members; return those that are still needed.
 
     A node that was cut off or suspended counts as in sync while it catches up. Two members have
     each agreed pin, so one of several may be out of reach.
     """
-    gaps = node.mesh.pins.replication.gaps
+    gaps = mesh.pins.replication.gaps
     # A sick member comes last, since it may use up the time.
-    others = sorted(node.mesh.proxies()[1:], key=lambda it: (it.has_resigned, it.name in gaps))
+    others = sorted(mesh.proxies()[1:], key=lambda it: (it.has_resigned, it.name in gaps))
     peers = [it.name for it in others if it.is_live and it.synced]
     late = peers.copy()
     with trio.move_on_after(COMPARISONS_S_MAX):
         for peer in peers:
-            if await _compare_pins(node, peer):
+            if await _compare_pins(mesh, peer):
                 late.remove(peer)
     return late if len(late) > 1 or late == peers else []
 
 
-async def _compare_pins(node: "Node", peer: NodeName) -> bool:
+async def _compare_pins(mesh: Mesh, peer: NodeName) -> bool:
     """Fetch all that `peer` has now; return False if its stream is lost or stalls."""
-    pins, now = node.mesh.pins, node.mesh.clock.now
+    pins, now = mesh.pins, mesh.clock.now
     began_at, repair = now(), pins.repair
     # A comparison does not show lifetimes, so a gap in the peer's log has to be filled first.
     while repair.is_linked(peer):
@@ -64,7 +78,7 @@ async def _compare_pins(node: "Node", peer: NodeName) -> bool:
     return True
 
 
-def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:
+def saved_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...]:
     """Return the next pins and tombstones in the order of their keys; none at the end."""
     return tuple(
         SavedPin(
@@ -76,13 +90,13 @@ def saved_pins(node: "Node", after: SessionKey | None) -> tuple[SavedPin, ...]:
             max(1, round(pin.expires_at * MS_PER_S)),
             0 if pin.ends_at == NEVER else max(1, round(pin.ends_at * MS_PER_S)),
         )
-        for key, pin in node.store.scan(after, PAGE_KEYS)
+        for key, pin in store.scan(after, PAGE_KEYS)
     )
 
 
-def files_not_in_force(node: "Node", digests: Mapping[str, bytes]) -> list[str]:
+def files_not_in_force(parts: ConfigParts, digests: Mapping[str, bytes]) -> list[str]:
     """Return the files that the node uses with another content. May read the disk."""
-    config, settings = node.parts.config, node.reloader.settings
+    config, settings = parts.file, parts.reloader.settings
     contents, folder = contents_of(settings, OF_NODE), config.path.absolute().parent
     if settings.node.own_file is not None and config.own is not None:
         contents[settings.node.own_file] = config.own
@@ -90,10 +104,10 @@ def files_not_in_force(node: "Node", digests: Mapping[str, bytes]) -> list[str]:
     return [name for name, digest in digests.items() if used.get(name, digest) != digest]
 
 
-def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
+def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) -> str:
     """Use the hash key of a backup, unless that would end sessions; otherwise return why not."""
-    mesh = node.mesh
-    if saved.hash_key is None or saved.hash_key == node.hash_key:
+    mesh = stores.mesh
+    if saved.hash_key is None or saved.hash_key == stores.hash_key():
         if mesh.keys is not None:  # The hash key outlives the secret that it was made from.
             mesh.keys.restore_cookie_keys(saved.cookie_keys)
         return ""
@@ -102,7 +116,7 @@ def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
             "this node has another hash key, and no cluster; give it a [cluster], or the file"
             " cookie.secret from the data_dir of the old node"
         )
-    if len(node.store) and not is_new:
+    if len(stores.store) and not is_new:
         return (
             "this cluster has another hash key, and pins of its own; restore into a new cluster"
             " before it gets clients"
@@ -114,31 +128,33 @@ def adopt_hash_key(node: "Node", saved: SavedCluster, *, is_new: bool) -> str:
     return ""
 
 
-async def restore_pins(node: "Node", pins: Iterable[SavedPin]) -> dict[str, int]:
+async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[str, int]:
     """Make the pins of keys that have none, and return their number for each outcome."""
     counts = dict.fromkeys(("copied", "kept", "expired"), 0)
-    now, first = node.mesh.clock.now(), []
+    now, first = stores.mesh.clock.now(), []
     for pin in pins:
         ttl_s = min(pin.expires_at_ms / MS_PER_S - now, LIFETIME_S_MAX)
         age_s = min(pin.ends_at_ms / MS_PER_S - now, LIFETIME_S_MAX) if pin.ends_at_ms else None
         proposal = Proposal(pin.key, pin.pool, pin.backend, pin.by, ttl_s, age_s)
         if ttl_s <= -GRACE_S_MAX or (age_s is not None and age_s <= 0):
             counts["expired"] += 1
-        elif node.store.get(pin.key) is not None:
+        elif stores.store.get(pin.key) is not None:
             counts["kept"] += 1
         elif pin.backend and not pin.epoch and ttl_s > 0:
             first.append(proposal)
         else:
             # No claim gives a pin its epoch, which outranks old cookies, nor its grace period.
-            node.mesh.table.create_unclaimed(proposal, epoch=min(pin.epoch, EPOCH_MAX))
+            stores.mesh.table.create_unclaimed(proposal, epoch=min(pin.epoch, EPOCH_MAX))
             counts["copied" if ttl_s > 0 else "expired"] += 1
-    made = await claim_pins(node, first)
+    made = await claim_pins(stores, first)
     counts["copied"] += made
     counts["kept"] += len(first) - made
     return counts
 
 
-async def load_pins(node: "Node", pool: "Pool", pins: Iterable[ForeignPin]) -> dict[str, int]:
+async def load_pins(
+    stores: SessionStores, pool: Pool, pins: Iterable[ForeignPin]
+) -> dict[str, int]:
     """Pin the keys of another proxy's table, and return the number of pins for each outcome.
 
     The table does not say where a key was found, so it gets a pin for each rule that fits it.
@@ -146,7 +162,7 @@ async def load_pins(node: "Node", pool: "Pool", pins: Iterable[ForeignPin]) -> d
     rules = [r for r in pool.rules if r.by is not KeySource.COOKIE and not r.is_by_certificate]
     by_address = [rule for rule in rules if rule.by is KeySource.SOURCE_IP]
     by_text = [rule for rule in rules if rule not in by_address]
-    now, proposals = node.mesh.clock.now(), []
+    now, proposals = stores.mesh.clock.now(), []
     for key, backend, remaining_ms in pins:
         fitting = by_address if by_address and parse_address(key) else by_text
         if not fitting:
@@ -159,21 +175,21 @@ async def load_pins(node: "Node", pool: "Pool", pins: Iterable[ForeignPin]) -> d
             if (rule := session.rule) in fitting:
                 ttl_s = min(remaining_ms / MS_PER_S, rule.ttl_s) if remaining_ms > 0 else rule.ttl_s
                 if session.pin is not None and session.pin.backend == backend:
-                    node.mesh.table.touch(session.key, session.pin, ttl_s)  # It is in use there.
+                    stores.mesh.table.touch(session.key, session.pin, ttl_s)  # It is in use there.
                 proposals.append(
                     Proposal(session.key, pool.name, backend, rule.by, ttl_s, rule.max_age_s)
                 )
-    made = await claim_pins(node, proposals)
+    made = await claim_pins(stores, proposals)
     return {"copied": made, "kept": len(proposals) - made}
 
 
-async def claim_pins(node: "Node", proposals: Sequence[Proposal]) -> int:
+async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> int:
     """Pin the keys that are neither pinned nor unpinned, as clients would; return their number.
 
     Raises:
         AdminError: a strict cluster does not agree; some pins may have been made.
     """
-    table, made = node.mesh.table, 0
+    table, made = stores.mesh.table, 0
     for start in range(0, len(proposals), CLAIMS_AT_A_TIME):
         batch = proposals[start : start + CLAIMS_AT_A_TIME]
         batch = [each for each in batch if not table.supersedes(each.key, 0)]
@@ -182,11 +198,11 @@ async def claim_pins(node: "Node", proposals: Sequence[Proposal]) -> int:
             if isinstance(pin, Exception):
                 raise AdminError(503, "not_ready", str(pin))
             made += pin.backend == proposal.backend
-    await _flush_pins(node)
+    await _flush_pins(stores)
     return made
 
 
-async def _flush_pins(node: "Node") -> None:
+async def _flush_pins(stores: SessionStores) -> None:
     """Wait for this node's disk, because nobody repeats a restore that has succeeded.
 
     On a full disk the pins stay in memory, and the command learns that from the status.
@@ -196,14 +212,14 @@ async def _flush_pins(node: "Node") -> None:
     def flush() -> None:
         nonlocal fault
         try:
-            node.store.sync()
+            stores.store.sync()
             fault = ""
         except StoreError as error:
             fault = str(error)
 
-    node.store.commit()
-    node.mesh.disk.submit("restored pins", flush)
-    node.mesh.disk.after((ended := trio.Event()).set)
+    stores.store.commit()
+    stores.mesh.disk.submit("restored pins", flush)
+    stores.mesh.disk.after((ended := trio.Event()).set)
     await ended.wait()
-    if fault and node.store.degraded is None:
+    if fault and stores.store.degraded is None:
         raise AdminError(503, "not_ready", f"the pins are not on this node's disk: {fault}")

@@ -5,8 +5,8 @@ Owns when a token has expired. Must not know HTTP, nor the formats (`invitations
 
 import os
 import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -20,14 +20,13 @@ from meshlb.admin.commands.invitations import (
     key_of,
     seal,
 )
+from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config.credential_files import Replacement, history_content, history_path, read_history
 from meshlb.config.secrets_file import with_secrets
 from meshlb.errors import AdminError
-from meshlb.monitoring.status import member_views
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
+from meshlb.monitoring.views import MemberView
+from meshlb.node.config.parts import ConfigParts
 
 CLOCKS_APART_S = 300
 """How far the clock of the machine that created a token may be ahead."""
@@ -36,8 +35,11 @@ CLOCKS_APART_S = 300
 class Inviter:
     """Gives out the files of one node; a refusal is an `AdminError`."""
 
-    def __init__(self, node: "Node") -> None:
-        self._node, self._mesh, self._log = node, node.mesh, InvitationLog()
+    def __init__(
+        self, mesh: Mesh, config: ConfigParts, members: Callable[[], Sequence[MemberView]]
+    ) -> None:
+        self._mesh, self._file, self._reloader = mesh, config.file, config.reloader
+        self._members, self._log = members, InvitationLog()
         self.turn = trio.CapacityLimiter(1)
         """Anybody may ask, and on a disk that hangs would hold all of trio's shared threads."""
 
@@ -46,7 +48,7 @@ class Inviter:
 
         Call it in a thread.
         """
-        cluster, keys = self._node.settings.cluster, self._mesh.keys
+        cluster, keys = self._reloader.settings.cluster, self._mesh.keys
         if cluster is None or keys is None:
             raise AdminError(
                 409, "no_cluster", "this node is not in a cluster, so it cannot be joined"
@@ -54,7 +56,7 @@ class Inviter:
         if not time.time() < until <= time.time() + VALID_S + CLOCKS_APART_S:
             message = "the token has expired; `meshlb invite` on a member prints a new one"
             raise AdminError(410, "expired", message)
-        members = trio.from_thread.run_sync(member_views, self._node)
+        members = trio.from_thread.run_sync(self._members)
         ahead_s = [each.clock_ahead_s for each in members if each.clock_ahead_s is not None]
         if until <= time.time() + sorted(ahead_s)[len(ahead_s) // 2]:
             message = (
@@ -62,12 +64,12 @@ class Inviter:
                 " `meshlb invite` again"
             )
             raise AdminError(410, "expired", message)
-        config = self._node.parts.config.path
+        config = self._file.path
         try:
             files = files_beside(config, self._mesh.membership.me.address.host)
         except OSError as error:
             raise AdminError(500, "unreadable", f"{config.parent}: {error.strerror}") from None
-        settings, revoked = self._node.reloader.settings, self._node.reloader.credentials.revoked
+        settings, revoked = self._reloader.settings, self._reloader.credentials.revoked
         try:
             secret = inviting_secret(keys.keyring.secrets[0], settings, revoked)
         except ValueError as error:
@@ -83,11 +85,11 @@ class Inviter:
 
     def _with_revoked(self, files: InvitationFiles) -> InvitationFiles:
         """Add the revoked credentials to histories that lack them, as a tool may delete those."""
-        credentials, content = self._node.reloader.credentials, {**files.content}
+        credentials, content = self._reloader.credentials, {**files.content}
         histories = [read_history(file.path) for file in credentials.files]
         listed = {it.old for history in histories for it in history if it.is_finished}
         for file in credentials.files:
-            name = os.path.relpath(file.path, self._node.parts.config.path.parent)
+            name = os.path.relpath(file.path, self._file.path.parent)
             lost = {old for kind, old in credentials.revoked if kind == file.kind} - listed
             if lost and name in content:
                 added = (Replacement(old, old, is_finished=True) for old in sorted(lost))
@@ -97,7 +99,7 @@ class Inviter:
 
     def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
         """Put the keyring's secrets in place of a `secrets_file` that could not follow it."""
-        cluster, folder = self._node.reloader.settings.cluster, self._node.parts.config.path.parent
+        cluster, folder = self._reloader.settings.cluster, self._file.path.parent
         assert cluster is not None
         secrets = keys.keyring.secrets
         if (path := cluster.secrets_file) is None:

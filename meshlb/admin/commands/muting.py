@@ -6,20 +6,14 @@ from collections.abc import Awaitable, Callable
 from typing import TypedDict
 
 from meshlb.admin.commands.overriding import ReceiptView, receipt_view
+from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.cluster.backends.overrides import Overrides, Setting
 from meshlb.cluster.transport.broadcasts import Receipt, merged
 from meshlb.errors import AdminError
 from meshlb.monitoring.findings.dead_backends import summaries
 from meshlb.monitoring.findings.earlier_releases import former_ids
 from meshlb.monitoring.findings.finding import KINDS, WARNING
-from meshlb.monitoring.findings.mutes import (
-    MUTE,
-    MUTE_S_MAX,
-    MUTES_MAX,
-    Mute,
-    free_slot,
-    mutes_in_force,
-)
+from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force
 from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.rules.backends import after_grace
 from meshlb.monitoring.views import iso_time

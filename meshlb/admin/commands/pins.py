@@ -5,23 +5,23 @@ Owns the forms in which an operator may write a session's key. Must not know HTT
 
 import re
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
 from meshlb.admin.commands.forward_lookup import forward_keys
 from meshlb.admin.refusals import pool_named
+from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.address_pins import FORWARD, code_of, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
 from meshlb.monitoring.views import RANK_OF_COOKIES, Explanation, PinChange, PinView, iso_time
+from meshlb.node.serving import Serving
+from meshlb.store import LmdbPins
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.pool import Pool
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 SCAN_PINS = 500
 """The number of pins read at a time for a listing: other tasks get their turn about every
@@ -36,8 +36,8 @@ _is_hash = re.compile(r"(?:[0-9a-fA-F]{2}){8,16}").fullmatch
 class PinCommands:
     """Answers from this node's replica of the table; a refusal is an `AdminError`."""
 
-    def __init__(self, node: "Node") -> None:
-        self._node, self._mesh, self._serving = node, node.mesh, node.serving
+    def __init__(self, mesh: Mesh, store: LmdbPins, serving: Serving) -> None:
+        self._mesh, self._store, self._serving = mesh, store, serving
 
     async def search(
         self, pool: PoolName | None, backend: BackendName | None, limit: int
@@ -49,7 +49,7 @@ class PinCommands:
         # Stop searching once all pins have been found.
         there = sum(
             count
-            for (in_pool, at), count in self._node.store.counts().items()
+            for (in_pool, at), count in self._store.counts().items()
             if pool in (None, in_pool)
             and (_is_listed(in_pool, at) if backend is None else at == backend)
         )
@@ -58,7 +58,7 @@ class PinCommands:
         after: SessionKey | None = None
         looks = SCAN_PINS
         while len(found) < limit:
-            page, after = self._node.store.search(pool, backend, after, looks)
+            page, after = self._store.search(pool, backend, after, looks)
             looks = SCAN_PINS if len(page) > SCAN_PINS // 4 else SEARCHED_PINS
             now = self._mesh.clock.now()
             live = (
@@ -81,7 +81,7 @@ class PinCommands:
             return self._explanation(known[0], **fields, backend_state="not probed")
         if pool == FORWARD:
             return None
-        found = pool_named(self._node, pool)
+        found = pool_named(self._serving, pool)
         if (known := self._find(found, key)) is not None:
             session_key, name, fields = known[0], known[1].backend, _pin_fields(*known, now)
             found = self._serving.plane.pools.get(known[1].pool, found)  # A hash names its pool.
@@ -121,7 +121,7 @@ class PinCommands:
         """Delete the pin of `key` in the whole cluster; False if there was none."""
         if not self._unpin(pool, key):
             return False
-        store = self._node.store
+        store = self._store
         if (reason := store.degraded) is None:
             try:
                 await trio.to_thread.run_sync(store.sync)
@@ -139,7 +139,7 @@ class PinCommands:
     def _unpin(self, pool: PoolName, key: str) -> bool:
         if (known := self._find_forward(pool, key)) is not None or pool == FORWARD:
             return known is not None and self._mesh.table.unpin(known[0])
-        found = pool_named(self._node, pool)
+        found = pool_named(self._serving, pool)
         if (unrecorded := self._find_unrecorded(found, key)) is not None:
             proposal, cookie = unrecorded  # Only a tombstone keeps the cookie from being followed.
             self._mesh.table.create_unclaimed(proposal, epoch=cookie.epoch)
@@ -179,7 +179,7 @@ class PinCommands:
         if len(begin) == SESSION_KEY_BYTES:
             return [SessionKey(begin)]
         # The pin of the session's endpoint has a key that differs only at its end.
-        page, _ = self._node.store.search(None, None, SessionKey(begin), 2)
+        page, _ = self._store.search(None, None, SessionKey(begin), 2)
         return [
             key for key, pin in page if key.startswith(begin) and _is_listed(pin.pool, pin.backend)
         ]

@@ -5,24 +5,23 @@ The request is built and parsed like one from a client, so the result is that of
 
 from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote, urlsplit
 
 from meshlb.admin.commands.forward_lookup import forward_route
+from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.errors import DownstreamError
 from meshlb.monitoring.split_views import split_views
 from meshlb.monitoring.views import PassedView, RouteView, SplitView
 from meshlb.native import is_compiled
+from meshlb.node.serving import Serving
 from meshlb.proxy.fast_path.plan import plan_of
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.listener_set import Listener
 from meshlb.proxy.plans.steps import Do, Plan
+from meshlb.store import LmdbPins
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.upstream.pool import Pool
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 DEFAULT_PORTS = {"http": 80, "https": 443, "tls": 443, "tcp": 0, "udp": 0}
 
@@ -30,11 +29,13 @@ UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 """Characters that may appear in a path or a query; browsers escape all others."""
 
 
-def routes_at(node: "Node", url: str, client: str) -> tuple[RouteView, ...]:
-    """Return `routes_for` the open listeners of `node`."""
-    plane = node.serving.plane
+def routes_at(
+    mesh: Mesh, store: LmdbPins, serving: Serving, url: str, client: str
+) -> tuple[RouteView, ...]:
+    """Return `routes_for` the open listeners of this node."""
+    plane = serving.plane
     listeners = [each for each in plane.listeners if each.acceptor.sock is not None]
-    return routes_for(url, listeners, client=client, splits=split_views(node))
+    return routes_for(url, listeners, client=client, splits=split_views(mesh, store, plane))
 
 
 def routes_for(

@@ -4,43 +4,42 @@ Must not know HTTP, nor how an override reaches the other nodes.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 from meshlb.admin.commands.overriding import override_setting
 from meshlb.cluster.backends.split_overrides import SPLIT
+from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.transport.broadcasts import Receipt
 from meshlb.config.values.pool_weights import NUMBERS, PoolWeights, read_weights
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.errors import AdminError
 from meshlb.monitoring.split_views import split_views
 from meshlb.monitoring.views import SplitView
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
+from meshlb.node.serving import Serving
+from meshlb.store import LmdbPins
 
 
 class SplitCommands:
     """Shows and changes splits; a refusal is an `AdminError`."""
 
-    def __init__(self, node: "Node") -> None:
-        self._node = node
+    def __init__(self, mesh: Mesh, store: LmdbPins, serving: Serving) -> None:
+        self._mesh, self._store, self._serving = mesh, store, serving
 
     def all(self) -> tuple[SplitView, ...]:
         """Return the splits of all routes, and the overrides whose routes are gone."""
-        return tuple(split_views(self._node).values())
+        return tuple(split_views(self._mesh, self._store, self._serving.plane).values())
 
     async def set(self, name: str, weights: object, *, moves_sessions: bool) -> Receipt:
         """Set the weights of a split, cluster-wide; `weights` are as the request has them."""
-        splits = self._node.serving.plane.settings.splits
+        splits = self._serving.plane.settings.splits
         wanted = wanted_override(splits, name, weights, moves_sessions=moves_sessions)
-        return await override_setting(self._node.mesh, SPLIT, name, "", wanted)
+        return await override_setting(self._mesh, SPLIT, name, "", wanted)
 
     async def reset(self, name: str) -> Receipt:
         """Return to the configured weights, cluster-wide, even if no route has the split now."""
         known = dict.fromkeys(each.name for each in self.all())
         if name not in known:
             raise unknown_split(name, known)
-        return await override_setting(self._node.mesh, SPLIT, name, "", None)
+        return await override_setting(self._mesh, SPLIT, name, "", None)
 
 
 def wanted_override(

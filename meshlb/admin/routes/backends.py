@@ -68,7 +68,7 @@ async def _set_state(call: Call) -> BackendOrder:
     state = await _wanted_state(call)
     pool, backend = call.backend()  # A reload may have come before the body.
     for each in pool.sharing(backend.name):
-        receipt = await override_states(call.node.mesh, each.name, [backend.name], state)
+        receipt = await override_states(call.mesh, each.name, [backend.name], state)
     return {"pool": pool.name, "backend": backend.name, "state": state, **receipt_view(receipt)}
 
 
@@ -87,7 +87,7 @@ async def _set_all_states(call: Call) -> PoolOrder:
     state = await _wanted_state(call)
     pool = call.pool()  # A reload may have come before the body.
     for each in (pool, *pool.partners):
-        receipt = await override_states(call.node.mesh, each.name, list(each.backends), state)
+        receipt = await override_states(call.mesh, each.name, list(each.backends), state)
     return {"pool": pool.name, "state": state, **receipt_view(receipt)}
 
 
@@ -135,7 +135,7 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     pool, backend = call.backend()
     configured = backend.configured_weight
     for each in pool.sharing(backend.name):
-        receipt = await override_setting(call.node.mesh, WEIGHT, each.name, backend.name, weight)
+        receipt = await override_setting(call.mesh, WEIGHT, each.name, backend.name, weight)
     return {
         "pool": pool.name,
         "backend": backend.name,
@@ -180,7 +180,7 @@ async def _move(call: Call) -> MovedView:
         raise bad_request(f"`onto` must map backends to whole numbers from 0 to {WEIGHT_MAX}")
     if body or not ({type(start), type(end)} <= {int, float} and 0 <= start <= end <= 1):
         raise bad_request('the body must be {"from": A, "to": B}, with 0 ≤ A ≤ B ≤ 1')
-    splits = call.node.serving.plane.route_splits.values()
+    splits = call.serving.plane.route_splits.values()
     return await call.parts.draining.move(*call.backend(), splits, start=start, end=end, onto=onto)
 
 

@@ -84,14 +84,14 @@ async def _begin_backup(call: Call) -> Records:
     The MessagePack records of backups and restores are defined in meshlb/wire/backup.py.
     """
     _check_node(call)
-    node = call.node
-    if node.values is None and node.voting is not None:
+    stores = call.parts.stores
+    if stores.ports.values is None and stores.voting is not None:
         with suppress(ValuesError):  # It has no vote, and so no values.
-            if any(key[0] < backup.DATABASES for key in node.voting.shared.keys(None, 1)):
+            if any(key[0] < backup.DATABASES for key in stores.voting.shared.keys(None, 1)):
                 raise _no_values()
-    orders = encode(node.mesh.overrides.all())
-    cookie_keys = () if node.mesh.keys is None else node.mesh.keys.cookie_keys()
-    return _binary(backup.CLUSTER.pack(backup.SavedCluster(node.hash_key, orders, cookie_keys)))
+    orders = encode(stores.mesh.overrides.all())
+    cookie_keys = () if stores.mesh.keys is None else stores.mesh.keys.cookie_keys()
+    return _binary(backup.CLUSTER.pack(backup.SavedCluster(stores.hash_key(), orders, cookie_keys)))
 
 
 @_route("/v1/backup/files", confirm=READS, is_step=True)
@@ -99,7 +99,7 @@ async def _compare_files(call: Call) -> dict[Literal["not_in_force"], Sequence[s
     """Name the files whose digests in the body are not those of the content in force."""
     digests = await _body(call, backup.FILE_DIGESTS)
     _check_node(call)
-    return {"not_in_force": await in_own_thread(files_not_in_force, call.node, dict(digests))}
+    return {"not_in_force": await in_own_thread(files_not_in_force, call.config, dict(digests))}
 
 
 @_route("/v1/backup/pins", confirm=READS, is_step=True, body="application/octet-stream")
@@ -109,10 +109,10 @@ async def _list_pins(call: Call) -> Records:
     _check_node(call)
     if 0 < len(after) < SESSION_KEY_BYTES:
         raise bad_request("the body must be empty, or the last key of the previous page")
-    if not after and (late := await fetch_missed_pins(call.node)) and not call.flag("force"):
+    if not after and (late := await fetch_missed_pins(call.mesh)) and not call.flag("force"):
         message = f"this node may lack pins of {', '.join(late)}; ask another node, or add --force"
         raise AdminError(503, "not_ready", message)
-    return _page(call, backup.PINS.pack(saved_pins(call.node, after or None)))
+    return _page(call, backup.PINS.pack(saved_pins(call.parts.stores.store, after or None)))
 
 
 @_route("/v1/backup/range", confirm=READS, is_step=True, body="application/octet-stream")
@@ -121,8 +121,8 @@ async def _read_range(call: Call) -> Records:
     after = await call.content(KEY_BYTES_MAX)
 
     async def read_range(after: bytes) -> ValueRange:
-        assert call.node.values is not None
-        found = await call.node.values.shared.read_range(after)
+        assert call.parts.stores.ports.values is not None
+        found = await call.parts.stores.ports.values.shared.read_range(after)
         _check_node(call)  # A minority answers without asking anybody.
         return found
 
@@ -162,7 +162,7 @@ async def _read_values(call: Call) -> Records:
 )
 async def _begin_restore(call: Call) -> RestoredOrders:
     """Begin a restore with the hash key and the overrides."""
-    saved, mesh = await _body(call, backup.CLUSTER), call.node.mesh
+    saved, mesh = await _body(call, backup.CLUSTER), call.mesh
     _check_node(call)
     try:
         orders = [each for each in decode(saved.orders) if isinstance(each, Override)]
@@ -171,7 +171,7 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in orders)
     if has_settings and (older := mesh.lacking(Feature.SETTINGS)):
         raise too_old(older, "the overrides in this backup")
-    refusal = adopt_hash_key(call.node, saved, is_new=call.flag("new"))
+    refusal = adopt_hash_key(call.parts.stores, saved, is_new=call.flag("new"))
     try:
         copied = await mesh.restore_overrides(orders)
     except OverrideLimitError as error:
@@ -179,7 +179,7 @@ async def _begin_restore(call: Call) -> RestoredOrders:
     return {
         "orders": {"copied": copied, "kept": len(orders) - copied},
         "pins_refused": refusal,
-        "fingerprint": backup.fingerprint_of(call.node.hash_key),
+        "fingerprint": backup.fingerprint_of(call.parts.stores.hash_key()),
     }
 
 
@@ -190,7 +190,7 @@ async def _restore_pins(call: Call) -> dict[str, int]:
     _check_node(call)
     if any(len(name.encode()) > NAME_BYTES_MAX for it in pins for name in (it.pool, it.backend)):
         raise bad_request("a pin has a name that is too long")
-    return await restore_pins(call.node, pins)
+    return await restore_pins(call.parts.stores, pins)
 
 
 @_route(
@@ -203,10 +203,10 @@ async def _load_table(call: Call) -> dict[str, int]:
     """Load a page of HAProxy's stick table, and count the pins `copied` and `kept`."""
     page = await _body(call, backup.FOREIGN_PINS)
     _check_node(call)
-    pool = pool_named(call.node, page.pool)
+    pool = pool_named(call.serving, page.pool)
     for pin in page.pins:
         backend_named(pool, pin.backend)
-    return await load_pins(call.node, pool, page.pins)
+    return await load_pins(call.parts.stores, pool, page.pins)
 
 
 @_route("/v1/restore/values", confirm=AGREED, is_step=True, errors={409: f"{REFUSALS} store_full"})
@@ -221,7 +221,7 @@ async def _write_values(call: Call) -> dict[Literal["outcomes"], Sequence[str]]:
 
 def _check_node(call: Call) -> None:
     """Refuse if this node may lack something that the cluster has."""
-    mesh = call.node.mesh
+    mesh = call.mesh
     if mesh.members()[0].is_witness:
         raise AdminError(409, "witness", "a witness has no sessions; ask another node")
     is_ready, reason = mesh.readiness()
@@ -239,7 +239,7 @@ def _check_node(call: Call) -> None:
 def _keyspace(call: Call) -> Iterator["Keyspace"]:
     """Yield the keys of Redis clients, and turn the cluster's refusals into those of the API."""
     _check_node(call)
-    if (keyspace := call.node.redis.keyspace) is None:
+    if (keyspace := call.parts.stores.ports.redis.keyspace) is None:
         raise _no_values()
     try:
         yield keyspace

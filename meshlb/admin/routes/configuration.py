@@ -42,7 +42,7 @@ FILES: Final = (
 async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     """Make this node apply its configuration file again."""
     try:
-        found = await call.node.reloader.reload()
+        found = await call.config.reloader.reload()
     except ConfigError as error:
         raise AdminError(
             422,
@@ -50,7 +50,7 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
             "not reloaded, and nothing was changed",
             faults=tuple(error.faults),
         ) from None
-    return {"changes": (*map(str, found), *call.node.reloader.overrides_met)}
+    return {"changes": (*map(str, found), *call.config.reloader.overrides_met)}
 
 
 @route(
@@ -77,9 +77,9 @@ async def _push(call: Call) -> PushView:
     """
     by, is_forced, is_for_upgrade = _author(call), call.flag("force"), call.flag("for_upgrade")
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
-    if call.node.pushing is None:
+    if call.config.pushing is None:
         raise _no_cluster()
-    return await call.node.pushing.push(
+    return await call.config.pushing.push(
         content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
     )
 
@@ -97,9 +97,9 @@ async def _preview(call: Call) -> PushPreviewView:
     """Have all live members check a file as for a push, and say what it would change."""
     by, is_forced = _author(call), call.flag("force")
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
-    if call.node.pushing is None:
+    if call.config.pushing is None:
         raise _no_cluster()
-    return await call.node.pushing.preview(content, beside=beside, by=by, is_forced=is_forced)
+    return await call.config.pushing.preview(content, beside=beside, by=by, is_forced=is_forced)
 
 
 def _author(call: Call) -> str:
@@ -139,10 +139,10 @@ async def _rotate(call: Call) -> RotationView:
             'the body must have "credential": "token", "token NAME", "redis-password" or "ca", and'
             ' may have "finish": true'
         )
-    if call.node.rotator is None:
+    if call.config.rotator is None:
         message = "this node is a witness or in no cluster: replace its file, and send it a SIGHUP"
         raise AdminError(409, "no_cluster", message)
-    return await call.node.rotator.rotate(label, finish=finish)
+    return await call.config.rotator.rotate(label, finish=finish)
 
 
 def _with_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:

@@ -99,9 +99,9 @@ async def _rotate(call: Call) -> KeyStep:
 )
 async def _theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
-    key_id, force, pushing = _key_id(call.path["key"]), call.flag("force"), call.node.pushing
+    key_id, force, pushing = _key_id(call.path["key"]), call.flag("force"), call.config.pushing
     try:
-        await call.node.reloader.reload()
+        await call.config.reloader.reload()
     except ConfigError as error:
         message = "the node cannot reload; correct this, and run the command again"
         raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None

@@ -36,7 +36,7 @@ class ListenerList(TypedDict):
 )
 async def _listeners(call: Call) -> ListenerList:
     """List the listeners and their routes."""
-    serving, match, limit = call.node.serving, call.match(), call.limit()
+    serving, match, limit = call.serving, call.match(), call.limit()
     plane, counted = serving.plane, serving.counters().proxy.listeners
     clients = call.monitor.outages.clients.by("listener")
     clients |= call.monitor.outages.clients.by("listener", "route")
@@ -55,7 +55,7 @@ async def _listeners(call: Call) -> ListenerList:
         CertificateFileView(
             file=str(each.path), names=each.names, ends=iso_time(each.ends.timestamp())
         )
-        for each in call.node.reloader.dates.lifetimes
+        for each in call.config.reloader.dates.lifetimes
     ]
     return {"listeners": [view for view in views if view is not None], "certificate_files": files}
 

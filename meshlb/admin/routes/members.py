@@ -38,7 +38,7 @@ async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]
 )
 async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     """Treat a dead member as having left, cluster-wide; it loses its vote."""
-    mesh, name = call.node.mesh, NodeName(call.path["member"])
+    mesh, name = call.mesh, NodeName(call.path["member"])
     known = {other.name: other.state for other in mesh.members()}
     if name not in known and name not in mesh.membership.voters:
         raise AdminError(404, "unknown_member", f"there is no member {name!r}")
@@ -68,7 +68,7 @@ async def _heals(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionV
                 for move in partition.moves
             ),
         )
-        for partition in call.node.mesh.pins.healed_partitions.all()
+        for partition in call.mesh.pins.healed_partitions.all()
     )
     return {"heals": heals}
 

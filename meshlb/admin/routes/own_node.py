@@ -53,10 +53,9 @@ async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
     A node is ready once it accepts clients and its table is in sync, unless it leaves its clients
     to fitter nodes.
     """
-    ready, reason = call.node.readiness()
-    if not ready:
+    if reason := call.parts.readiness.explain():
         return error_response(503, "not_ready", reason)
-    if reason := call.node.why_unfit():
+    if reason := call.parts.readiness.why_unfit():
         return error_response(503, "unfit", reason)
     return {"status": "ready"}
 
@@ -136,10 +135,10 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
             "this node is draining by an operator's command: it releases its floating"
             " addresses, but keeps running"
         )
-        await call.node.addresses.stay_away()
-    elif call.node.addresses.is_away:
+        await call.parts.addresses.stay_away()
+    elif call.parts.addresses.is_away:
         log.info("this node is no longer draining, by an operator's command")
-        call.node.addresses.come_back()
+        call.parts.addresses.come_back()
     return {"state": wanted}
 
 
@@ -154,7 +153,7 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
 async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
     """Start the installed program, which takes this node over a moment later."""
     try:
-        successor = await call.node.upgrade()
+        successor = await call.parts.upgrade()
     except UpgradeError as error:
         raise AdminError(409, "not_upgraded", str(error), faults=error.faults) from None
     call.status = 202
@@ -170,7 +169,7 @@ async def _upgrade(call: Call) -> Annotated[NextProcess, 202]:
 )
 async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
     """Make this node drain, leave its cluster and exit."""
-    call.node.leave()
+    call.parts.leave()
     call.status = 202
     return {"leaving": True}
 
@@ -185,7 +184,7 @@ async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
 )
 async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[str, ...]], 202]:
     """Make this node leave, and the other members end its vote afterwards."""
-    mesh = call.node.mesh
+    mesh = call.mesh
     away = mesh.membership.voters - {mesh.name, *mesh.others()}
     if not mesh.is_quorate or (away and cost_of_leaving(mesh.membership)):
         message = "the others would have no majority; start or forget the missing members first"
@@ -201,6 +200,6 @@ async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[s
             "no member has agreed, which releases up to 0.4.1 cannot; run `meshlb leave` here, and"
             f" then `meshlb forget {mesh.name}` on another node",
         )
-    call.node.leave()
+    call.parts.leave()
     call.status = 202
     return {"forgotten_by": receipt.acknowledged}

@@ -50,7 +50,7 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
         raise bad_request(f"in the pool {FORWARD}, `backend` must be an IP address")
     pools = [None if pool is None else PoolName(pool)]
     if pool is not None and pool != FORWARD:
-        found = pool_named(call.node, pool)
+        found = pool_named(call.serving, pool)
         pools += [each.name for each in found.partners]
         if backend is not None:
             backend_named(found, backend)
@@ -101,7 +101,7 @@ async def _explain(call: Call) -> Explanation:
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
         raise _no_pin(pool)
-    found = call.node.serving.plane.pools.get(PoolName(explanation.pool))
+    found = call.serving.plane.pools.get(PoolName(explanation.pool))
     if found is not None and found.has_rooms:
         room = await call.parts.monitor.rooms.view(SessionKey(bytes.fromhex(explanation.key)))
         # The key may be that of another rule, whose connections nobody counts.
@@ -120,7 +120,7 @@ def _pool_and_key(call: Call) -> tuple[PoolName, str]:
     if len(key) > KEY_CHARACTERS_MAX:
         raise bad_request(f"`key` must have at most {KEY_CHARACTERS_MAX} characters")
     if pool != FORWARD:
-        pool_named(call.node, pool)
+        pool_named(call.serving, pool)
     return PoolName(pool), key
 
 

@@ -36,7 +36,7 @@ async def _pools(call: Call) -> PoolList:
     `match` finds names, addresses and states.
     """
     pools, matching = call.monitor.pools.matching(call.match(), call.limit())
-    return {"pools": pools, "matching": matching, "nodes": call.node.usage.counted()}
+    return {"pools": pools, "matching": matching, "nodes": call.monitor.pools.usage.counted()}
 
 
 @route("GET", "/v1/pools/{pool}/results", role=READ, in_lockdown=True)

@@ -52,7 +52,7 @@ async def _upgrade_member(call: Call) -> Members:
     pid = whole_number(call.query.get("pid", ""), at_least=1, at_most=2**31)
     if pid is None:
         raise bad_request("`pid` must be the member's process, as `/v1/upgrades` shows it")
-    features = {m.name: m.versions.features for m in call.node.mesh.members()}
+    features = {m.name: m.versions.features for m in call.mesh.members()}
     if Feature.UPGRADES not in features.get(name, ()):
         message = f"{name} is not a member, or its release is too old: run `meshlb upgrade` there"
         raise AdminError(409, "not_upgraded", message)
@@ -60,8 +60,8 @@ async def _upgrade_member(call: Call) -> Members:
 
 
 async def _ask(call: Call, question: UpgradeQuestion) -> Members:
-    node, mesh = call.node, call.node.mesh
-    reports, voters = await node.upgrades_on_request.ask(question), mesh.membership.voters
+    parts, mesh = call.parts, call.mesh
+    reports, voters = await parts.upgrades_on_request.ask(question), mesh.membership.voters
     views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
     for member in mesh.members():
         if member.state is MemberState.LEFT:
@@ -77,7 +77,7 @@ async def _ask(call: Call, question: UpgradeQuestion) -> Members:
             name=member.name,
             is_self=member.name == mesh.name,
             is_older=is_older,
-            version=node.programs.of(member.name),
+            version=parts.programs.of(member.name),
             **reports.get(member.name, UpgradeReport(not_ready=reason))._asdict(),
         )
     return {"upgrades": [views[name] for name in sorted(views)]}

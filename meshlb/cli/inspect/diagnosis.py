@@ -29,7 +29,7 @@ from meshlb.config.certificates.trust import trust_warnings
 from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.machine_limits import measure
-from meshlb.monitoring.findings.finding import WARNING, Finding, some
+from meshlb.monitoring.findings.finding import WARNING, Finding
 from meshlb.monitoring.rules.certificates import of_certificates
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.members import of_clocks
@@ -38,6 +38,7 @@ from meshlb.monitoring.views import KeyView, MemberView, StatusView
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
 from meshlb.text.host_port import split_port
+from meshlb.text.name_lists import some
 
 OTHER_FILES: Final = 1_000
 """Open files that a node needs in addition to those of its clients."""

@@ -7,14 +7,15 @@ appear as listeners with names that no configuration can have.
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 from meshlb.counters import ListenerCounters, OutcomeRow, ProxyCounters
+from meshlb.node.addresses.delegated_names import DelegatedNames
+from meshlb.node.redis_service import RedisService
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
+from meshlb.records import dataclass
 
 if TYPE_CHECKING:
-    from meshlb.node.addresses.delegated_names import DelegatedNames
-    from meshlb.node.redis_service import RedisService
     from meshlb.node.values import NodeValues
 
 PortOutcomes = Mapping[str, Mapping[str, int]]
@@ -37,53 +38,54 @@ _BY_DNS_OUTCOME: Final = {
 }
 
 
-class OwnPorts(Protocol):
+@dataclass(slots=True)
+class OwnPorts:
     """The parts of a node that answer clients themselves."""
 
-    redis: "RedisService"
+    redis: RedisService
     values: "NodeValues | None"
-    names: "DelegatedNames"
+    names: DelegatedNames
     earlier_outcomes: PortOutcomes
     """What earlier memberships have counted, and these parts have not taken over."""
 
 
 def client_outcomes(
-    node: OwnPorts, proxy: ProxyCounters, added: PortOutcomes = _NO_OUTCOMES
+    own: OwnPorts, proxy: ProxyCounters, added: PortOutcomes = _NO_OUTCOMES
 ) -> Iterator[tuple[str, OutcomeRow]]:
     """Yield each outcome since the start, with its listener; `proxy` covers all processes."""
-    for name, counters in (proxy.listeners | _of_own_ports(node, added)).items():
+    for name, counters in (proxy.listeners | _of_own_ports(own, added)).items():
         yield from ((name, row) for row in counters.outcome_rows() if row.clients)
 
 
-def pack_port_outcomes(node: OwnPorts) -> PortOutcomes:
+def pack_port_outcomes(own: OwnPorts) -> PortOutcomes:
     """Return the outcomes since the node's start, for its next membership."""
-    ports = _of_own_ports(node, node.earlier_outcomes)
+    ports = _of_own_ports(own, own.earlier_outcomes)
     return {name: dict(counters.outcomes) for name, counters in ports.items()}
 
 
-def missing_port_outcomes(node: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
+def missing_port_outcomes(own: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
     """Return the part of `packed` whose counters the ports have not taken over themselves."""
-    ports = _of_own_ports(node, _NO_OUTCOMES)
+    ports = _of_own_ports(own, _NO_OUTCOMES)
     return {name: Counter(packed.get(name, {})) - each.outcomes for name, each in ports.items()}
 
 
-def _of_own_ports(node: OwnPorts, added: PortOutcomes) -> dict[str, ListenerCounters]:
-    ports = {REDIS_PORT: _of_redis_port(node), NAME_SERVER: _of_name_server(node)}
+def _of_own_ports(own: OwnPorts, added: PortOutcomes) -> dict[str, ListenerCounters]:
+    ports = {REDIS_PORT: _of_redis_port(own), NAME_SERVER: _of_name_server(own)}
     for name, counters in ports.items():
         counters.outcomes.update(added.get(name, {}))
     return ports
 
 
-def _of_redis_port(node: OwnPorts) -> ListenerCounters:
-    found, redis = ListenerCounters(), node.redis
+def _of_redis_port(own: OwnPorts) -> ListenerCounters:
+    found, redis = ListenerCounters(), own.redis
     found.count(Reason.SERVED, times=redis.counters.published)
     found.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
     found.count(Reason.CONNECTION_LIMIT, times=redis.refused)
     found.count(Reason.LOGIN_REFUSED, times=redis.logins_refused)
     for reason, clients in redis.denied.items():
         found.count(reason, times=clients)
-    if node.values is not None:
-        counters = node.values.shared.counters
+    if own.values is not None:
+        counters = own.values.shared.counters
         refused = counters.refused
         found.count(Reason.SERVED, times=counters.reads.sum_up().counts[-1])
         found.count(Reason.SERVED, _WRITES, counters.writes.sum_up().counts[-1])
@@ -95,8 +97,8 @@ def _of_redis_port(node: OwnPorts) -> ListenerCounters:
     return found
 
 
-def _of_name_server(node: OwnPorts) -> ListenerCounters:
+def _of_name_server(own: OwnPorts) -> ListenerCounters:
     found = ListenerCounters()
     for outcome, reason in _BY_DNS_OUTCOME.items():
-        found.count(reason, times=node.names.outcomes.get(outcome, 0))
+        found.count(reason, times=own.names.outcomes.get(outcome, 0))
     return found

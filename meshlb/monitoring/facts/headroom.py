@@ -6,6 +6,8 @@ The rules are in `meshlb.monitoring.rules.outlook`.
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
+from meshlb.cluster.mesh import Mesh
 from meshlb.model import MemberState
 from meshlb.monitoring.facts.reached_limits import ReachedLimits
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
@@ -14,7 +16,7 @@ from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.views import StatusView
 
 if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
+    from meshlb.node.values import NodeValues
 
 RESTART_S: Final = 120.0
 """How long redundancy may be lost while an operator has stopped a voter, perhaps for a reboot."""
@@ -23,20 +25,26 @@ RESTART_S: Final = 120.0
 class Outlook:
     """The findings ahead of time of one node, except for expiries."""
 
-    def __init__(self, node: "Node", limits: ReachedLimits) -> None:
-        self._node, self._limits = node, limits
+    def __init__(
+        self,
+        mesh: Mesh,
+        voting: "NodeValues | None",
+        addresses: FloatingAddresses,
+        limits: ReachedLimits,
+    ) -> None:
+        self._mesh, self._voting, self._addresses, self._limits = mesh, voting, addresses, limits
         self._once_able: dict[str, set[str]] = {}
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
         """Yield the current findings; call it every few seconds."""
-        members, status = self._node.mesh.members(), evidence.status
+        members, status = self._mesh.members(), evidence.status
         live: set[str] = {each.name for each in members if each.is_live}
         dead: set[str] = {each.name for each in members if each.state is MemberState.DEAD}
-        voters, proven = frozenset(status.voters), self._node.mesh.membership.proven_voters
+        voters, proven = frozenset(status.voters), self._mesh.membership.proven_voters
         after_s = RESTART_S if voters - live - dead else outlook.LOST_S
-        abstainers = voting.shared.machine.abstainers if (voting := self._node.voting) else ()
+        abstainers = voting.shared.machine.abstainers if (voting := self._voting) else ()
         connected = voting.shared.machine.related_peers() if voting else live
-        unconnected = live.difference(connected, [self._node.mesh.name])
+        unconnected = live.difference(connected, [self._mesh.name])
         yield from outlook.of_voters(voters, live, proven, after_s, abstainers, unconnected)
         yield from self._of_addresses(status, live, dead)
         yield from map(outlook.of_near_limit, self._limits.near())
@@ -47,7 +55,7 @@ class Outlook:
         self, status: StatusView, live: set[str], dead: set[str]
     ) -> Iterator[Finding]:
         """Blame only dead members and this node: another one may be drained, and knows that."""
-        floating, me = self._node.addresses, status.node
+        floating, me = self._addresses, status.node
         for address, view in status.addresses.items():
             able = {*floating.able(address), *([] if view.why_not else [me])}
             once = (self._once_able.get(address, set()) | able) & (live | dead)

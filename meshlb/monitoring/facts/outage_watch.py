@@ -1,32 +1,32 @@
 """Reads a running node's counters for the detector of outages, and says which ones it reports."""
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from zlib import crc32
 
+from meshlb.cluster.mesh import Mesh
 from meshlb.config.certificates.dates import utc_now
 from meshlb.config.schema import Table
-from meshlb.core.monitoring.outages import Outage, TrafficScope
+from meshlb.core.monitoring.outages import Outage, OutageDetector, TrafficScope
 from meshlb.core.monitoring.served_before import RowKey, ServedBefore
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.logs.recent_events import EVENTS_MAX, recent
 from meshlb.model import PoolName
 from meshlb.monitoring.events import event_views
-from meshlb.monitoring.facts.client_outcomes import client_outcomes
+from meshlb.monitoring.facts.client_outcomes import OwnPorts, client_outcomes
 from meshlb.monitoring.facts.recent_clients import RecentClients
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.rules.blame import WITHOUT_BACKEND
 from meshlb.monitoring.rules.evidence import RecentChange
 from meshlb.net import alarms
+from meshlb.node.config.reloading import Reloader
+from meshlb.node.serving import Serving
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, ClientSample, Reason, Remark
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 STEP_S: Final = 2.0
 
@@ -55,9 +55,21 @@ class OutageWatch:
         clients: the counts of the last minutes, at all nodes.
     """
 
-    def __init__(self, node: "Node") -> None:
-        self._node = node
-        self.clients = RecentClients(node.mesh, node.parts.outages)
+    def __init__(
+        self,
+        mesh: Mesh,
+        serving: Serving,
+        reloader: Reloader,
+        *,
+        ports: OwnPorts,
+        detector: OutageDetector,
+        folder: Path,
+        may_jump: Callable[[], bool],
+    ) -> None:
+        """`may_jump` returns whether all counts of a previous process may still be added."""
+        self._mesh, self._serving, self._reloader, self._ports = mesh, serving, reloader, ports
+        self._detector, self._folder, self._may_jump = detector, folder, may_jump
+        self.clients = RecentClients(mesh, detector)
         self._past = ServedBefore()
         self._sampled: set[tuple[str, str]] = set()
         self._settings: object = None
@@ -65,12 +77,12 @@ class OutageWatch:
 
     async def run(self) -> None:
         """Take a step every `STEP_S` until cancelled, and keep the past for the next start."""
-        file = HistoryFile(self._node.parts.directory.path / PAST_FILE)
+        file = HistoryFile(self._folder / PAST_FILE)
         with suppress(TypeError, ValueError):  # There is none, or it has another form.
             pages, habits, checksum = await in_own_thread(file.load)
             self._past.restore(pages)
             is_same = 0 != checksum == self._checksum()
-            self._node.parts.outages.resume(habits, time.monotonic(), has_same_settings=is_same)
+            self._detector.resume(habits, time.monotonic(), has_same_settings=is_same)
         try:
             self._step()
             while True:
@@ -82,26 +94,24 @@ class OutageWatch:
                 file.write(self._packed())
 
     def _packed(self) -> list[object]:
-        detector = self._node.parts.outages
-        is_tried = (
-            self._node.serving.plane.settings is self._settings and detector.are_settings_tried()
-        )
+        detector = self._detector
+        is_tried = self._serving.plane.settings is self._settings and detector.are_settings_tried()
         return [self._past.pack(), detector.habits(), self._checksum() if is_tried else 0]
 
     def _checksum(self) -> int:
         """Return a checksum of the settings that decide which clients get in; 0 if unknown."""
-        listeners = self._node.serving.plane.settings.listeners
+        listeners = self._serving.plane.settings.listeners
         if sum(1 + len(each.routes) for each in listeners) > ROUTES_COMPARED_MAX:
             return 0
-        return crc32(ascii((listeners, self._node.reloader.settings.dns)).encode())
+        return crc32(ascii((listeners, self._reloader.settings.dns)).encode())
 
     def _step(self) -> bool:
         """Judge the latest clients; return whether the past has grown enough to be saved."""
-        node, now = self._node, time.monotonic()
-        before, self._settings = self._settings, node.serving.plane.settings
+        now = time.monotonic()
+        before, self._settings = self._settings, self._serving.plane.settings
         if before is not None and before is not self._settings:
-            node.parts.outages.note_reload(now)
-        proxy = node.serving.counters().proxy
+            self._detector.note_reload(now)
+        proxy = self._serving.counters().proxy
         totals = None if self._may_jump() else self._totals(proxy)
         self.clients.step(totals, now, partial(self._reclassified, proxy, now))
         return self._busy_s - self._saved_busy_s > min(self._saved_busy_s / 3, SAVE_S_MAX)
@@ -121,29 +131,19 @@ class OutageWatch:
         self._busy_s += STEP_S
         claim = Reason.OWN_CERT_EXPIRED.label
         is_false = any(key[4] == claim for key in grown) and self._are_certificates_valid()
-        failing = {at.service for each in self._node.parts.outages.outages() for at in each.places}
+        failing = {at.service for each in self._detector.outages() for at in each.places}
         return self._past.remarked(
             grown, fresh, now, in_outage=failing, false_claims=[claim] * is_false
         )
 
     def _are_certificates_valid(self) -> bool:
-        now, known = utc_now(), self._node.reloader.dates.lifetimes
+        now, known = utc_now(), self._reloader.dates.lifetimes
         return bool(known) and all(
             not each.fault(now) and now <= (each.chain_ends or now) for each in known
         )
 
-    def _may_jump(self) -> bool:
-        """Return whether the counts of a previous process's whole life may still be added."""
-        node = self._node
-        if node.parts.inheritance is not None:
-            return True
-        return node.serving.earlier.has_had_any and (
-            node.is_taking_over
-            or any(time.monotonic() - each.since < STEP_S for each in node.serving.earlier.all)
-        )
-
     def _totals(self, proxy: ProxyCounters) -> dict[RowKey, int]:
-        rows = [*client_outcomes(self._node, proxy)]
+        rows = [*client_outcomes(self._ports, proxy)]
         for name, each in proxy.listeners.items():
             brief = each.outcome_rows(each.brief_tunnels)
             rows += [(name, row._replace(reason=Remark.BRIEF)) for row in brief]
@@ -154,20 +154,20 @@ class OutageWatch:
         ahead_s = time.time() - time.monotonic()
         return [
             outage._replace(since=outage.since + ahead_s)
-            for outage in self._node.parts.outages.outages()
+            for outage in self._detector.outages()
             if any(self._can_recur(outage, place) for place in outage.places)
         ]
 
     def _can_recur(self, outage: Outage, place: TrafficScope) -> bool:
         """Return False if `place` is another node's, or is known to be repaired or removed."""
-        listeners = (each.name for each in self._node.serving.plane.settings.listeners)
-        if place.node != self._node.mesh.name or place.listener not in (
+        listeners = (each.name for each in self._serving.plane.settings.listeners)
+        if place.node != self._mesh.name or place.listener not in (
             REDIS_PORT,
             NAME_SERVER,
             *listeners,
         ):
             return False
-        if (pool := self._node.serving.plane.pools.get(PoolName(place.pool))) is None:
+        if (pool := self._serving.plane.pools.get(PoolName(place.pool))) is None:
             return not place.pool
         if outage.reasons[0] in WITHOUT_BACKEND:
             return not any(
@@ -178,7 +178,7 @@ class OutageWatch:
 
     def tls_files(self, place: TrafficScope) -> set[Path]:
         """Return the files for TLS of the pool at `place`, or else of its listener."""
-        settings = self._node.reloader.settings
+        settings = self._reloader.settings
         if (pool := settings.pools.get(PoolName(place.pool))) is not None:
             return set(_files_in(pool.tls))
         own = (each.tls for each in settings.listeners if each.name == place.listener)

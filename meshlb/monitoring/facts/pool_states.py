@@ -1,20 +1,16 @@
 """What the backends of all pools add up to in the status of a node.
 
-Owns the portions in which a periodic scan goes through them. Must not know how a status is built.
+Must not know how a status is built.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from dataclasses import field
-from typing import Final
 
 from meshlb.model import BackendState, PoolName
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
-
-PORTION_MAX: Final = 500
-"""About how many pools and backends are scanned before clients get their turn."""
 
 
 @dataclass(slots=True)
@@ -53,15 +49,3 @@ class PoolStates:
         self.down = {name: each for name, each in self.down.items() if name in pools}
         self.ailing = [name for name in self.ailing if name in pools]
         self.unserved = {name: each for name, each in self.unserved.items() if name in pools}
-
-
-def portions(pools: Iterable[Pool]) -> Iterator[list[Pool]]:
-    """Yield all of `pools`, which may change between two portions."""
-    portion, size = list[Pool](), 0
-    for pool in list(pools):
-        portion.append(pool)
-        size += 1 + len(pool.backends)
-        if size >= PORTION_MAX:
-            yield portion
-            portion, size = [], 0
-    yield portion

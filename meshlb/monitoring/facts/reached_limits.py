@@ -12,23 +12,29 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 import trio
 
+from meshlb.cluster.mesh import Mesh
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.counters import ProxyCounters
 from meshlb.logs import log_output
 from meshlb.model import UnixAddress
+from meshlb.monitoring.facts.client_outcomes import OwnPorts
 from meshlb.monitoring.facts.machine_limits import local_ports, measure
 from meshlb.monitoring.rules.outlook import Fill
 from meshlb.monitoring.rules.symptoms import PINS_AT_BOUND, PINS_CROWDED
 from meshlb.monitoring.views import LimitView
 from meshlb.net import alarms
+from meshlb.node.config.reloading import Reloader
+from meshlb.node.serving import Serving
 from meshlb.proxy.buffers.memory_and_disk_limits import NODE_LIMIT, default_directory
 from meshlb.proxy.logs.access_log import LINES_MAX as ACCESS_LINES_MAX
+from meshlb.records import dataclass
+from meshlb.store import LmdbPins
 from meshlb.store.environment import MAP_BYTES_MAX
 from meshlb.store.pins.lmdb_pins import UNWRITTEN_PINS_MAX
 from meshlb.upstream.discovery.host_names import ENDPOINTS_MAX
@@ -36,9 +42,6 @@ from meshlb.upstream.discovery.service_discovery import FOUND_MAX
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import WAITING_MAX
 from meshlb.workers.scoreboard import BACKENDS_MAX
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 LOOK_EVERY_S: Final = 5.0
 
@@ -73,12 +76,24 @@ class LimitUsage(NamedTuple):
     """The names in `where`."""
 
 
+@dataclass(frozen=True, slots=True)
+class LimitedParts:
+    """The parts that enforce limits."""
+
+    mesh: Mesh
+    store: LmdbPins
+    serving: Serving
+    ports: OwnPorts
+    reloader: Reloader
+    folder: Path
+
+
 class ReachedLimits:
     """The limits that one node has reached."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, parts: LimitedParts) -> None:
         """Start with no limit reached; `run` checks them."""
-        self._node = node
+        self._parts = parts
         self._times: dict[tuple[str, str], int] = {}
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
         self._near: dict[tuple[str, str], tuple[bool, Fill]] = {}
@@ -91,19 +106,19 @@ class ReachedLimits:
             await alarms.repeat(self._tick)
 
     def _tick(self) -> float:
-        self.look(trio.current_time(), uses(self._node))
+        self.look(trio.current_time(), uses(self._parts))
         return LOOK_EVERY_S
 
     async def _measure(self) -> None:
-        node = self._node
+        parts = self._parts
         while True:
-            pids = [os.getpid(), *(each.pid for each in node.serving.workers if each.pid)]
+            pids = [os.getpid(), *(each.pid for each in parts.serving.workers if each.pid)]
             with suppress(RuntimeError):  # No thread can be started right now.
-                has_buffered = bool(node.serving.counters().proxy.buffers.written_bytes)
+                has_buffered = bool(parts.serving.counters().proxy.buffers.written_bytes)
                 of_machine = await trio.to_thread.run_sync(
-                    _measure_files, node, has_buffered, pids, abandon_on_cancel=True
+                    _measure_files, parts, has_buffered, pids, abandon_on_cancel=True
                 )
-                self.look_ahead([*of_machine, *fills(node)])
+                self.look_ahead([*of_machine, *fills(parts)])
             await trio.sleep(MEASURE_EVERY_S)
 
     def look_ahead(self, found: Iterable[Fill]) -> None:
@@ -158,42 +173,42 @@ class ReachedLimits:
         )
 
 
-def _written_paths(node: "Node", has_buffered: bool) -> list[Path]:
+def _written_paths(parts: LimitedParts, has_buffered: bool) -> list[Path]:
     """Return where the node keeps its data, its logs and its buffers."""
-    settings = node.reloader.settings
+    settings = parts.reloader.settings
     logs = [each.access_log for each in settings.logging_tables.values()]
     buffers = settings.node.buffers.directory
     if buffers is None and has_buffered:
         buffers = default_directory()
-    named = node.parts.directory.path, *logs, buffers, Path("/dev/stdout"), Path("/dev/stderr")
+    named = parts.folder, *logs, buffers, Path("/dev/stdout"), Path("/dev/stderr")
     return [each for each in named if isinstance(each, Path)]
 
 
-def fills(node: "Node") -> Iterator[Fill]:
+def fills(parts: LimitedParts) -> Iterator[Fill]:
     """Yield the use of the node's own limits that are approached gradually."""
-    settings, proxy = node.reloader.settings, node.serving.counters().proxy
+    settings, proxy = parts.reloader.settings, parts.serving.counters().proxy
     for each in settings.listeners:
         if (counted := proxy.listeners.get(each.name)) is not None:
             where, remedy = f"listener {each.name}", "raise it, or new clients will wait"
             yield Fill("max_connections", where, counted.connections, each.max_connections, remedy)
     if any(each.connections for each in proxy.listeners.values()):
-        yield from port_fills(node.serving.plane.pools.values(), local_ports())
+        yield from port_fills(parts.serving.plane.pools.values(), local_ports())
     used, most = proxy.buffers.disk_bytes, settings.node.buffers.disk_bytes
     yield Fill("bytes of buffered bodies on the disk", "", used, most, "raise `node.buffers.disk`")
-    if node.values is not None:
-        shared, remedy = node.values.shared, "delete keys, or writes will be refused"
+    if parts.ports.values is not None:
+        shared, remedy = parts.ports.values.shared, "delete keys, or writes will be refused"
         used, most = shared.size_bytes, shared.room.total_bytes
         yield Fill("bytes of values of Redis clients", "", used, most, remedy)
 
 
-def _measure_files(node: "Node", has_buffered: bool, pids: Iterable[int]) -> list[Fill]:
+def _measure_files(parts: LimitedParts, has_buffered: bool, pids: Iterable[int]) -> list[Fill]:
     """Return the use of the machine's limits and of the stores' files; call it in a thread."""
-    used, remedy = node.store.environment.used_bytes, "shorten `ttl` of the sticky rules"
+    used, remedy = parts.store.environment.used_bytes, "shorten `ttl` of the sticky rules"
     found = [Fill("bytes of the stick table", "", used, MAP_BYTES_MAX, remedy)]
-    if node.values is not None:
-        used, remedy = node.values.file_bytes, "delete keys, or writes will be refused"
+    if parts.ports.values is not None:
+        used, remedy = parts.ports.values.file_bytes, "delete keys, or writes will be refused"
         found.append(Fill("bytes of the file of values", "", used, MAP_BYTES_MAX, remedy))
-    return [*measure(_written_paths(node, has_buffered), pids), *found]
+    return [*measure(_written_paths(parts, has_buffered), pids), *found]
 
 
 def port_fills(pools: Iterable[Pool], ports: int) -> Iterator[Fill]:
@@ -208,11 +223,11 @@ def port_fills(pools: Iterable[Pool], ports: int) -> Iterator[Fill]:
         yield Fill("local ports", f"connections to {address}", count, ports * endpoints, remedy)
 
 
-def uses(node: "Node") -> Iterator[LimitUsage]:
+def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the current use of each limit."""
-    yield from _of_names(node)
-    proxy = node.serving.counters().proxy
-    yield from _of_clients(node, proxy)
+    yield from _of_names(parts)
+    proxy = parts.serving.counters().proxy
+    yield from _of_clients(parts, proxy)
 
     def state(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
         return LimitUsage(limit, "", most, used >= most, 0, beyond)
@@ -220,15 +235,15 @@ def uses(node: "Node") -> Iterator[LimitUsage]:
     def counted(limit: str, most: int, times: int, beyond: str) -> LimitUsage:
         return LimitUsage(limit, "", most, False, times, beyond)
 
-    live = sum(member.is_live for member in node.mesh.members())
+    live = sum(member.is_live for member in parts.mesh.members())
     yield state("live members", MEMBERS_LIVE_MAX, live, "further nodes are refused")
-    if node.serving.workers or node.reloader.settings.cluster is not None:
-        backends = sum(1 for _ in node.serving.backends())
+    if parts.serving.workers or parts.reloader.settings.cluster is not None:
+        backends = sum(1 for _ in parts.serving.backends())
         beyond = "for the remaining backends `max_connections` is enforced per process"
         yield LimitUsage(
             "backends counted together", "", BACKENDS_MAX, backends > BACKENDS_MAX, 0, beyond
         )
-    room = node.store.room
+    room = parts.store.room
     beyond = (
         "new keys that no backend has issued are forgotten unless they come back soon; look for a"
         " client that makes up session ids, shorten `ttl`, or free space in `data_dir`"
@@ -246,7 +261,7 @@ def uses(node: "Node") -> Iterator[LimitUsage]:
     yield counted(
         "pins that the disk has not taken",
         UNWRITTEN_PINS_MAX,
-        node.store.forgotten,
+        parts.store.forgotten,
         "the oldest are forgotten",
     )
     yield counted(
@@ -255,8 +270,8 @@ def uses(node: "Node") -> Iterator[LimitUsage]:
         log_output.dropped() + proxy.log_lines_dropped,
         "further lines are dropped",
     )
-    if node.values is not None:
-        shared = node.values.shared
+    if parts.ports.values is not None:
+        shared = parts.ports.values.shared
         yield counted(
             "bytes of values of Redis clients",
             shared.room.total_bytes,
@@ -265,9 +280,9 @@ def uses(node: "Node") -> Iterator[LimitUsage]:
         )
 
 
-def _of_names(node: "Node") -> Iterator[LimitUsage]:
+def _of_names(parts: LimitedParts) -> Iterator[LimitUsage]:
     """Yield the use of the limits on addresses found by DNS."""
-    plane = node.serving.plane
+    plane = parts.serving.plane
     for name, left_out in plane.backend_watch.discoverer.left_out().items():
         yield LimitUsage(
             "backends found by a name",
@@ -290,10 +305,10 @@ def _of_names(node: "Node") -> Iterator[LimitUsage]:
         )
 
 
-def _of_clients(node: "Node", proxy: ProxyCounters) -> Iterator[LimitUsage]:
+def _of_clients(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[LimitUsage]:
     """Yield the use of the limits that affect clients and their requests."""
-    processes = node.serving.accepting_processes
-    settings = {each.name: each for each in node.reloader.settings.listeners}
+    processes = parts.serving.accepting_processes
+    settings = {each.name: each for each in parts.reloader.settings.listeners}
     for name, each in proxy.listeners.items():
         if name in settings:
             yield LimitUsage(
@@ -319,7 +334,7 @@ def _of_clients(node: "Node", proxy: ProxyCounters) -> Iterator[LimitUsage]:
     yield LimitUsage(
         "bytes of buffered bodies on the disk",
         "",
-        node.reloader.settings.node.buffers.disk_bytes,
+        parts.reloader.settings.node.buffers.disk_bytes,
         False,
         (proxy.buffers.refused + proxy.buffers.streamed)[NODE_LIMIT],
         "requests get 503, and responses continue at the pace of their clients",
@@ -340,10 +355,10 @@ def _of_clients(node: "Node", proxy: ProxyCounters) -> Iterator[LimitUsage]:
         proxy.access_lines_lost,
         "further lines are lost",
     )
-    if node.redis.view() is not None:
+    if (redis := parts.ports.redis).view() is not None:
         # Most nodes have no Redis clients, and need not import their server.
         from meshlb.redis.clients.server import CLIENTS_MAX
 
         yield LimitUsage(
-            "Redis clients", "", CLIENTS_MAX, False, node.redis.refused, "further ones are refused"
+            "Redis clients", "", CLIENTS_MAX, False, redis.refused, "further ones are refused"
         )

@@ -7,8 +7,9 @@ from typing import Any
 
 from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
-from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of, some
+from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of
 from meshlb.monitoring.views import BackendView
+from meshlb.text.name_lists import some
 
 _UNMET = "No node answers at "
 
@@ -92,11 +93,6 @@ def _former_texts(found: Sequence[Finding]) -> dict[str, str]:
         return _FORMER_TEXTS.get(each.text, each.text)
 
     return {each.id: text_of(each) for each in found}
-
-
-def lacks_include(fault: str) -> bool:
-    """Return whether a member has refused a push because it runs a release up to 0.3.2."""
-    return ": include: unknown key" in fault
 
 
 def with_facts(backend: BackendView) -> BackendView:

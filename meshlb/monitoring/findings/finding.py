@@ -10,11 +10,12 @@ Decide by a finding's `kind`, `severity`, `about` and `figures`, never by its `t
 
 import hashlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from meshlb.monitoring.views import FindingView
+from meshlb.text.name_lists import some
 
 Fields: TypeAlias = Mapping[str, Any]
 
@@ -29,8 +30,6 @@ ONLY_IF_OPEN: Final = math.inf
 Its subject is not well, but that is intended or another finding says it. A rule that left it out
 would tell operators that the incident has ended.
 """
-
-NAMES_SHOWN: Final = 3
 
 PARTS: Final = ("listener", "route", "pool", "backend", "member", "file")
 """The figures with these names say what a finding is `about`."""
@@ -182,12 +181,6 @@ class Finding(NamedTuple):
 def id_of(kind: str, subject: str) -> str:
     """Return the id of the findings with this kind and subject."""
     return f"{kind}-{hashlib.sha256(subject.encode(errors='replace')).hexdigest()[:8]}"
-
-
-def some(names: Sequence[str]) -> str:
-    """Return the first few of `names`, and the number of the others."""
-    more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def _filled(template: str, figures: Fields) -> str:

@@ -5,7 +5,6 @@ Owns the evidence that the status lacks. Must not know what the rules look for.
 
 import time
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 from meshlb.config.certificates.dates import utc_now
 from meshlb.core.fitness.checks import MEMBER_DUTIES, Diagnosis, Duty
@@ -15,23 +14,19 @@ from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.finding_events import open_in_events
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import by_severity
-from meshlb.monitoring.rules.all_rules import RULES, findings_of
+from meshlb.monitoring.rules.all_rules import LiveSources, findings_of
 from meshlb.monitoring.rules.backends import with_grace
-from meshlb.monitoring.rules.evidence import BackendFacts, Evidence, Rule
+from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
 from meshlb.monitoring.views import MemberView, StatusView
 from meshlb.upstream.health.panic import panic_reason
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 
 class Health:
     """Finds out what is wrong with one node."""
 
-    def __init__(self, node: "Node", watch: OutageWatch, *further: Rule) -> None:
-        self._node, self._watch = node, watch
-        self._incidents = Incidents(node.parts.onsets, open_in_events())
-        self._rules = (*RULES, *further)
+    def __init__(self, sources: LiveSources, watch: OutageWatch, onsets: dict[str, str]) -> None:
+        self._sources, self._member, self._serving = sources, sources.member, sources.serving
+        self._watch, self._incidents = watch, Incidents(onsets, open_in_events())
 
     def findings(
         self,
@@ -49,47 +44,47 @@ class Health:
             members=list(members),
             now=now,
             unserved=unserved,
-            has_stolen_secrets=bool((keys := self._node.mesh.keys) and keys.theft),
+            has_stolen_secrets=bool((keys := self._member.mesh.keys) and keys.theft),
             lacks_new_secret=bool(keys and keys.lacks_new_secret),
-            refused_credentials=self._node.reloader.credentials.refused,
+            refused_credentials=self._member.reloader.credentials.refused,
             pools={pool: self._backends_of(pool) for pool in ailing},
             panics=[
                 (name, reason)
-                for name, pool in self._node.serving.plane.pools.items()
+                for name, pool in self._serving.plane.pools.items()
                 if (reason := panic_reason(pool))
             ],
             unstable=[
                 (target.pool, target.backend, fault)
-                for target, fault in self._node.serving.plane.backend_watch.prober.unstable()
+                for target, fault in self._serving.plane.backend_watch.prober.unstable()
             ],
-            certificates=self._node.reloader.dates.lifetimes,
+            certificates=self._member.reloader.dates.lifetimes,
             trust=[
-                *self._node.reloader.dates.of_trust(today),
-                *self._node.certificate_watch.warnings,
+                *self._member.reloader.dates.of_trust(today),
+                *self._member.certificate_watch.warnings,
             ],
             outages=outages,
             tls_files=self._watch.tls_files,
             changes=recent_changes() if outages else (),
-            votes_unsaved=voting.shared.degraded if (voting := self._node.voting) else None,
+            votes_unsaved=voting.shared.degraded if (voting := self._member.voting) else None,
             awaited_voters=voting.shared.machine.awaited_voters if voting else (),
-            unusable_stores=[str(each) for each in self._node.parts.directory.unusable],
-            diagnoses=[self._as_applied(each) for each in self._node.mesh.fitness.diagnoses()],
+            unusable_stores=[str(each) for each in self._member.directory.unusable],
+            diagnoses=[self._as_applied(each) for each in self._member.mesh.fitness.diagnoses()],
         )
-        found = findings_of(evidence, self._rules)
+        found = findings_of(evidence, self._sources)
         silent = {it.name for it in evidence.members if it.state in ("suspect", "dead")}
         found = self._incidents.update(found, now=now, uptime_s=status.uptime_s, silent=silent)
         return by_severity(with_grace(found, evidence))
 
     def _as_applied(self, diagnosis: Diagnosis) -> Diagnosis:
         """Leave out the duties of a member that the others still need for new sessions."""
-        ownership = self._node.mesh.membership.ownership
+        ownership = self._member.mesh.membership.ownership
         is_needed = {ownership.excused, ownership.unawaited}.isdisjoint(diagnosis.members)
         if Duty.SLOTS in diagnosis.given_up and is_needed:
             return diagnosis._replace(given_up=diagnosis.given_up & ~MEMBER_DUTIES)
         return diagnosis
 
     def _backends_of(self, name: str) -> list[BackendFacts]:
-        pool, now = self._node.serving.plane.pools[PoolName(name)], time.monotonic()
+        pool, now = self._serving.plane.pools[PoolName(name)], time.monotonic()
         check = pool.settings.health
         role_known_s = check.interval_s * check.fall + 2 * check.timeout_s
         return [

@@ -8,7 +8,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, some
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding
+from meshlb.text.name_lists import some
 
 OF_A_KIND_MAX: Final = 10
 """The most findings of one kind in the status; a further one says how many are left out."""

@@ -11,9 +11,10 @@ Spec: protocol/spec/replication.md, R39.
 
 import zlib
 from collections.abc import Collection, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
-from meshlb.cluster.backends.overrides import Overrides, Setting
+from meshlb.cluster.backends.mute_overrides import MUTE, Mute
+from meshlb.cluster.backends.overrides import Overrides
 from meshlb.monitoring.findings.dead_backends import summaries
 from meshlb.monitoring.findings.earlier_releases import former_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding
@@ -22,37 +23,8 @@ from meshlb.monitoring.views import iso_time
 MUTES_MAX: Final = 256
 """The number of slots. An operator who needs more can mute a whole kind."""
 
-MUTE_S_MAX: Final = 90 * 86_400
-"""The longest mute, so that a forgotten one ends."""
-
 CLOCKS_APART_S: Final = 300
 """A mute that begins further ahead comes from a wrong clock, and hides nothing."""
-
-_TIME_S_MAX: Final = 2**36
-
-
-class Mute(NamedTuple):
-    """An operator's order to raise no alarm; times are seconds since 1970."""
-
-    target: str
-    """A kind, or the id of a finding."""
-    from_s: int
-    until_s: int
-    covers_errors: bool
-    """False if one warning was muted: it is reported again if it becomes an error."""
-    backends: int = 0
-    """The `extent` of the muted finding, which returns if that grows; 0 covers any."""
-
-    def covers(self, finding: Finding) -> bool:
-        """Return whether `finding` is no worse than what the operator has muted."""
-        has_spread = 0 < self.backends < finding.extent
-        return not has_spread and (self.covers_errors or finding.severity != ERROR)
-
-
-MUTE: Final = Setting(
-    "mute", Mute, lambda mute: mute.until_s <= min(mute.from_s + MUTE_S_MAX, _TIME_S_MAX)
-)
-"""Its scope is the number of a slot."""
 
 
 def mutes_in_force(overrides: Overrides, now: float) -> dict[str, Mute]:
@@ -80,15 +52,21 @@ def with_mutes(found: Sequence[Finding], mutes: Iterable[Mute]) -> list[Finding]
     of_pools = {
         each.id: mute
         for summary, parts in summaries(found)
-        if (mute := by_target.get(summary.id)) and mute.covers(summary)
+        if (mute := by_target.get(summary.id)) and _covers(mute, summary)
         for each in parts
     }
 
     def marked(finding: Finding) -> Finding:
         own = filter(None, map(by_target.get, (finding.kind, finding.id, former[finding.id])))
-        ends = [each.until_s for each in own if each.covers(finding)]
+        ends = [each.until_s for each in own if _covers(each, finding)]
         if finding.id in of_pools:
             ends.append(of_pools[finding.id].until_s)
         return finding._replace(muted_until=iso_time(max(ends))) if ends else finding
 
     return list(map(marked, found))
+
+
+def _covers(mute: Mute, finding: Finding) -> bool:
+    """Return whether `finding` is no worse than what the operator has muted."""
+    has_spread = 0 < mute.backends < finding.extent
+    return not has_spread and (mute.covers_errors or finding.severity != ERROR)

@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable
 from functools import partial
 from typing import (
-    TYPE_CHECKING,
     Any,
     Final,
     NamedTuple,
@@ -18,6 +17,7 @@ from typing import (
 import structlog
 import trio
 
+from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema.webhook import WebhookSettings
 from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, Schedule, SenderState
 from meshlb.errors import AdminError
@@ -25,8 +25,8 @@ from meshlb.model import NodeName
 from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
-from meshlb.monitoring.findings.verdict import PASSING_KINDS, PASSING_S
-from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
+from meshlb.monitoring.findings.verdict import PASSING_KINDS, PASSING_S, ClusterVerdict
+from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.messages.formats import BUNDLE_BYTES_MAX, body_of, firing_alerts, fitting
 from meshlb.monitoring.messages.webhook_messages import (
     Source,
@@ -36,10 +36,8 @@ from meshlb.monitoring.messages.webhook_messages import (
     start_of,
 )
 from meshlb.net import alarms
+from meshlb.node.config.reloading import Reloader
 from meshlb.wire.topics import Topic
-
-if TYPE_CHECKING:
-    from meshlb.node.wiring import Node
 
 POST_S_MAX: Final = 15.0
 """How long a post may take in all, also if the receiver answers byte by byte."""
@@ -97,13 +95,19 @@ log = structlog.get_logger()
 class Webhook:
     """This node's part in posting findings."""
 
-    def __init__(self, node: "Node", saved: list[Any]) -> None:
-        """Continue with the `saved` rows of `WEBHOOK_FILE`."""
-        self._node, self._mesh = node, node.mesh
-        cluster = node.settings.cluster.name if node.settings.cluster else None
+    def __init__(
+        self,
+        mesh: Mesh,
+        reloader: Reloader,
+        verdict: ClusterVerdict,
+        file: HistoryFile,
+        saved: list[Any],
+    ) -> None:
+        """Continue with the `saved` rows of `file`."""
+        self._mesh, self._reloader, self._verdict, self._file = mesh, reloader, verdict, file
+        cluster = reloader.settings.cluster.name if reloader.settings.cluster else None
         self._source = Source(cluster, self._mesh.name)
-        self._file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
-        self._outbox = Outbox(node.mesh.name, trio.current_time())
+        self._outbox = Outbox(mesh.name, trio.current_time())
         self._restore(saved)
         self._wake, self._threads = trio.Event(), trio.CapacityLimiter(THREADS_MAX)
         self._ping_threads = trio.CapacityLimiter(THREADS_MAX)
@@ -117,11 +121,11 @@ class Webhook:
         self._unusable, self._failure, self._failing_since = "", "", math.inf
         self._mesh.broadcasts.handle(WEBHOOK, self._receive, gone=self._lose)
         self._mesh.best_effort.watch(opened=self._send_all, closed=self._lose)
-        node.verdict.subscribe(self._observe)
+        verdict.subscribe(self._observe)
 
     @property
     def _settings(self) -> WebhookSettings | None:
-        return self._node.reloader.settings.webhook
+        return self._reloader.settings.webhook
 
     def findings(self) -> list[Finding]:
         """Return a finding if the settings cannot be used, or notices are not delivered."""
@@ -160,7 +164,7 @@ class Webhook:
 
     def _has_news(self) -> bool:
         return trio.current_time() >= self._outbox.observe_at or any(
-            each.id not in self._observed for each in self._node.verdict.current()
+            each.id not in self._observed for each in self._verdict.current()
         )
 
     async def run(self) -> None:

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from meshlb.core.monitoring.webhook_outbox import Course, Notice
-from meshlb.monitoring.findings.finding import ERROR, Finding, some
+from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.text.name_lists import some
 from meshlb.text.terminal import legible
 
 TEXT_BYTES_MAX: Final = 600

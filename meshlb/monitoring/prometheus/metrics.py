@@ -7,21 +7,27 @@ Owns the list. Must not know how metrics are formatted: that is the subject of
 """
 
 import re
-from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
+
+from prometheus_client.core import Metric
 
 from meshlb import __version__
 from meshlb.cluster import rebalancing
+from meshlb.cluster.addresses.lost_clients import LostClients
+from meshlb.cluster.mesh import Mesh
 from meshlb.core.configuration.acme_schedule import SECOND_MS, next_order_ms
 from meshlb.core.fitness.checks import Duty
-from meshlb.core.membership.members import Member
 from meshlb.counters import ProxyCounters, WorkerCounters
 from meshlb.logs import log_output
-from meshlb.model import BackendState, MemberState
+from meshlb.model import BackendState
 from meshlb.monitoring.facts.client_outcomes import client_outcomes
-from meshlb.monitoring.prometheus.exposition import MetricFamily, Numbers, process_usage
-from meshlb.monitoring.views import LimitView, SyncView
+from meshlb.monitoring.findings.verdict import ClusterVerdict
+from meshlb.monitoring.prometheus.exposition import MetricFamily, Numbers, collect, process_usage
+from meshlb.monitoring.status import StatusSources, members_by_state, sync_views
+from meshlb.monitoring.views import SyncView
+from meshlb.node.config.parts import ConfigParts
+from meshlb.node.serving import Serving
 from meshlb.outcomes import REDIS_PORT, Reason
 from meshlb.proxy.admission.overload_queue import SHED_REASONS
 from meshlb.proxy.listeners.handshakes import FAILURES
@@ -30,9 +36,7 @@ from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.session_meter import ARRIVALS, MoveReason
 
 if TYPE_CHECKING:
-    from meshlb.cluster.mesh import Mesh
     from meshlb.cluster.values.replicated_values import ReplicatedValues
-    from meshlb.node.wiring import Node
 
 LIST: Final = """
 gauge meshlb_build_info{version}: Always 1; the label is the version of meshlb.
@@ -261,24 +265,22 @@ STATUS_CLASSES: Final = range(1, 6)
 """The classes of status codes, from 1xx to 5xx."""
 
 
-def numbers(
-    node: "Node",
-    *,
-    sync: Mapping[str, SyncView],
-    doubled: Collection[str],
-    limits: Iterable[LimitView],
-) -> dict[str, Numbers]:
-    """Return the current values of each metric.
+def current_metrics(
+    own: StatusSources,
+    verdict: ClusterVerdict,
+    rebalancer: rebalancing.Rebalancer,
+    lost_clients: LostClients,
+) -> Iterator[Metric]:
+    """Return all metrics with their current values."""
+    return collect(
+        FAMILIES,
+        _numbers(own, verdict) | _of_program(own, rebalancer) | _of_addresses(own, lost_clients),
+    )
 
-    Args:
-        node: the node that counts them.
-        sync: how the node's table differs from those of its peers, by their names.
-        doubled: the node's floating addresses that another machine uses too.
-        limits: the limits that the node has reached.
-    """
-    counted = node.serving.counters()
+
+def _numbers(own: StatusSources, verdict: ClusterVerdict) -> dict[str, Numbers]:
+    counted = own.serving.counters()
     return {
-        **_of_program(node),
         "meshlb_finding": [
             (
                 (
@@ -290,17 +292,17 @@ def numbers(
                 ),
                 1,
             )
-            for it in node.verdict.current(names_this_node=True)
+            for it in verdict.current(names_this_node=True)
         ],
-        **_of_workers(node),
-        "meshlb_limit_reached": [((each.limit, each.where), 1) for each in limits],
+        **_of_workers(own.serving),
+        "meshlb_limit_reached": [((each.limit, each.where), 1) for each in own.limits.view()],
         "meshlb_outcomes": [
             ((name, row.route, row.pool, row.backend, row.reason, reason.blame.value), row.clients)
-            for name, row in client_outcomes(node, counted.proxy, node.earlier_outcomes)
+            for name, row in client_outcomes(own.ports, counted.proxy, own.ports.earlier_outcomes)
             if (reason := Reason.find(row.reason)) is not None
         ],
         "meshlb_accepted": {name: each.accepted for name, each in counted.proxy.listeners.items()}
-        | ({REDIS_PORT: node.redis.accepted} if node.redis.ports else {}),
+        | ({REDIS_PORT: own.ports.redis.accepted} if own.ports.redis.ports else {}),
         "meshlb_tunnel_bytes": [
             ((name, pool, backend, direction), count)
             for name, listener in counted.proxy.listeners.items()
@@ -310,49 +312,42 @@ def numbers(
         **_of_requests(counted.proxy),
         **_of_listeners(counted.proxy),
         **_of_newcomers(counted.proxy),
-        **_of_certificates(node),
-        **_of_backends(node, counted),
-        **_of_values(None if node.values is None else node.values.shared),
-        **_of_addresses(node, doubled),
-        **_of_pins(node, counted.proxy),
-        **_of_members(node.mesh, sync),
+        **_of_certificates(own.config),
+        **_of_backends(own.serving, counted),
+        **_of_values(None if own.ports.values is None else own.ports.values.shared),
+        **_of_pins(own, counted.proxy),
+        **_of_members(own.mesh, sync_views(own.mesh)),
         "meshlb_connections_rebalanced": {
             **{kind: counted.proxy.tunnels_rebalanced[kind] for kind in ("tcp", "forward")},
-            "redis": node.redis.rebalanced,
+            "redis": own.ports.redis.rebalanced,
         },
     }
 
 
-def members_by_state(members: Iterable[Member]) -> dict[str, int]:
-    """Return the number of members in each state."""
-    counts = Counter(member.state for member in members)
-    return {state.name.lower(): counts[state] for state in MemberState}
-
-
-def _of_program(node: "Node") -> dict[str, Numbers]:
-    rebalance = node.rebalancer.progress
+def _of_program(own: StatusSources, rebalancer: rebalancing.Rebalancer) -> dict[str, Numbers]:
+    rebalance, config = rebalancer.progress, own.config
     return {
         "meshlb_build_info": {__version__: 1},
-        "meshlb_reloads": {"done": node.reloader.succeeded, "failed": node.reloader.failed},
-        "meshlb_config_reload_successful": node.reloader.last_failure is None,
-        "meshlb_config_pushed_in_force": node.pushing is None or node.pushing.is_in_force,
-        "meshlb_kubernetes_current": not node.parts.kubernetes.fault,
-        "meshlb_gateway_objects_rejected": node.parts.kubernetes.gateway_rejected_count,
-        "meshlb_ingresses_rejected": node.parts.kubernetes.rejected_count,
-        "meshlb_upgrade_successful": node.parts.upgrader.failed_at is None,
+        "meshlb_reloads": {"done": config.reloader.succeeded, "failed": config.reloader.failed},
+        "meshlb_config_reload_successful": config.reloader.last_failure is None,
+        "meshlb_config_pushed_in_force": config.pushing is None or config.pushing.is_in_force,
+        "meshlb_kubernetes_current": not config.kubernetes.fault,
+        "meshlb_gateway_objects_rejected": config.kubernetes.gateway_rejected_count,
+        "meshlb_ingresses_rejected": config.kubernetes.rejected_count,
+        "meshlb_upgrade_successful": own.upgrader.failed_at is None,
         "meshlb_rebalance_state": {
             state: rebalance is not None and rebalance.state == state
             for state in rebalancing.STATES
         },
-        "meshlb_loop_lag_seconds": max(lag.latest_s for lag in node.serving.loop_lags),
-        "meshlb_loop_lag_max_seconds": max(lag.largest_s for lag in node.serving.loop_lags),
-        "meshlb_workers": sum(worker.accepting for worker in node.serving.workers),
-        "meshlb_worker_restarts": sum(worker.restarts for worker in node.serving.workers),
+        "meshlb_loop_lag_seconds": max(lag.latest_s for lag in own.serving.loop_lags),
+        "meshlb_loop_lag_max_seconds": max(lag.largest_s for lag in own.serving.loop_lags),
+        "meshlb_workers": sum(worker.accepting for worker in own.serving.workers),
+        "meshlb_worker_restarts": sum(worker.restarts for worker in own.serving.workers),
     }
 
 
-def _of_workers(node: "Node") -> dict[str, Numbers]:
-    found = {str(each.number): process_usage(each.pid) for each in node.serving.workers if each.pid}
+def _of_workers(serving: Serving) -> dict[str, Numbers]:
+    found = {str(each.number): process_usage(each.pid) for each in serving.workers if each.pid}
     return {
         f"meshlb_worker_{name}": {worker: of[name] for worker, of in found.items() if name in of}
         for name in ("process_cpu_seconds", "process_resident_memory_bytes")
@@ -455,12 +450,12 @@ def _of_newcomers(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_certificates(node: "Node") -> dict[str, Numbers]:
+def _of_certificates(config: ConfigParts) -> dict[str, Numbers]:
     # If two certificates contain a name, the one with more failures is reported.
-    known = sorted(node.certificates.known(), key=lambda entry: entry[1].failures)
+    known = sorted(config.certificates.known(), key=lambda entry: entry[1].failures)
     by_name = {name: issuance for names, issuance in known for name in names}
     return {
-        "meshlb_certificate_expiry_timestamp_seconds": node.reloader.dates.ends,
+        "meshlb_certificate_expiry_timestamp_seconds": config.reloader.dates.ends,
         "meshlb_acme_certificate_expiry_timestamp_seconds": {
             name: each.ends_ms / SECOND_MS for name, each in by_name.items()
         },
@@ -471,8 +466,8 @@ def _of_certificates(node: "Node") -> dict[str, Numbers]:
     }
 
 
-def _of_backends(node: "Node", counted: WorkerCounters) -> dict[str, Numbers]:
-    serving, proxy = node.serving, counted.proxy
+def _of_backends(serving: Serving, counted: WorkerCounters) -> dict[str, Numbers]:
+    proxy = counted.proxy
     connections, idle = serving.connections(), counted.idle_upstreams + serving.idle_upstreams()
     queues = [
         ((pool, backend), queue)
@@ -542,33 +537,34 @@ def _of_values(values: "ReplicatedValues | None") -> dict[str, Numbers]:
     }
 
 
-def _of_addresses(node: "Node", doubled: Collection[str]) -> dict[str, Numbers]:
-    holders, redis = node.addresses.holders(), node.redis
+def _of_addresses(own: StatusSources, lost_clients: LostClients) -> dict[str, Numbers]:
+    doubled = own.address_watch.others
+    holders, redis = own.addresses.holders(), own.ports.redis
     return {
-        "meshlb_floating_address": {a: who == node.mesh.name for a, who in holders.items()},
-        "meshlb_floating_address_for_seconds": node.addresses.held_for_s(),
+        "meshlb_floating_address": {a: who == own.mesh.name for a, who in holders.items()},
+        "meshlb_floating_address_for_seconds": own.addresses.held_for_s(),
         "meshlb_floating_address_doubled": {address: address in doubled for address in holders},
-        "meshlb_floating_addresses_taken": node.addresses.taken,
-        "meshlb_lost_clients_known": node.lost_clients.known,
-        "meshlb_lost_clients_told": node.lost_clients.told,
-        "meshlb_dns_questions": node.names.outcomes,
+        "meshlb_floating_addresses_taken": own.addresses.taken,
+        "meshlb_lost_clients_known": lost_clients.known,
+        "meshlb_lost_clients_told": lost_clients.told,
+        "meshlb_dns_questions": own.ports.names.outcomes,
         "meshlb_pubsub_clients": redis.clients,
         "meshlb_pubsub_subscriptions": redis.subscriptions,
         "meshlb_pubsub_messages": {
             "published": redis.counters.published,
             "received": redis.counters.received,
             "delivered": redis.counters.delivered,
-            "missed": node.mesh.best_effort.missed,
+            "missed": own.mesh.best_effort.missed,
         },
         "meshlb_pubsub_cut_off": redis.counters.cut_off,
     }
 
 
-def _of_pins(node: "Node", proxy: ProxyCounters) -> dict[str, Numbers]:
-    store, made = node.store, node.mesh.counters.claims
-    claims, healed = node.mesh.pins.claims.counters, node.mesh.pins.healed_partitions
+def _of_pins(own: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
+    store, made = own.store, own.mesh.counters.claims
+    claims, healed = own.mesh.pins.claims.counters, own.mesh.pins.healed_partitions
     apart: dict[str, int] = {}
-    for pool, _, count in node.serving.rooms.apart():
+    for pool, _, count in own.serving.rooms.apart():
         apart[pool] = apart.get(pool, 0) + count
     return {
         "meshlb_pins": {
@@ -610,7 +606,7 @@ def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
     }
 
 
-def _of_members(mesh: "Mesh", sync: Mapping[str, SyncView]) -> dict[str, Numbers]:
+def _of_members(mesh: Mesh, sync: Mapping[str, SyncView]) -> dict[str, Numbers]:
     counted = mesh.counters
     return {
         "meshlb_members": members_by_state(mesh.members()),

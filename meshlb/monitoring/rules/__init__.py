@@ -1,1 +1,1 @@
-"""The rules that turn facts into findings. Must not know a running node."""
+"""The rules that turn facts into findings. Only `all_rules` reads a running node."""

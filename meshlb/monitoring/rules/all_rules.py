@@ -1,11 +1,14 @@
-"""The list of rules, and how they are applied to the evidence of one node.
+"""The list of all that can be wrong, and how it is applied to the evidence of one node.
 
-A new rule is a module that declares its `Trouble`s, and a line in `RULES`. If it reads a running
-node or keeps state, the line is where `Monitor` makes its `Health` instead.
+A new rule is a module that declares its `Trouble`s, and a line in `RULES`.
+
+A witness stays small while all is well: it loads its monitoring only once a rule's `wakes_witness`
+holds. The other members see whether it answers, so only what is wrong on its own machine needs its
+own report. If it has a webhook, so does the loss of the others.
 """
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import by_severity
@@ -18,26 +21,87 @@ from meshlb.monitoring.rules import (
     storage,
     symptoms,
 )
-from meshlb.monitoring.rules.evidence import Evidence, Rule
+from meshlb.monitoring.rules.evidence import Evidence
+from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.fitness import with_sick_members
 from meshlb.monitoring.rules.outages import of_outages
+from meshlb.monitoring.rules.stickiness import of_split_rooms, of_stickiness
+from meshlb.monitoring.rules.tracing import of_tracing
+from meshlb.monitoring.rules.unserved import of_absent_addresses
 
-RULES: Final[tuple[Rule, ...]] = (
-    symptoms.of_clients,
-    members.of_members,
-    members.of_clocks,
-    backends.of_backends,
-    backends.of_splits,
-    storage.of_storage,
-    reloads.of_changes,
-    certificates.of_certificates,
-    outlook.of_pools,
-    backends.of_discovery,
+if TYPE_CHECKING:
+    from meshlb.monitoring.facts.headroom import Outlook
+    from meshlb.monitoring.facts.member_parts import MemberParts
+    from meshlb.monitoring.facts.stickiness import RuleChecks
+    from meshlb.monitoring.messages.webhook import Webhook
+    from meshlb.monitoring.rules.left_behind import LeftBehind
+    from meshlb.node.serving import Serving
+
+
+class LiveSources(NamedTuple):
+    """What rules read in a running node, in addition to the evidence."""
+
+    member: "MemberParts"
+    serving: "Serving"
+    outlook: "Outlook"
+    left_behind: "LeftBehind"
+    rule_checks: "RuleChecks"
+    webhook: "Webhook"
+
+
+class Rule(NamedTuple):
+    """A source of findings: `judge` needs only evidence, and `live` a running node."""
+
+    judge: Callable[[Evidence], Iterable[Finding]] = lambda evidence: ()
+    live: Callable[[LiveSources, Evidence], Iterable[Finding]] = lambda sources, evidence: ()
+    wakes_witness: "Callable[[MemberParts], object]" = lambda member: False
+
+
+RULES: Final = (
+    Rule(symptoms.of_clients),
+    Rule(
+        members.of_members,
+        wakes_witness=lambda it: it.reloader.settings.webhook and not it.mesh.is_quorate,
+    ),
+    Rule(members.of_clocks),
+    Rule(backends.of_backends),
+    Rule(backends.of_splits),
+    Rule(storage.of_storage, wakes_witness=lambda it: it.has_disk_fault()),
+    Rule(reloads.of_changes, wakes_witness=lambda it: it.has_failed_change()),
+    Rule(certificates.of_certificates, wakes_witness=lambda it: it.has_certificate_warning()),
+    Rule(outlook.of_pools),
+    Rule(backends.of_discovery),
+    Rule(
+        live=lambda it, evidence: it.outlook.findings(evidence),
+        wakes_witness=lambda it: it.is_near_limit(),
+    ),
+    Rule(
+        live=lambda it, _: of_tracing(
+            it.member.reloader.settings.listeners, it.serving.plane.tracers.failure
+        )
+    ),
+    Rule(live=lambda it, evidence: it.left_behind.findings(evidence)),
+    Rule(live=lambda it, _: fallback_findings()),
+    Rule(
+        live=lambda it, _: of_absent_addresses(
+            it.member.absent.hosts(), it.member.reloader.settings
+        ),
+        wakes_witness=lambda it: it.absent.hosts(),
+    ),
+    Rule(live=lambda it, _: of_stickiness(it.rule_checks.failing())),
+    Rule(live=lambda it, _: of_split_rooms(it.serving.rooms.apart())),
+    Rule(live=lambda it, _: it.webhook.findings()),
 )
 
 
-def findings_of(evidence: Evidence, rules: Iterable[Rule] = RULES) -> list[Finding]:
-    """Return the findings, the most severe first."""
-    found = with_sick_members(evidence, [each for rule in rules for each in rule(evidence)])
+def findings_of(evidence: Evidence, sources: LiveSources | None = None) -> list[Finding]:
+    """Return the findings, the most severe first.
+
+    Sick members and outages are judged last, because they are linked to the other findings.
+    """
+    found = [each for rule in RULES for each in rule.judge(evidence)]
+    if sources is not None:
+        found += [each for rule in RULES for each in rule.live(sources, evidence)]
+    found = with_sick_members(evidence, found)
     causes = [each for each in found if not each.after_s]
     return by_severity([*of_outages(evidence, causes), *found])

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshlb.core.fitness.checks import Diagnosis
 from meshlb.core.monitoring.outages import Outage, TrafficScope
@@ -97,6 +97,3 @@ class Evidence(NamedTuple):
     def is_joining(self) -> bool:
         """Whether the node has just started, and is still meeting the others."""
         return not self.status.in_sync and self.status.uptime_s < JOINING_S
-
-
-Rule: TypeAlias = Callable[[Evidence], Iterable[Finding]]

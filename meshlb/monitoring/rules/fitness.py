@@ -9,8 +9,9 @@ from operator import or_
 from typing import Final, NamedTuple
 
 from meshlb.core.fitness.checks import NO_DUTY, RULES, Check, Diagnosis, Duty
-from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble, some
+from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
+from meshlb.text.name_lists import some
 
 CONFIRMED_S: Final = 4.0
 """How long a trouble that has moved no duty must last: until the next periodic evaluation."""

@@ -32,14 +32,13 @@ from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, Push
 from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
-from meshlb.monitoring.findings.earlier_releases import lacks_include
-from meshlb.monitoring.findings.finding import some
 from meshlb.monitoring.views import NodeChangesView, PushPreviewView, PushView
 from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.push_effects import PushEffects
 from meshlb.node.config.pushed_files import with_present_credentials
 from meshlb.node.config.pushed_includes import included_in
+from meshlb.text.name_lists import some
 from meshlb.text.saved_files import text_of
 from meshlb.wire.versions import Feature
 
@@ -342,7 +341,7 @@ class ConfigPusher:
 
     def _explained(self, name: NodeName, fault: str) -> str:
         """Return a member's fault, with its cause if that is a release up to 0.3.2."""
-        if lacks_include(fault):
+        if ": include: unknown key" in fault:
             return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
         return fault
 

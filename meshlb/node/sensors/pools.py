@@ -6,7 +6,7 @@ decide, which every node makes alike. So no client can make a node look sick. Wh
 matters to its clients is a question for `demand`.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -15,7 +15,6 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.model import BackendName, BackendState, PoolName, UnixAddress
-from meshlb.monitoring.facts.pool_states import portions
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.backend_watch import BackendWatch
@@ -31,6 +30,21 @@ REPLACE_EVERY_S: Final = 3.0
 STEADY_PROBES: Final = {Check.POOL: 3, Check.BACKEND: 10}
 """For how many probes a backend that has failed here too must have passed since, to be a proof. It
 may be failing at random, or the other node may not have noticed yet that it is back."""
+
+PORTION_MAX: Final = 500
+"""About how many pools and backends are scanned before clients get their turn."""
+
+
+def portions(pools: Iterable[Pool]) -> Iterator[list[Pool]]:
+    """Yield all of `pools`, which may change between two portions."""
+    portion, size = list[Pool](), 0
+    for pool in list(pools):
+        portion.append(pool)
+        size += 1 + len(pool.backends)
+        if size >= PORTION_MAX:
+            yield portion
+            portion, size = [], 0
+    yield portion
 
 
 class PoolSensor:

@@ -189,7 +189,8 @@ async def test_a_restore_under_the_first_secret_opens_the_cookies_of_a_later_one
         saved = SavedCluster(lost.keys.hash_key, b"", lost.keys.cookie_keys())
     async with cluster("a") as ((a,), _):
         assert a.keys.hash_key == saved.hash_key
-        assert not adopt_hash_key(Mock(mesh=a.mesh, hash_key=a.keys.hash_key), saved, is_new=True)
+        stores = Mock(mesh=a.mesh, hash_key=lambda: a.keys.hash_key)
+        assert not adopt_hash_key(stores, saved, is_new=True)
         assert sealer(a.keys.cookie_secrets).open(cookie(NEW, 4_000))
 
 

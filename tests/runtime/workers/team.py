@@ -9,9 +9,9 @@ from typing import Any
 import trio
 
 from meshlb import node
+from meshlb.admin.parts import AdminParts
 from meshlb.config.file import ConfigFile
 from meshlb.model import Address, BackendName, BackendState, PoolName
-from meshlb.monitoring.monitor import Monitor
 from meshlb.monitoring.views import WorkerView
 from meshlb.node.serving import Serving
 from tests.runtime.proxy.messages import get
@@ -32,8 +32,8 @@ async def eventually(condition: Callable[[], bool]) -> None:
 class Team:
     """A node that serves."""
 
-    def __init__(self, view: Monitor, origins: dict[str, Origin], config: Path) -> None:
-        self.view = view
+    def __init__(self, parts: AdminParts, origins: dict[str, Origin], config: Path) -> None:
+        self.parts, self.view = parts, parts.monitor
         self.origins = origins
         self.config = config
         self.clients: list[Wire] = []
@@ -69,7 +69,7 @@ class Team:
         return client
 
     async def order(self, backend: str, state: BackendState) -> None:
-        await self.view.node.mesh.set_backend_states(APP, [BackendName(backend)], state)
+        await self.parts.mesh.set_backend_states(APP, [BackendName(backend)], state)
         await self.serving.caught_up()
 
     async def settle(self, clients: int) -> None:
@@ -78,12 +78,12 @@ class Team:
 
     @property
     def serving(self) -> Serving:
-        return self.view.node.serving
+        return self.parts.serving
 
     def go_on(self) -> None:
         """After `serving.pause`, with the table from before."""
-        mesh = self.view.node.mesh
-        self.serving.attach_table(self.view.node.store, mesh.table, mesh.clock.now)
+        mesh = self.parts.mesh
+        self.serving.attach_table(self.parts.stores.store, mesh.table, mesh.clock.now)
         self.serving.resume()
 
     def leave(self) -> None:
@@ -164,7 +164,7 @@ async def working(
     views: list[Any] = []
     has_view = trio.Event()
 
-    def ready(view: Monitor) -> None:
+    def ready(view: AdminParts) -> None:
         views.append(view)
         has_view.set()
 
@@ -178,7 +178,7 @@ async def working(
                 yield team
             finally:
                 team.leave()
-                team.view.node.leave()
+                team.parts.leave()
 
 
 async def refused(address: Address) -> bool:

@@ -18,17 +18,15 @@ async def test_workers_have_the_pages_that_their_member_has_read(tmp_path) -> No
     async with working(tmp_path, "s1", "s2", workers=1) as team:
         text = team.config.read_text()
         team.config.write_text(text.replace('pool = "app"\n', OWN, 1))
-        await team.view.node.reloader.reload()
+        await team.parts.config.reloader.reload()
         (tmp_path / "later.html").unlink()
         client = await team.client()
         for path, body in ((b"/static/a.txt", b"a"), (b"/static/b", b"lost")):
             await client.say(get(path))
             assert (await client.message()).body == body
-        await team.view.node.mesh.set_backend_states(
-            APP, list(team.origins), BackendState.MAINTENANCE
-        )
+        await team.parts.mesh.set_backend_states(APP, list(team.origins), BackendState.MAINTENANCE)
         await team.serving.caught_up()
         assert (await (await team.exchange()).message()).body == b"later"
-        await team.view.node.mesh.set_backend_states(APP, list(team.origins), BackendState.UP)
+        await team.parts.mesh.set_backend_states(APP, list(team.origins), BackendState.UP)
         await team.serving.caught_up()
         assert {backend.state for backend in team.view.pools.all()[0].backends} == {"up"}

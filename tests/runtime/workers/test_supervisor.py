@@ -11,8 +11,8 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.admin.commands.pins import PinCommands
 from meshlb.model import BackendState
+from meshlb.monitoring.facts.reached_limits import uses
 from meshlb.workers import health as orders
 from meshlb.workers import scoreboard as scoreboard_module
 from meshlb.workers import supervisor as supervisor_module
@@ -96,9 +96,7 @@ async def test_every_worker_serves_and_all_know_pins_and_orders(tmp_path: Path, 
         for number in range(20):
             field = b"X-Key: %d" % number
             assert len({await ask(client, field) for client in clients[:6]}) == 1
-        assert Counter(
-            pin.backend for pin in await PinCommands(team.view.node).search(None, None, 100)
-        ) == {
+        assert Counter(pin.backend for pin in await team.parts.pins.search(None, None, 100)) == {
             "s1": 10,
             "s2": 10,
         }
@@ -233,7 +231,7 @@ async def test_a_reload_reaches_every_worker_and_keeps_its_clients(tmp_path, nur
         only_s2 = {"s2": team.origins["s2"]}
         write_config(team.config, only_s2, workers=2, sticky="", balance="round-robin", port=port)
         old = team.address
-        await team.view.node.reloader.reload()
+        await team.parts.config.reloader.reload()
         assert team.address.port == port
         assert await refused(old)
         assert {await ask(client) for client in clients} == {"s2"}
@@ -252,7 +250,7 @@ async def test_a_removed_backend_leaves_the_counters_of_a_worker_that_has_ended(
         assert "app/s1" in repr(team.serving.counters())
         renamed = {"s2": team.origins["s1"]}
         write_config(team.config, renamed, workers=1, sticky="", balance="round-robin")
-        await team.view.node.reloader.reload()
+        await team.parts.config.reloader.reload()
         assert "app/s1" not in repr(team.serving.counters())
 
 
@@ -262,7 +260,7 @@ async def test_a_worker_that_starts_after_a_reload_has_the_new_settings(tmp_path
         write_config(
             team.config, {"s2": team.origins["s2"]}, workers=1, sticky="", balance="round-robin"
         )
-        await team.view.node.reloader.reload()
+        await team.parts.config.reloader.reload()
         await team.order("s2", BackendState.MAINTENANCE)
         (victim,) = team.pids
         assert victim is not None
@@ -288,7 +286,7 @@ async def test_a_worker_that_is_about_to_serve_during_a_reload_serves_by_the_new
         nursery.start_soon(serve, team.origins["s2"], ok(b"s2"))
         origins = {"s2": team.origins["s2"]}
         write_config(team.config, origins, workers=1, sticky="", balance="round-robin")
-        nursery.start_soon(team.view.node.reloader.reload)
+        nursery.start_soon(team.parts.config.reloader.reload)
         await eventually(lambda: team.connections() == {"s2": 0})
         os.kill(late, signal.SIGCONT)
         assert await ask(await team.client()) == "s2"
@@ -330,7 +328,7 @@ async def test_a_drain_lets_requests_end_and_leaves_no_worker(tmp_path: Path) ->
         idle = await team.client()
         backend = await team.origins["s1"].accept()
         await backend.message()
-        team.view.node.leave()
+        team.parts.leave()
         assert await idle.stream.receive_some() == b""
         await backend.say(ok(b"in time"))
         assert (await client.message()).body == b"in time"
@@ -350,7 +348,7 @@ async def test_a_drain_that_takes_too_long_is_cut_short(tmp_path: Path, monkeypa
         client = await team.exchange()
         backend = await team.origins["s1"].accept()
         await backend.message()
-        team.view.node.leave()
+        team.parts.leave()
         assert (await client.message()).status == 503
     for pid in pids:
         assert pid is not None
@@ -455,3 +453,12 @@ async def test_backends_without_a_place_on_the_board_serve_and_the_log_says_so_o
     assert served == {"s1", "s2", "s3"}
     told = [line["backend"] for line in logs if "enforced per worker" in line["event"]]
     assert told == ["s2"]
+
+
+async def test_a_limit_is_reported_with_the_value_of_the_last_reload(tmp_path) -> None:
+    async with working(tmp_path, workers=0, connections=100) as team:
+        text = team.config.read_text()
+        team.config.write_text(text.replace("max_connections = 100", "max_connections = 7"))
+        await team.parts.config.reloader.reload()
+        found = uses(team.view.own.limits._parts)
+        assert [each.most for each in found if each.limit == "max_connections"] == [7]

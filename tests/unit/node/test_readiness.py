@@ -1,16 +1,14 @@
 from types import SimpleNamespace
 
-from meshlb.node.readiness import why_closed, why_not_ready
+from meshlb.node.readiness import Readiness, why_closed
 
 
 def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     serving = SimpleNamespace(plane=SimpleNamespace(draining=True), accepting=False)
     mesh = SimpleNamespace(readiness=lambda: (False, "pulls the table"))
     addresses = SimpleNamespace(is_away=True)
-
-    def why() -> str:
-        return why_not_ready(mesh, serving, addresses, lambda: "waiting to become a voter")
-
+    voting = SimpleNamespace(lacks="waiting to become a voter")
+    why = Readiness(mesh, serving, addresses, voting, None, None).why_not_ready
     assert why() == why_closed(mesh, serving) == "the node is leaving"
     serving.plane.draining = False
     assert why() == "pulls the table"

@@ -9,6 +9,7 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
+from meshlb.cluster.backends.mute_overrides import MUTE
 from meshlb.cluster.backends.overrides import ABSENT_S_MAX, WEIGHT, subject_of
 from meshlb.cluster.backends.split_overrides import SPLIT
 from meshlb.cluster.mesh import Mesh
@@ -18,7 +19,6 @@ from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.errors import ConfigError
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
-from meshlb.monitoring.findings.mutes import MUTE
 from meshlb.monitoring.rules.left_behind import ROLLOUT
 from meshlb.monitoring.rules.reloads import of_changes
 from meshlb.net.reactor import Reactor

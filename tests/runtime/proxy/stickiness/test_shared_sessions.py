@@ -46,6 +46,6 @@ async def test_an_unpin_covers_the_pins_from_before_the_pools_shared(rig):
         key = pool.chooser.hash(pool.rules[0], b"ann", name)
         await table.claim(Proposal(key, name, "s1", pool.rules[0].by, 600, None))
     table.unpin = lambda key: table.pins.pop(key, None) is not None
-    node = SimpleNamespace(mesh=SimpleNamespace(table=table, clock=table), serving=rig)
-    assert PinCommands(node)._unpin("app", "ann")
+    mesh = SimpleNamespace(table=table, clock=table)
+    assert PinCommands(mesh, None, rig)._unpin("app", "ann")
     assert not table.pins

@@ -3,7 +3,8 @@
 from types import SimpleNamespace
 
 from meshlb.model import BackendState
-from meshlb.monitoring.facts.pool_states import PORTION_MAX, PoolStates, portions
+from meshlb.monitoring.facts.pool_states import PoolStates
+from meshlb.node.sensors.pools import PORTION_MAX, portions
 
 UP, DOWN = BackendState.UP, BackendState.DOWN
 

@@ -1,9 +1,10 @@
 """Many dead backends of a pool are one incident for messages and mutes."""
 
+from meshlb.cluster.backends.mute_overrides import Mute
 from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
 from meshlb.monitoring.findings.finding import ERROR, Finding
-from meshlb.monitoring.findings.mutes import Mute, with_mutes
+from meshlb.monitoring.findings.mutes import with_mutes
 from meshlb.monitoring.messages.webhook_messages import start_of
 from meshlb.monitoring.rules.backends import DOWN
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from meshlb.cluster.backends.mute_overrides import Mute
 from meshlb.config.certificates.dates import SOON, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
@@ -17,7 +18,7 @@ from meshlb.monitoring.findings.earlier_releases import as_muted, former_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, id_of
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
-from meshlb.monitoring.findings.mutes import Mute, with_mutes
+from meshlb.monitoring.findings.mutes import with_mutes
 from meshlb.monitoring.messages.webhook_messages import start_of
 from meshlb.monitoring.rules import unserved
 from meshlb.monitoring.rules.all_rules import findings_of

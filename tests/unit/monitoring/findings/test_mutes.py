@@ -4,16 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding
-from meshlb.monitoring.findings.mutes import (
-    MUTE,
-    MUTE_S_MAX,
-    MUTES_MAX,
-    Mute,
-    free_slot,
-    mutes_in_force,
-    with_mutes,
-)
+from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force, with_mutes
 
 
 @pytest.mark.parametrize(

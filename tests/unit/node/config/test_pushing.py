@@ -391,11 +391,11 @@ async def test_a_node_that_starts_between_guard_and_withdrawal_ignores_the_thief
     keys = end_guard(keys_in(old, STOLEN, NEW, theft=THEFT))
     content = (old / "secret").read_bytes()
     if start == "by invitation":
-        node = Mock()
-        node.parts.config.path = old / "node.toml"
-        node.reloader.settings.cluster.secrets_file = old / "secret"
+        config = Mock()
+        config.file.path = old / "node.toml"
+        config.reloader.settings.cluster.secrets_file = old / "secret"
         files = Mock(content={"secret": (0o640, b"")}, _replace=SimpleNamespace)
-        content = Inviter(node)._with_secrets(files, keys).content["secret"][1]
+        content = Inviter(None, config, tuple)._with_secrets(files, keys).content["secret"][1]
     folder = old if start == "without the record" else new
     folder.mkdir(exist_ok=True)
     (folder / "secret").write_bytes(content)

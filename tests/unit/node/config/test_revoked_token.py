@@ -64,6 +64,7 @@ async def test_a_restart_and_commands_know_the_token_from_data_dir(node: MagicMo
 async def test_an_invited_machine_learns_that_the_token_is_revoked(node: MagicMock):
     config = node.parts.config.path
     assert NodeSecrets.read(node.settings).admin_token == "first"
-    files = Inviter(node)._with_revoked(files_beside(config, "10.0.0.1"))
+    parts = MagicMock(file=node.parts.config, reloader=node.reloader)
+    files = Inviter(None, parts, tuple)._with_revoked(files_beside(config, "10.0.0.1"))
     config.with_name("token.replaced").write_bytes(files.content["token.replaced"][1])
     assert NodeSecrets.read(node.settings).admin_token not in (None, "first")

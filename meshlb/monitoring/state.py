@@ -1,0 +1,30 @@
+"""What monitoring remembers through an upgrade, so that no incident ends or begins again."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from meshlb.core.monitoring.outages import OutageDetector
+from meshlb.node.upgrade.handoff import NodeState
+
+
+class MonitoringState:
+    """The state that outlives a membership; `NodeState` describes it under the same names."""
+
+    def __init__(self) -> None:
+        self.outages = OutageDetector()
+        self.onsets: dict[str, str] = {}
+        self.rule_faults: Sequence[Sequence[str]] = ()
+
+    def pack(self) -> dict[str, Any]:
+        """Return the fields for `NodeState`."""
+        outages, onsets = self.outages.pack(), dict(self.onsets)
+        return {"outages": outages, "onsets": onsets, "rule_faults": self.rule_faults}
+
+    def restore_faults(self, state: NodeState) -> None:
+        """Take over the faults of sticky rules, before monitoring starts."""
+        self.rule_faults = state.rule_faults
+
+    def restore_incidents(self, state: NodeState) -> None:
+        """Take over outages and the times of findings, once clients are served."""
+        self.outages.restore(state.outages or {})
+        self.onsets.update(state.onsets)

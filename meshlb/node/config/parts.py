@@ -1,0 +1,25 @@
+"""The parts that keep a node's configuration current, for the status and the admin API."""
+
+from typing import TYPE_CHECKING
+
+from meshlb.config.file import ConfigFile
+from meshlb.node.acme.certificates import NodeCertificates
+from meshlb.node.config.reloading import Reloader
+from meshlb.node.kubernetes import NodeKubernetes
+from meshlb.records import dataclass
+
+if TYPE_CHECKING:
+    from meshlb.node.config.pushing import ConfigPusher
+    from meshlb.node.config.rotations import CredentialRotator
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfigParts:
+    """These last for a membership. Do not keep `reloader.settings`, which a reload replaces."""
+
+    file: ConfigFile
+    reloader: Reloader
+    kubernetes: NodeKubernetes
+    certificates: NodeCertificates
+    pushing: "ConfigPusher | None"
+    rotator: "CredentialRotator | None"

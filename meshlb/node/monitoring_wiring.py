@@ -1,0 +1,115 @@
+"""Builds the monitoring of a membership, and gives each of its parts what it reads."""
+
+import time
+from functools import partial
+
+from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
+from meshlb.monitoring.facts.headroom import Outlook
+from meshlb.monitoring.facts.member_parts import MemberParts
+from meshlb.monitoring.facts.outage_watch import STEP_S, OutageWatch
+from meshlb.monitoring.facts.reached_limits import LimitedParts, ReachedLimits
+from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistics
+from meshlb.monitoring.facts.room_survey import RoomSurvey
+from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
+from meshlb.monitoring.facts.traffic import Traffic
+from meshlb.monitoring.findings.finding_events import FindingEvents
+from meshlb.monitoring.findings.health import Health
+from meshlb.monitoring.history_files import HistoryFile
+from meshlb.monitoring.messages.webhook import Webhook
+from meshlb.monitoring.monitor import Monitor
+from meshlb.monitoring.pool_views import PoolViews
+from meshlb.monitoring.prometheus.metrics import current_metrics
+from meshlb.monitoring.rules.all_rules import LiveSources
+from meshlb.monitoring.rules.left_behind import LeftBehind
+from meshlb.monitoring.status import StatusSources, member_views
+from meshlb.node.addresses.address_watch import watch
+from meshlb.node.config.parts import ConfigParts
+from meshlb.node.wiring import Node
+
+
+def build_monitor(
+    node: Node, member: MemberParts, file: HistoryFile, notices: list[object]
+) -> Monitor:
+    """Return the monitoring of `node`; its webhook continues with the `notices` from `file`."""
+    mesh, serving, verdict, state = node.mesh, node.serving, node.verdict, node.parts.monitoring
+    own, has_cluster = _status_sources(node), node.settings.cluster is not None
+    traffic = Traffic(serving.counters, ClusterResponseStatistics(mesh, serving.counters))
+    webhook = Webhook(mesh, node.reloader, verdict, file, notices)
+    verdict.subscribe(FindingEvents().observe)
+    outages = OutageWatch(
+        mesh,
+        serving,
+        node.reloader,
+        ports=node.ports,
+        detector=state.outages,
+        folder=node.parts.directory.path,
+        may_jump=partial(_may_counts_jump, node),
+    )
+    sessions = SessionFigures(mesh, lambda: serving.counters().proxy.sessions)
+    outlook = Outlook(mesh, node.voting, node.addresses, own.limits)
+    left_behind = LeftBehind(mesh.overrides, lambda: serving.plane.pools)
+    rule_checks = RuleChecks(state.rule_faults)
+    sources = LiveSources(member, serving, outlook, left_behind, rule_checks, webhook)
+    return Monitor(
+        own=own,
+        state=state,
+        serves=node.serves,
+        verdict=verdict,
+        health=Health(sources, outages, state.onsets),
+        webhook=webhook,
+        outages=outages,
+        traffic=traffic,
+        cluster_traffic=ClusterTraffic(mesh, traffic.periods),
+        rooms=RoomSurvey(mesh, serving.rooms.connections_of),
+        sessions=sessions,
+        rule_checks=rule_checks,
+        pools=PoolViews(
+            mesh,
+            node.store,
+            serving,
+            usage=node.usage,
+            verdict=verdict,
+            traffic=traffic,
+            outages=outages,
+            sessions=sessions,
+        ),
+        members=partial(
+            member_views, mesh, node.programs, node.zones, node.wall_clocks, has_cluster=has_cluster
+        ),
+        metrics=partial(current_metrics, own, verdict, node.rebalancer, node.lost_clients),
+    )
+
+
+def _status_sources(node: Node) -> StatusSources:
+    mesh, store, serving, parts = node.mesh, node.store, node.serving, node.parts
+    limited = LimitedParts(mesh, store, serving, node.ports, node.reloader, parts.directory.path)
+    return StatusSources(
+        mesh=mesh,
+        store=store,
+        serving=serving,
+        ports=node.ports,
+        config=ConfigParts(
+            file=parts.config,
+            reloader=node.reloader,
+            kubernetes=parts.kubernetes,
+            certificates=node.certificates,
+            pushing=node.pushing,
+            rotator=node.rotator,
+        ),
+        readiness=node.readiness,
+        limits=ReachedLimits(limited),
+        addresses=node.addresses,
+        address_watch=watch(node.addresses, mesh, serving),
+        upgrader=parts.upgrader,
+        is_taking_over=lambda: node.is_taking_over,
+        started_at=parts.started_at,
+    )
+
+
+def _may_counts_jump(node: Node) -> bool:
+    if node.parts.inheritance is not None:
+        return True
+    earlier = node.serving.earlier
+    return earlier.has_had_any and (
+        node.is_taking_over or any(time.monotonic() - each.since < STEP_S for each in earlier.all)
+    )
