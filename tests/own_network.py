@@ -11,8 +11,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from meshlb.admin.local_users import UNNAMED
 from meshlb.net.addresses.namespaces import enter
+from meshlb.net.admin_port.local_users import UNNAMED
 
 MACHINE = "MESHLB_TEST_MACHINE_NETWORK"
 """The variable with the path of the machine's namespace, for processes that have left it."""

@@ -55,6 +55,7 @@ EXPLAINED = re.compile(
 
 # Modules that no test file of their own folder imports, and where they are tested instead.
 UNMIRRORED = {
+    "meshlb/views.py": "only declares the answers of the admin API",
     "meshlb/cluster/backends/mute_overrides.py": "tests/unit/admin/commands/test_muting.py",
     "meshlb/text/name_lists.py": "tests/unit/monitoring/rules/test_findings.py",
     "meshlb/cli/fips_mode.py": "tests/peers/test_machine_policy.py",
@@ -180,8 +181,9 @@ UNMIRRORED = {
             "monitoring/status",
             "monitoring/state",
             "node/config/parts",
-            "node/monitoring_wiring",
-            "node/process",
+            "lifecycle/monitoring_wiring",
+            "lifecycle/process",
+            "lifecycle/wiring",
         )
     },
     "meshlb/admin/refusals.py": "tests/unit/admin/test_api.py",

@@ -8,7 +8,7 @@ from typing import Final
 
 from trio.socket import SocketType
 
-from meshlb.admin.local_users import user_of
+from meshlb.net.admin_port.local_users import user_of
 
 CONNECTION: Final[ContextVar[SocketType]] = ContextVar("admin connection")
 """The connection whose request the current task handles."""

@@ -1,7 +1,7 @@
 """The server of the admin API: Hypercorn, as a task in the node's nursery.
 
 Owns Hypercorn's settings, the check of the user behind each connection, and how many connections
-strangers may hold for how long; `listening` owns the socket. Must not know the content of the API.
+strangers may hold for how long. Must not know the content of the API.
 """
 
 import math
@@ -23,16 +23,16 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshlb.admin.callers import CONNECTION
 from meshlb.admin.earlier_witness import replace_api_if_needed
 from meshlb.admin.guard import OPEN_HERE, OPEN_PATHS, Guard, error_response
-from meshlb.admin.listening import AdminSocket, open_own
-from meshlb.admin.local_users import is_owners
 from meshlb.config import AdminSettings
 from meshlb.config.admin_tokens import AdminToken
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net import own_time
+from meshlb.net.admin_port.listening import AdminSocket, open_own
+from meshlb.net.admin_port.local_users import is_owners
 from meshlb.net.sockets.strangers import Strangers
 
 if TYPE_CHECKING:
-    from meshlb.admin.tls import AdminTls, TlsStream
+    from meshlb.net.admin_port.tls import AdminTls, TlsStream
 
 STRANGERS_MAX: Final = 512
 """The most connections without an operator's request in progress; a further one replaces the one

@@ -19,13 +19,13 @@ from urllib.parse import quote, unquote, urlencode, urlsplit
 import click
 
 from meshlb import __version__
-from meshlb.admin import own_socket
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     NodeRefusedError,
     NodeUnreachableError,
     print_error,
 )
+from meshlb.net.admin_port import own_socket
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible, legible_answer
 

@@ -11,7 +11,7 @@ from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.queries import ask_members, ask_pools, ask_routes
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import Explanation, RouteView
+from meshlb.views import Explanation, RouteView
 
 FORWARD = "@forward"
 """The pool of the pins of forward proxies, which `/v1/pools` does not list."""

@@ -12,13 +12,13 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
-from meshlb.admin import own_socket
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeUnreachableError
 from meshlb.cli.own_node import CERT_AND_KEY, NAMED_IN, stated
 from meshlb.cli.setup.new_node import next_step
 from meshlb.cli.setup.node_files import CONFIG, HOME
 from meshlb.files.foreign_paths import open_to_read
+from meshlb.net.admin_port import own_socket
 from meshlb.text.saved_files import text_of
 
 DEFAULT_ADMIN: Final = f"http://{own_socket.USUAL}"

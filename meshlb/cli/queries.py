@@ -2,7 +2,7 @@
 
 from meshlb.cli.client import AdminClient
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.views import MemberView, PoolView, RouteView, StatusView
+from meshlb.views import MemberView, PoolView, RouteView, StatusView
 
 
 def ask_status(client: AdminClient) -> StatusView:

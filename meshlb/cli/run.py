@@ -85,10 +85,10 @@ def run_node(
     """
     import trio
 
-    from meshlb import node
+    from meshlb.lifecycle import process
 
     try:
-        trio.run(partial(node.run, settings, file, ready=ready))
+        trio.run(partial(process.run, settings, file, ready=ready))
     except MeshlbError as error:
         raise NodeRefusedError(str(error)) from None
     except BaseExceptionGroup as group:

@@ -12,7 +12,7 @@ from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, cast, get_args, get_origin
 
-from meshlb.monitoring.views import KeepsJson
+from meshlb.views import KeepsJson
 
 V = TypeVar("V")
 

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from meshlb.logs.recent_events import LoggedEvent
-from meshlb.monitoring.views import EventView, iso_time
+from meshlb.views import EventView, iso_time
 
 REPLAY_S: Final = 2.0
 """An override that is logged this long after it was set is not news."""

@@ -31,9 +31,9 @@ from meshlb.monitoring.status import (
     status_view,
     unserved_at,
 )
-from meshlb.monitoring.views import EventView, FindingView, MemberView, StatusView
 from meshlb.node.sensors.pools import portions
 from meshlb.records import dataclass
+from meshlb.views import EventView, FindingView, MemberView, StatusView
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

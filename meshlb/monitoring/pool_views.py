@@ -21,15 +21,6 @@ from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.pool_filter import first_pools, matching_pools
 from meshlb.monitoring.rules.unserved import protocols_by_pool, why_pool
 from meshlb.monitoring.split_views import covered_pools
-from meshlb.monitoring.views import (
-    BackendView,
-    ClusterLoadView,
-    DiscoveryView,
-    OverrideView,
-    PoolView,
-    WeightOverrideView,
-    iso_time,
-)
 from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.node.backend_usage import BackendUsage
 from meshlb.node.serving import Serving
@@ -38,6 +29,15 @@ from meshlb.store import LmdbPins
 from meshlb.upstream.backend import ASKS_FOR_DRAIN, Backend, DnsPresence
 from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.pool import Pool
+from meshlb.views import (
+    BackendView,
+    ClusterLoadView,
+    DiscoveryView,
+    OverrideView,
+    PoolView,
+    WeightOverrideView,
+    iso_time,
+)
 
 
 class PoolViews:

@@ -10,12 +10,12 @@ from meshlb.config.schema.sites import Sites
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.affinity.split import Split, SplitOverride
 from meshlb.model import PoolName
-from meshlb.monitoring.views import SplitOverrideView, SplitPoolView, SplitView, iso_time
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.routing.routes_from_settings import all_routes
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.pool import Pool
+from meshlb.views import SplitOverrideView, SplitPoolView, SplitView, iso_time
 
 
 def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeights, SplitView]:

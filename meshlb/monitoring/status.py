@@ -30,7 +30,20 @@ from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.pool_views import discovery_view
 from meshlb.monitoring.rules.unserved import full_listeners, why_node
 from meshlb.monitoring.split_views import split_views
-from meshlb.monitoring.views import (
+from meshlb.native import is_compiled
+from meshlb.net.descriptors import allowed
+from meshlb.net.tls.openssl import why_unavailable
+from meshlb.node.addresses.address_watch import AddressWatch
+from meshlb.node.config.parts import ConfigParts
+from meshlb.node.kubernetes import NodeKubernetes
+from meshlb.node.readiness import Readiness
+from meshlb.node.serving import Serving
+from meshlb.node.upgrade.upgrading import Upgrader
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.records import dataclass
+from meshlb.store import LmdbPins
+from meshlb.upstream.backend import is_endpoint
+from meshlb.views import (
     CertificateView,
     ConfigView,
     DiscoveryView,
@@ -47,19 +60,6 @@ from meshlb.monitoring.views import (
     UpgradeView,
     iso_time,
 )
-from meshlb.native import is_compiled
-from meshlb.net.descriptors import allowed
-from meshlb.net.tls.openssl import why_unavailable
-from meshlb.node.addresses.address_watch import AddressWatch
-from meshlb.node.config.parts import ConfigParts
-from meshlb.node.kubernetes import NodeKubernetes
-from meshlb.node.readiness import Readiness
-from meshlb.node.serving import Serving
-from meshlb.node.upgrade.upgrading import Upgrader
-from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from meshlb.records import dataclass
-from meshlb.store import LmdbPins
-from meshlb.upstream.backend import is_endpoint
 from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
 
 

@@ -12,9 +12,9 @@ from meshlb.cluster.backends.loads import CONNECTIONS, TUNNELS, WAITING, Backend
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendState
-from meshlb.monitoring.views import ClusterLoadView, CountedNodesView
 from meshlb.node.serving import Serving
 from meshlb.store import LmdbPins
+from meshlb.views import ClusterLoadView, CountedNodesView
 from meshlb.wire.versions import Feature
 
 

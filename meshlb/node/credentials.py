@@ -25,7 +25,7 @@ from meshlb.config.loader import read_token
 from meshlb.records import dataclass
 
 if TYPE_CHECKING:
-    from meshlb.admin.tls import AdminTls
+    from meshlb.net.admin_port.tls import AdminTls
     from meshlb.redis.clients.tls import RedisTls
 
 
@@ -96,7 +96,7 @@ class NodeSecrets:
 def _admin_tls(settings: Settings) -> "AdminTls | None":
     if settings.admin.tls is None:
         return None
-    from meshlb.admin.tls import AdminTls  # Slow to import, and many nodes never need it.
+    from meshlb.net.admin_port.tls import AdminTls  # Slow to import, and many nodes never need it.
 
     return AdminTls.read(settings)
 

@@ -20,7 +20,6 @@ from typing import Final
 import structlog
 import trio
 
-from meshlb.admin.listening import AdminSocket
 from meshlb.cluster.transport.datagrams import bind_ports
 from meshlb.config import Settings, UnixPath
 from meshlb.config.changes import may_be_absent
@@ -28,6 +27,7 @@ from meshlb.config.schema import binds_of
 from meshlb.config.schema.listener import SCOPE_MARK
 from meshlb.errors import ListenError
 from meshlb.model import Address
+from meshlb.net.admin_port.listening import AdminSocket
 from meshlb.net.fd_passing import Parcel
 from meshlb.net.sockets.shared_ports import port_shared
 from meshlb.net.sockets.tcp import (

@@ -16,12 +16,12 @@ from meshlb.config import PubsubSettings
 from meshlb.core.consensus.value import SharedValues
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import PubsubCounters
-from meshlb.monitoring.views import PubsubView
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.redis_gate import RedisGate
 from meshlb.outcomes import Reason
+from meshlb.views import PubsubView
 
 if TYPE_CHECKING:
     from meshlb.redis.clients.server import RedisServer

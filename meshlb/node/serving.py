@@ -24,7 +24,6 @@ from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
-from meshlb.monitoring.views import WorkerView
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.loop_lag import LoopLag, own_lag
 from meshlb.node.cores import usable_cores
@@ -38,6 +37,7 @@ from meshlb.proxy.upgrade.staying_connections import BackendPlace
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Among, Pool, pools_among
+from meshlb.views import WorkerView
 from meshlb.wire.messages import Payload
 from meshlb.workers.control import Command, Notice, apply, carry_out
 from meshlb.workers.messages import (

@@ -27,13 +27,13 @@ from meshlb.core.consensus.events import FitnessChanged
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Check, Duty, Reading
 from meshlb.errors import StoreError
-from meshlb.monitoring.views import ValuesView
 from meshlb.net import alarms
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
 from meshlb.store.values.behind_mark import AHEAD, is_marked_behind, mark_ahead, mark_behind
 from meshlb.store.values.lmdb_values import DIRECTORY, open_values
+from meshlb.views import ValuesView
 from meshlb.wire.seal import Keyring
 from meshlb.wire.versions import Feature, common_of
 

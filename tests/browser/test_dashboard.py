@@ -14,7 +14,7 @@ import pytest
 
 from meshlb.admin import dashboard
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.views import (
+from meshlb.views import (
     ClusterLoadView,
     FloatingAddressView,
     PoolView,

@@ -8,10 +8,10 @@ from functools import partial
 import trio
 
 from meshlb.admin.api import build_app
-from meshlb.admin.listening import AdminSocket
 from meshlb.admin.serve import serve
 from meshlb.config import AdminSettings
 from meshlb.model import Address
+from meshlb.net.admin_port.listening import AdminSocket
 from tests.fakes.node import FakeNode
 
 

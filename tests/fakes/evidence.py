@@ -2,7 +2,7 @@
 
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.views import MemberView, StatusView
+from meshlb.views import MemberView, StatusView
 
 
 def evidence_from(status, members, *more, **named) -> Evidence:

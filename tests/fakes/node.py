@@ -31,7 +31,8 @@ from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.prometheus.exposition import make_registry
 from meshlb.monitoring.prometheus.metrics import current_metrics
 from meshlb.monitoring.rules.all_rules import findings_of
-from meshlb.monitoring.views import (
+from meshlb.net.loop_lag import LoopLag
+from meshlb.views import (
     BackendView,
     CertificateView,
     ClusterLoadView,
@@ -64,7 +65,6 @@ from meshlb.monitoring.views import (
     ValuesView,
     WorkerView,
 )
-from meshlb.net.loop_lag import LoopLag
 from meshlb.wire.seal import key_id_of
 from tests.fakes.evidence import evidence_from
 

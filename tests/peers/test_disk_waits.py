@@ -62,7 +62,7 @@ ALLOWED = {
 """A function among the callers, and patterns for the calls that it may make."""
 
 AT_START_OR_END = {
-    "node/process.py:run",  # It opens and closes the stores, also for an upgrade.
+    "lifecycle/process.py:run",  # It opens and closes the stores, also for an upgrade.
     "store/disk_queue.py:submit",
     "node/upkeep.py:keep_store",
     "workers/worker.py:__init__",

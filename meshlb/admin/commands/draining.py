@@ -34,10 +34,10 @@ from meshlb.model import (
     SessionKey,
     position_of,
 )
-from meshlb.monitoring.views import MovedView, NodeRemainderView, RemainderView
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
+from meshlb.views import MovedView, NodeRemainderView, RemainderView
 
 PINS_PER_TURN_MAX: Final = 2_000
 """The most records that a search looks at before other tasks get their turn."""

@@ -8,9 +8,9 @@ from meshlb.core.pins.pin import endpoint_key
 from meshlb.core.protocols.http.forwarded import as_ip, unmapped
 from meshlb.errors import DownstreamError
 from meshlb.model import SessionKey
-from meshlb.monitoring.views import RouteView
 from meshlb.proxy.listeners.forward_proxy import ForwardRoutes
 from meshlb.proxy.listeners.listener_set import Listener
+from meshlb.views import RouteView
 
 
 def forward_keys(text: str, listeners: Iterable[Listener]) -> Iterator[SessionKey]:

@@ -25,8 +25,8 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.config.credential_files import Replacement, history_content, history_path, read_history
 from meshlb.config.secrets_file import with_secrets
 from meshlb.errors import AdminError
-from meshlb.monitoring.views import MemberView
 from meshlb.node.config.parts import ConfigParts
+from meshlb.views import MemberView
 
 CLOCKS_APART_S = 300
 """How far the clock of the machine that created a token may be ahead."""

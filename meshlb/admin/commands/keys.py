@@ -18,7 +18,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import FILES_FOLLOW, ClusterKeys, members_with_secret
 from meshlb.errors import AdminError, KeyCommandError
 from meshlb.model import CLUSTER_SECRET_BYTES, ClusterSecret, KeyId, MemberState, NodeName
-from meshlb.monitoring.views import KeyStep, KeyView, TheftView
+from meshlb.views import KeyStep, KeyView, TheftView
 from meshlb.wire.messages import KeyOverride, KeyringState
 from meshlb.wire.seal import key_id_of
 from meshlb.wire.versions import Feature

@@ -12,7 +12,7 @@ from meshlb.config.redaction import redact
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.config.schema.declarations import keys_in_use
 from meshlb.config.schema.route import CONDITIONS, FILTERS, METRICS
-from meshlb.monitoring.views import ClientsView, ConfiguredRouteView, ListenerView
+from meshlb.views import ClientsView, ConfiguredRouteView, ListenerView
 
 _NAMED_CONDITIONS: Final = tuple(key for key in CONDITIONS if key not in ("host", "path"))
 """The conditions that are shown without their values."""

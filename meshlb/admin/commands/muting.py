@@ -16,7 +16,7 @@ from meshlb.monitoring.findings.finding import KINDS, WARNING
 from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force
 from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.rules.backends import after_grace
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 
 class MuteView(TypedDict):

@@ -17,11 +17,11 @@ from meshlb.core.affinity.cookie import LbCookie
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
-from meshlb.monitoring.views import RANK_OF_COOKIES, Explanation, PinChange, PinView, iso_time
 from meshlb.node.serving import Serving
 from meshlb.store import LmdbPins
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.pool import Pool
+from meshlb.views import RANK_OF_COOKIES, Explanation, PinChange, PinView, iso_time
 
 SCAN_PINS = 500
 """The number of pins read at a time for a listing: other tasks get their turn about every

@@ -10,7 +10,7 @@ from meshlb.cluster.rebalancing import RebalanceError, RebalanceProgress, Rebala
 from meshlb.core.load.rebalancing import ConnectionKind, surplus_of
 from meshlb.errors import AdminError
 from meshlb.model import NodeName
-from meshlb.monitoring.views import RebalanceNodeView, RebalanceView
+from meshlb.views import RebalanceNodeView, RebalanceView
 
 
 class RebalanceCommands:

@@ -12,7 +12,6 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.errors import DownstreamError
 from meshlb.monitoring.split_views import split_views
-from meshlb.monitoring.views import PassedView, RouteView, SplitView
 from meshlb.native import is_compiled
 from meshlb.node.serving import Serving
 from meshlb.proxy.fast_path.plan import plan_of
@@ -22,6 +21,7 @@ from meshlb.proxy.plans.steps import Do, Plan
 from meshlb.store import LmdbPins
 from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.upstream.pool import Pool
+from meshlb.views import PassedView, RouteView, SplitView
 
 DEFAULT_PORTS = {"http": 80, "https": 443, "tls": 443, "tcp": 0, "udp": 0}
 

@@ -13,9 +13,9 @@ from meshlb.config.values.pool_weights import NUMBERS, PoolWeights, read_weights
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.errors import AdminError
 from meshlb.monitoring.split_views import split_views
-from meshlb.monitoring.views import SplitView
 from meshlb.node.serving import Serving
 from meshlb.store import LmdbPins
+from meshlb.views import SplitView
 
 
 class SplitCommands:

@@ -14,7 +14,7 @@ from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.model import WEIGHT_MAX, BackendState
-from meshlb.monitoring.views import (
+from meshlb.views import (
     MovedView,
     RemainderView,
 )

@@ -11,7 +11,7 @@ from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
-from meshlb.monitoring.views import (
+from meshlb.views import (
     PushPreviewView,
     PushView,
     RotationView,

@@ -8,7 +8,7 @@ from meshlb.admin.commands.muting import EndedMute, MuteView, NewMute
 from meshlb.admin.confirming import BY_ALL_NODES, Change
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.monitoring.messages.webhook import DeliveredTest
-from meshlb.monitoring.views import (
+from meshlb.views import (
     FindingView,
 )
 

@@ -12,7 +12,7 @@ from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.config.values.kinds import SECRET
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import CLUSTER_SECRET_BYTES, KEY_ID_BYTES, ClusterSecret, KeyId
-from meshlb.monitoring.views import (
+from meshlb.views import (
     KeyStep,
     KeyView,
     TheftView,

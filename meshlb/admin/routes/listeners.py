@@ -10,14 +10,14 @@ from meshlb.admin.guard import token_of
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, LIMITS, MATCH, READ, Parameter, route
 from meshlb.config.redaction import redact
-from meshlb.monitoring.views import (
+from meshlb.net.sockets.tcp import is_ip
+from meshlb.proxy.routing.routes_from_settings import all_routes
+from meshlb.views import (
     CertificateFileView,
     ListenerView,
     RouteView,
     iso_time,
 )
-from meshlb.net.sockets.tcp import is_ip
-from meshlb.proxy.routing.routes_from_settings import all_routes
 
 
 class ListenerList(TypedDict):

@@ -13,13 +13,13 @@ from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.errors import AdminError
 from meshlb.model import NodeName
-from meshlb.monitoring.views import (
+from meshlb.text.digits import whole_number
+from meshlb.views import (
     HealedPartitionView,
     MemberView,
     MoveView,
     iso_time,
 )
-from meshlb.text.digits import whole_number
 
 
 @route("GET", "/v1/members", role=READ, in_lockdown=True)

@@ -17,14 +17,14 @@ from meshlb.cluster.membership.member_changes import cost_of_leaving
 from meshlb.cluster.membership.retirements import RETIRING
 from meshlb.errors import AdminError, UpgradeError
 from meshlb.monitoring.prometheus.exposition import exposition
-from meshlb.monitoring.views import (
+from meshlb.proxy.actions.status_page import READER
+from meshlb.views import (
     ClusterTrafficView,
     EventView,
     NextProcess,
     StatusView,
     TrafficView,
 )
-from meshlb.proxy.actions.status_page import READER
 
 OWN_STATES: Final = ("up", "draining")
 """The states that an operator can set for the node itself."""

@@ -12,11 +12,11 @@ from meshlb.admin.route import LIMITS, READ, STEER, Parameter, route
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName, SessionKey
-from meshlb.monitoring.views import (
+from meshlb.net.sockets.tcp import is_ip
+from meshlb.views import (
     Explanation,
     PinView,
 )
-from meshlb.net.sockets.tcp import is_ip
 
 KEY_CHARACTERS_MAX: Final = 4_096
 """The longest session key that a request may name."""

@@ -8,7 +8,7 @@ from meshlb.admin.commands.rollouts import PoolResults, RolloutView
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import LIMITS, MATCH, READ, STEER, Parameter, route
-from meshlb.monitoring.views import (
+from meshlb.views import (
     CountedNodesView,
     PoolView,
 )

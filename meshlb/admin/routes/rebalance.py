@@ -7,7 +7,7 @@ from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.core.load.rebalancing import RATE_MAX, ConnectionKind
-from meshlb.monitoring.views import (
+from meshlb.views import (
     RebalanceView,
 )
 

@@ -9,7 +9,7 @@ from meshlb.admin.confirming import BY_ALL_NODES
 from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.monitoring.views import (
+from meshlb.views import (
     SplitView,
 )
 

@@ -10,8 +10,8 @@ from meshlb.cluster.asking import SILENT
 from meshlb.config.releases import UNKNOWN_TO
 from meshlb.errors import AdminError
 from meshlb.model import MemberState
-from meshlb.monitoring.views import MemberUpgradeView
 from meshlb.text.digits import whole_number
+from meshlb.views import MemberUpgradeView
 from meshlb.wire.upgrades import UpgradeQuestion, UpgradeReport
 from meshlb.wire.versions import Feature
 

@@ -22,8 +22,8 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import the_backend
 from meshlb.cli.queries import ask_pools, ask_status
 from meshlb.monitoring.decoded_views import decode_each
-from meshlb.monitoring.views import ListenerView
 from meshlb.text.host_port import split_port
+from meshlb.views import ListenerView
 
 
 class InstallationDrill:

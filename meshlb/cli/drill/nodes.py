@@ -30,7 +30,8 @@ from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.model import Address, BackendName
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, progress_in
-from meshlb.monitoring.views import (
+from meshlb.testbed.judgement import Outages, ReportedPin
+from meshlb.views import (
     RANK_OF_COOKIES,
     BackendView,
     Explanation,
@@ -41,7 +42,6 @@ from meshlb.monitoring.views import (
     SplitView,
     StatusView,
 )
-from meshlb.testbed.judgement import Outages, ReportedPin
 
 V = TypeVar("V")
 

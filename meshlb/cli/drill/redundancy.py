@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from meshlb.cli.rollout.cluster import is_failing, order_of
 from meshlb.monitoring.findings.earlier_releases import with_facts
-from meshlb.monitoring.views import BackendView, MemberView, PoolView, StatusView
+from meshlb.views import BackendView, MemberView, PoolView, StatusView
 
 
 def serves(backend: BackendView) -> bool:

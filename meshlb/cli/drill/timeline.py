@@ -11,8 +11,8 @@ from dataclasses import field
 from itertools import accumulate
 from typing import Final
 
-from meshlb.monitoring.views import BackendView, MemberView, StatusView
 from meshlb.records import dataclass
+from meshlb.views import BackendView, MemberView, StatusView
 
 INTERVAL_S: Final = 0.5
 INTERVALS_MAX: Final = 200

@@ -34,11 +34,11 @@ from meshlb.monitoring.rules.certificates import of_certificates
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.members import of_clocks
 from meshlb.monitoring.rules.outlook import as_for_doctor, of_near_limit
-from meshlb.monitoring.views import KeyView, MemberView, StatusView
 from meshlb.net.sockets.tcp import describe
 from meshlb.net.tls import openssl
 from meshlb.text.host_port import split_port
 from meshlb.text.name_lists import some
+from meshlb.views import KeyView, MemberView, StatusView
 
 OTHER_FILES: Final = 1_000
 """Open files that a node needs in addition to those of its clients."""

@@ -38,7 +38,7 @@ from meshlb.config.secrets_file import HEADER, comments_in
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.monitoring.decoded_views import decode_each
-from meshlb.monitoring.views import KeyView, MemberView
+from meshlb.views import KeyView, MemberView
 
 LOG_LINES: Final = 5_000
 

@@ -19,9 +19,9 @@ from meshlb.cli.options import admin_options
 from meshlb.cli.queries import ask_members, ask_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.views import EventView, FindingView, StatusView
 from meshlb.text.name_lists import some
 from meshlb.text.terminal import legible
+from meshlb.views import EventView, FindingView, StatusView
 
 STYLES: Final = {"error": "bold red", "warning": "yellow"}
 FINDINGS_IN_VERDICT: Final = 2

@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 from rich.text import Text
 
+from meshlb import views
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
@@ -18,7 +19,6 @@ from meshlb.cli.identifiers import FORWARD, is_split, the_backend, the_pool_for,
 from meshlb.cli.inspect import health, nagios, show, split_wording
 from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.queries import ask_routes, ask_status
-from meshlb.monitoring import views
 from meshlb.monitoring.decoded_views import decode, decode_each
 
 NAMES_SHOWN: Final = 3

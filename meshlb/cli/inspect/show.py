@@ -12,7 +12,8 @@ from rich.text import Text
 from meshlb.cli.console import TextTable, show
 from meshlb.cli.inspect import split_wording
 from meshlb.cli.plain_text import duration, line, moment
-from meshlb.monitoring.views import (
+from meshlb.text.terminal import legible
+from meshlb.views import (
     BackendView,
     ClusterLoadView,
     CountedNodesView,
@@ -25,7 +26,6 @@ from meshlb.monitoring.views import (
     SessionsView,
     StatusView,
 )
-from meshlb.text.terminal import legible
 
 MOVES_SHOWN = 10
 """How many of the pins that one partition has moved are shown, unless `--all` is given."""

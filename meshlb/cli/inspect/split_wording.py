@@ -1,6 +1,6 @@
 """The words for a split, which several commands share."""
 
-from meshlb.monitoring.views import SplitPoolView, SplitView
+from meshlb.views import SplitPoolView, SplitView
 
 
 def summary(split: SplitView) -> str:

@@ -26,8 +26,8 @@ from meshlb.cli.inspect import health, show
 from meshlb.cli.options import NumberRange, admin_options
 from meshlb.cli.queries import ask_members, ask_status
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.views import BackendView, CountedNodesView, PoolView, TrafficView
 from meshlb.text.terminal import legible
+from meshlb.views import BackendView, CountedNodesView, PoolView, TrafficView
 
 FRAMES_PER_SECOND: Final = 4
 POOLS_MAX: Final = 1_000

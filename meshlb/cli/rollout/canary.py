@@ -17,7 +17,7 @@ from meshlb.cli.rollout.report import (
 )
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
 from meshlb.monitoring.decoded_views import decode_each
-from meshlb.monitoring.views import SplitPoolView, SplitView
+from meshlb.views import SplitPoolView, SplitView
 
 
 def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, SplitPoolView]]:

@@ -14,7 +14,7 @@ from meshlb.cli.steer.backend_waiting import ABSENCE_S_MAX, PROBE_TIMEOUT_S
 from meshlb.core.monitoring.comparison import Tally
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.findings.earlier_releases import with_facts
-from meshlb.monitoring.views import BackendView, MemberView, PoolView, RemainderView, StatusView
+from meshlb.views import BackendView, MemberView, PoolView, RemainderView, StatusView
 
 POLL_S: Final = 0.25
 """The pause between two looks, and so about how long a broken release has clients."""

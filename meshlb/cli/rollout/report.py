@@ -12,8 +12,8 @@ from meshlb import __version__
 from meshlb.cli.drill.markup import tag
 from meshlb.cli.drill.page import document, fact_list, section, table_of
 from meshlb.cli.exit_codes import INTERRUPTED, echo
-from meshlb.monitoring.views import iso_time
 from meshlb.records import dataclass
+from meshlb.views import iso_time
 
 EXIT_CODES: Final = {
     "passed": 0,

@@ -22,7 +22,7 @@ from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.cli.rollout.watch import Meter, ReleaseWatch
 from meshlb.core.monitoring.comparison import Comparison, Tally, handicap_of, summed
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
-from meshlb.monitoring.views import BackendView
+from meshlb.views import BackendView
 
 TRIAL_STEP: Final = 0.1
 TRIAL_SHARE_MAX: Final = 0.5

@@ -21,7 +21,7 @@ from meshlb.cli.rollout.placement import Heir, destinations
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import STEP_S_MAX, paced_shares, wait_for_empty, what_is_left
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import BackendView, MovedView, RemainderView
+from meshlb.views import BackendView, MovedView, RemainderView
 
 
 class PoolSteering:

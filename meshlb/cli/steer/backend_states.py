@@ -15,7 +15,7 @@ from meshlb.cli.identifiers import the_backends, the_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
 from meshlb.cli.queries import ask_pools, ask_status
 from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
-from meshlb.monitoring.views import BackendView
+from meshlb.views import BackendView
 
 NODE_STATE_S_MAX: Final = 3_660.0
 """Clients get `shutdown_timeout` to disconnect before floating addresses move."""

@@ -18,8 +18,8 @@ from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_err
 from meshlb.cli.queries import ask_members, ask_status
 from meshlb.errors import too_old
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import MovedView, RemainderView
 from meshlb.records import dataclass
+from meshlb.views import MovedView, RemainderView
 
 BackendKey: TypeAlias = tuple[str, str]
 """The pool and the name of a backend."""

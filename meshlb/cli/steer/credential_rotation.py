@@ -13,7 +13,7 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.exit_codes import NodeRefusedError, repeatable
 from meshlb.cli.options import admin_options
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import RotationView
+from meshlb.views import RotationView
 
 ROTATE_S_MAX: Final = 100.0
 """The node waits for all members twice: they try the step out, and then they apply it."""

@@ -23,7 +23,7 @@ from meshlb.cli.options import admin_options, secret_argument
 from meshlb.cli.setup.node_files import CONFIG, HOME
 from meshlb.cli.steer import credential_rotation
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.views import KeyStep, KeyView
+from meshlb.views import KeyStep, KeyView
 
 KEY_ID = re.compile(r"[0-9a-fA-F]{8}")
 

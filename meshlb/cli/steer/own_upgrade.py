@@ -7,7 +7,7 @@ from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.queries import ask_status
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import NextProcess
+from meshlb.views import NextProcess
 
 UPGRADE_S_MAX = 200.0
 """How long the new process may take to start, and again to be ready."""

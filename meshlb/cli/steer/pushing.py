@@ -30,7 +30,7 @@ from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import PushPreviewView, PushView
+from meshlb.views import PushPreviewView, PushView
 
 PUSH_S_MAX: Final = 130.0
 """Every node probes new backends first, and a probe may take a minute."""

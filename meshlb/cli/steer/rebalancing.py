@@ -23,7 +23,7 @@ from meshlb.core.load.rebalancing import (
 )
 from meshlb.model import NodeName
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import RebalanceView
+from meshlb.views import RebalanceView
 
 PATH: Final = "/v1/rebalance"
 

@@ -14,7 +14,7 @@ from meshlb.cli.exit_codes import IncompleteChangeError, NodeRefusedError, echo
 from meshlb.cli.queries import ask_members
 from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX, upgrade_node
 from meshlb.monitoring.decoded_views import decode_each
-from meshlb.monitoring.views import MemberUpgradeView, MemberView
+from meshlb.views import MemberUpgradeView, MemberView
 
 ASK_S_MAX: Final = 110.0
 """How long to wait for the node, which waits for the checks of all members."""

@@ -14,9 +14,9 @@ from meshlb.cli.inspect import split_wording
 from meshlb.cli.options import admin_options
 from meshlb.model import WEIGHT_MAX
 from meshlb.monitoring.decoded_views import decode_each
-from meshlb.monitoring.views import SplitView
 from meshlb.text.digits import whole_number
 from meshlb.text.terminal import legible
+from meshlb.views import SplitView
 
 ROUTES_NAMED_MAX = 3
 """The number of routes that are named for a split; the others are only counted."""

@@ -16,7 +16,7 @@ import trio
 from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.monitoring.facts.traffic import POINTS_MAX, STEP_S, Period, point_of
-from meshlb.monitoring.views import ClusterTrafficView, CountedNodesView, iso_time
+from meshlb.views import ClusterTrafficView, CountedNodesView, iso_time
 from meshlb.wire.versions import Feature
 
 KEPT_S: Final = STEP_S / 2

@@ -13,7 +13,7 @@ from meshlb.monitoring.facts.reached_limits import ReachedLimits
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.rules import outlook
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.views import StatusView
+from meshlb.views import StatusView
 
 if TYPE_CHECKING:
     from meshlb.node.values import NodeValues

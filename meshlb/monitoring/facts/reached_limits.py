@@ -27,7 +27,6 @@ from meshlb.monitoring.facts.client_outcomes import OwnPorts
 from meshlb.monitoring.facts.machine_limits import local_ports, measure
 from meshlb.monitoring.rules.outlook import Fill
 from meshlb.monitoring.rules.symptoms import PINS_AT_BOUND, PINS_CROWDED
-from meshlb.monitoring.views import LimitView
 from meshlb.net import alarms
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
@@ -41,6 +40,7 @@ from meshlb.upstream.discovery.host_names import ENDPOINTS_MAX
 from meshlb.upstream.discovery.service_discovery import FOUND_MAX
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import WAITING_MAX
+from meshlb.views import LimitView
 from meshlb.workers.scoreboard import BACKENDS_MAX
 
 LOOK_EVERY_S: Final = 5.0

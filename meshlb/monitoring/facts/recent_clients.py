@@ -17,7 +17,7 @@ from meshlb.core.monitoring.served_before import RowKey
 from meshlb.model import NodeName
 from meshlb.monitoring.facts.response_statistics import LATELY_S
 from meshlb.monitoring.rules.blame import SERVED, counts_of, is_failure
-from meshlb.monitoring.views import ClientsView
+from meshlb.views import ClientsView
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 

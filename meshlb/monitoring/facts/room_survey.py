@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendName, SessionKey
-from meshlb.monitoring.views import RoomView
+from meshlb.views import RoomView
 from meshlb.wire.versions import Feature
 
 

@@ -20,9 +20,9 @@ from meshlb.core.affinity.rule_check import SILENT_S, RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw, SessionSample
 from meshlb.model import BackendName, NodeName, PoolName
 from meshlb.monitoring.facts.response_statistics import LATELY_S
-from meshlb.monitoring.views import SessionsView
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.session_meter import ARRIVALS, MoveReason
+from meshlb.views import SessionsView
 from meshlb.wire.limits import NAME_BYTES_MAX
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic

@@ -18,7 +18,7 @@ import trio
 from meshlb.counters import BUCKETS_S, Histogram, WorkerCounters
 from meshlb.monitoring.facts.overload import Overload
 from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistics
-from meshlb.monitoring.views import TrafficView
+from meshlb.views import TrafficView
 
 STEP_S: Final = 10.0
 

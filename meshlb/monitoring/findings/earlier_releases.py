@@ -8,8 +8,8 @@ from typing import Any
 from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
 from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of
-from meshlb.monitoring.views import BackendView
 from meshlb.text.name_lists import some
+from meshlb.views import BackendView
 
 _UNMET = "No node answers at "
 

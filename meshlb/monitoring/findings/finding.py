@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from meshlb.monitoring.views import FindingView
 from meshlb.text.name_lists import some
+from meshlb.views import FindingView
 
 Fields: TypeAlias = Mapping[str, Any]
 

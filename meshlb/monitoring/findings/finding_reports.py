@@ -20,7 +20,7 @@ from meshlb.cluster.reports import Reports, Until
 from meshlb.model import NodeName
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding
 from meshlb.monitoring.findings.merging import CAUSES_MAX
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 

@@ -17,8 +17,8 @@ from meshlb.monitoring.findings.merging import by_severity
 from meshlb.monitoring.rules.all_rules import LiveSources, findings_of
 from meshlb.monitoring.rules.backends import with_grace
 from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
-from meshlb.monitoring.views import MemberView, StatusView
 from meshlb.upstream.health.panic import panic_reason
+from meshlb.views import MemberView, StatusView
 
 
 class Health:

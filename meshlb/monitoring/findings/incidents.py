@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 RESUME_S: Final = 30.0
 """How long a node that starts may take to find an earlier incident again."""

@@ -18,7 +18,7 @@ from meshlb.cluster.backends.overrides import Overrides
 from meshlb.monitoring.findings.dead_backends import summaries
 from meshlb.monitoring.findings.earlier_releases import former_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 MUTES_MAX: Final = 256
 """The number of slots. An operator who needs more can mute a whole kind."""

@@ -17,7 +17,7 @@ from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
 from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited, merged
 from meshlb.monitoring.findings.mutes import mutes_in_force, with_mutes
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 EVALUATE_EVERY_S: Final = 5.0
 """How often a node looks for findings while nobody asks."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from meshlb.monitoring.findings.finding import ERROR
 from meshlb.monitoring.messages.webhook_messages import Message, joined
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 DISCORD_BYTES_MAX: Final = 2_000
 """Discord refuses more characters than this."""

@@ -25,7 +25,6 @@ from meshlb.monitoring.facts.client_outcomes import client_outcomes
 from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.prometheus.exposition import MetricFamily, Numbers, collect, process_usage
 from meshlb.monitoring.status import StatusSources, members_by_state, sync_views
-from meshlb.monitoring.views import SyncView
 from meshlb.node.config.parts import ConfigParts
 from meshlb.node.serving import Serving
 from meshlb.outcomes import REDIS_PORT, Reason
@@ -34,6 +33,7 @@ from meshlb.proxy.listeners.handshakes import FAILURES
 from meshlb.text.terminal import legible
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.session_meter import ARRIVALS, MoveReason
+from meshlb.views import SyncView
 
 if TYPE_CHECKING:
     from meshlb.cluster.values.replicated_values import ReplicatedValues

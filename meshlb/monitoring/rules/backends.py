@@ -12,7 +12,7 @@ from meshlb.monitoring.findings.finding import (
 )
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.unserved import ALL_DRAINING, EMPTY, NONE_UP, POOL_FULL, WEIGHTLESS
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 DOWN: Final = Trouble(
     "backends_down", ERROR, "Backend {backend} of pool {pool} is down", detail="{reason}"

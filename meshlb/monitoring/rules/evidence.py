@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from meshlb.core.fitness.checks import Diagnosis
 from meshlb.core.monitoring.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.views import MemberView, StatusView
+from meshlb.views import MemberView, StatusView
 
 if TYPE_CHECKING:  # Commands start sooner without these.
     from meshlb.config.certificates.dates import Lifetime

@@ -16,8 +16,8 @@ from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutRecord, progress_in
 from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.views import iso_time
 from meshlb.upstream.pool import Pool
+from meshlb.views import iso_time
 from meshlb.wire.messages import BackendOverride
 
 ROLLOUT: Final = Setting("rollout", RolloutRecord)

@@ -6,7 +6,7 @@ from typing import Final
 
 from meshlb.monitoring.findings.finding import ERROR, ONLY_IF_OPEN, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 
 REFUTED_WITHIN_S: Final = 3.0
 """A younger suspicion is not a finding: a member that is being upgraded may miss a probe."""

@@ -11,9 +11,9 @@ from meshlb.core.monitoring.outages import EVERY_ROUTE, Outage, TrafficScope
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
 from meshlb.monitoring.rules.blame import describe
 from meshlb.monitoring.rules.evidence import Evidence
-from meshlb.monitoring.views import iso_time
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, Reason
 from meshlb.text.name_lists import NAMES_SHOWN, some
+from meshlb.views import iso_time
 
 OUTAGES_MAX: Final = 500
 """The most outages that become findings; each is compared with all other findings."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from meshlb.config.schema import Settings, binds_of
 from meshlb.model import BackendState
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Trouble
-from meshlb.monitoring.views import BackendView, DiscoveryView, FloatingAddressView, iso_time
+from meshlb.views import BackendView, DiscoveryView, FloatingAddressView, iso_time
 
 if TYPE_CHECKING:  # Commands start sooner without these.
     from meshlb.config.schema import ListenerSettings, PoolSettings

@@ -16,11 +16,11 @@ from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.addresses.holder import Holding
 from meshlb.core.fitness.checks import Duty
-from meshlb.monitoring.views import FloatingAddressView
 from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
 from meshlb.net.addresses.neighbours import Neighbours
 from meshlb.node.readiness import why_closed, why_unfit
 from meshlb.node.serving import Serving
+from meshlb.views import FloatingAddressView
 
 CHECK_EVERY_S: Final = 2.0
 

@@ -17,7 +17,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config import Settings
 from meshlb.config.schema import DnsSettings
 from meshlb.core.addresses.dns_answers import NodeStanding, best, of_version
-from meshlb.monitoring.views import DnsView
+from meshlb.views import DnsView
 
 if TYPE_CHECKING:
     from meshlb.nameserver.messages import Zones

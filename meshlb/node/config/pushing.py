@@ -32,7 +32,6 @@ from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, Push
 from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
-from meshlb.monitoring.views import NodeChangesView, PushPreviewView, PushView
 from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.push_effects import PushEffects
@@ -40,6 +39,7 @@ from meshlb.node.config.pushed_files import with_present_credentials
 from meshlb.node.config.pushed_includes import included_in
 from meshlb.text.name_lists import some
 from meshlb.text.saved_files import text_of
+from meshlb.views import NodeChangesView, PushPreviewView, PushView
 from meshlb.wire.versions import Feature
 
 TRIAL_S_MAX: Final = 75.0

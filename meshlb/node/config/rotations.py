@@ -58,10 +58,10 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
-from meshlb.monitoring.views import RotationView
 from meshlb.node.config.common_file import CommonFile
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.credentials import NodeSecrets
+from meshlb.views import RotationView
 from meshlb.wire.topics import PayloadCodec, Topic
 from meshlb.wire.versions import Feature
 

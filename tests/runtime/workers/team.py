@@ -8,12 +8,12 @@ from typing import Any
 
 import trio
 
-from meshlb import node
 from meshlb.admin.parts import AdminParts
 from meshlb.config.file import ConfigFile
+from meshlb.lifecycle import process
 from meshlb.model import Address, BackendName, BackendState, PoolName
-from meshlb.monitoring.views import WorkerView
 from meshlb.node.serving import Serving
+from meshlb.views import WorkerView
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.wire import Origin, Wire
 
@@ -171,7 +171,7 @@ async def working(
     file = ConfigFile(config)
     with trio.fail_after(TEST_S_MAX):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(partial(node.run, file.load(), file, ready=ready))
+            nursery.start_soon(partial(process.run, file.load(), file, ready=ready))
             await has_view.wait()
             team = Team(views[0], origins, config)
             try:

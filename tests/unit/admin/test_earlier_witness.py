@@ -2,7 +2,7 @@
 
 from starlette.testclient import TestClient
 
-import meshlb.node  # noqa: F401 - a witness has loaded it
+import meshlb.node.upgrade.upgrading  # noqa: F401 - a witness has loaded it
 from meshlb.admin.earlier_witness import LiveNode, build_app
 
 

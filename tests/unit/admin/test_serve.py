@@ -11,13 +11,13 @@ from trio.testing import MockClock
 
 from meshlb.admin.api import build_app
 from meshlb.admin.call import BODY_BYTES_MAX
-from meshlb.admin.listening import AdminSocket
 from meshlb.admin.serve import STRANGER_S, STRANGERS_MAX, serve
 from meshlb.config import AdminSettings
 from meshlb.model import Address
-from meshlb.monitoring.views import PinView
 from meshlb.net import own_time
+from meshlb.net.admin_port.listening import AdminSocket
 from meshlb.net.descriptors import left_to_strangers
+from meshlb.views import PinView
 from tests.fakes.node import FakeNode
 
 
@@ -170,7 +170,7 @@ async def test_excess_unauthenticated_connections_evict_each_other_but_not_a_req
 async def test_the_user_that_the_kernel_names_decides(
     monkeypatch: pytest.MonkeyPatch, user: int | None, status: int
 ) -> None:
-    monkeypatch.setattr("meshlb.admin.local_users.user_of", lambda *_: user)
+    monkeypatch.setattr("meshlb.net.admin_port.local_users.user_of", lambda *_: user)
     async with served(FakeNode()) as bound, client_of(bound) as client:
         assert (await client.get("/v1/status")).status_code == status
         assert (await client.get("/healthz")).status_code == 200
@@ -180,7 +180,7 @@ async def test_without_a_token_the_default_address_is_also_served_at_a_unix_sock
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(tmp_path / "own")
-    monkeypatch.setattr("meshlb.admin.own_socket.places", lambda: [path])
+    monkeypatch.setattr("meshlb.net.admin_port.own_socket.places", lambda: [path])
     transport = httpx.AsyncHTTPTransport(uds=path)
     async with served(FakeNode()), httpx.AsyncClient(transport=transport, timeout=60) as client:
         assert (await client.get("http://localhost/v1/status")).json()["node"] == "lb-1"

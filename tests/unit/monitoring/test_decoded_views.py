@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.model import BackendState
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.views import BackendView, ConfigView, EventView, MemberView, StatusView
+from meshlb.views import BackendView, ConfigView, EventView, MemberView, StatusView
 from tests.fakes.node import FakeNode
 
 

@@ -20,12 +20,12 @@ import sys
 from pathlib import Path
 from meshlb.files.lean_libraries import skip_unused_imports
 skip_unused_imports()
-import meshlb.cli.run, meshlb.node
+import meshlb.cli.run, meshlb.lifecycle.process
 from meshlb.config import parse
 parse({SMALLEST!r}, directory=Path("."))
 print(*sys.modules)
 import meshlb.node.config.pushing, meshlb.node.config.rotations, meshlb.node.values
-from meshlb.node.startup import ADMIN_API, MONITORING, load
+from meshlb.lifecycle.startup import ADMIN_API, MONITORING, load
 load(MONITORING + ADMIN_API)
 print(*sys.modules)
 """
@@ -56,7 +56,7 @@ NEVER_NEEDED = {
 }
 """By a member without TLS. If a library imports one, see `meshlb.files.lean_libraries`."""
 
-OWN_MODULES_MAX = 761
+OWN_MODULES_MAX = 762
 """Each costs every node some 35 kB. Import a feature where its option is applied."""
 
 
@@ -74,7 +74,7 @@ def test_a_node_loads_only_what_its_clients_need_before_it_serves_them() -> None
 
 IN_LAYERS = """
 import sys
-import meshlb.node.monitoring_wiring
+import meshlb.lifecycle.monitoring_wiring
 print(*sys.modules.keys() & {"hypercorn", "starlette", "meshlb.admin"})
 """
 

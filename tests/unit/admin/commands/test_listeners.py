@@ -4,7 +4,7 @@ from pathlib import Path
 
 from meshlb.admin.commands.listeners import listener_view
 from meshlb.config import parse
-from meshlb.monitoring.views import ListenerView
+from meshlb.views import ListenerView
 
 SETTINGS = """
 [[listener]]

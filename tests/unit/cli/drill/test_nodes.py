@@ -21,8 +21,8 @@ from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import BackendView, StatusView
 from meshlb.testbed.judgement import Outages, ReportedPin
+from meshlb.views import BackendView, StatusView
 from tests.fakes.node import FakeNode
 
 UNREACHABLE = "127.0.0.1:1"

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.cli.drill.redundancy import lost_redundancy
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.views import MemberView, PoolView, StatusView
+from meshlb.views import MemberView, PoolView, StatusView
 
 UP = {"name": "s1", "state": "up", "weight": 1, "order": None}
 DOWN = {**UP, "state": "down"}

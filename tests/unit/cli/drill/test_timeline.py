@@ -10,7 +10,7 @@ from meshlb.cli.drill.timeline import (
     states_reported,
 )
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import BackendView, MemberView, StatusView
+from meshlb.views import BackendView, MemberView, StatusView
 
 
 def states(

@@ -12,8 +12,8 @@ from meshlb import native
 from meshlb.cli.inspect import diagnosis
 from meshlb.config.loader import parse
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.views import KeyView, MemberView, StatusView
 from meshlb.net.tls import openssl
+from meshlb.views import KeyView, MemberView, StatusView
 from meshlb.wire.seal import key_id_of
 from tests.fakes.certificates import DAY, Authority
 

@@ -9,7 +9,7 @@ from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect import health
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.findings.finding import Finding
-from meshlb.monitoring.views import StatusView
+from meshlb.views import StatusView
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke
 

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.cli.inspect import show
 from meshlb.model import BackendState
-from meshlb.monitoring.views import (
+from meshlb.views import (
     CertificateView,
     FloatingAddressView,
     PubsubView,

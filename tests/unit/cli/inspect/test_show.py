@@ -6,7 +6,7 @@ from rich.console import Console
 from meshlb.cli import plain_text
 from meshlb.cli.inspect import show
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import CountedNodesView, PinView, PoolView
+from meshlb.views import CountedNodesView, PinView, PoolView
 
 
 @pytest.mark.parametrize(

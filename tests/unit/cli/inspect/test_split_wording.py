@@ -2,7 +2,7 @@
 
 from meshlb.cli.inspect.split_wording import summary
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import SplitView
+from meshlb.views import SplitView
 
 POOL = {"weight": 1, "is_available": True, "moves_sessions": False}
 SPLIT = {

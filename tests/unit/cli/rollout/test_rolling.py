@@ -7,8 +7,8 @@ from meshlb.cli.rollout.rolling import RollingDeployment
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 from meshlb.monitoring.findings.earlier_releases import with_facts
-from meshlb.monitoring.views import BackendView
 from meshlb.upstream.health.panic import IN_PANIC
+from meshlb.views import BackendView
 
 
 def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():

@@ -9,7 +9,7 @@ from meshlb.cli.rollout.report import BadReleaseError, RolloutStopError
 from meshlb.cli.rollout.watch import HANG_SHOWS_S, Meter, ReleaseWatch
 from meshlb.core.monitoring.comparison import Tally, Thresholds, summed
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.views import RemainderView
+from meshlb.views import RemainderView
 
 
 def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
-from meshlb.monitoring.views import PushedView
+from meshlb.views import PushedView
 from tests.fakes.node import FakeNode
 from tests.memory import allocating_below, sparse_file
 from tests.unit.cli.conftest import Invoke

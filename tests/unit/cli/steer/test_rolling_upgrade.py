@@ -14,8 +14,8 @@ from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import KeySource
-from meshlb.monitoring.views import MemberUpgradeView
 from meshlb.node.upgrade.obstacles import downgrade_warnings
+from meshlb.views import MemberUpgradeView
 
 
 @pytest.fixture(autouse=True)

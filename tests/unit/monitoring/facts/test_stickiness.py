@@ -10,7 +10,7 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import KeySource
 from meshlb.monitoring.facts.response_statistics import LATELY_S
 from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionFigures
-from meshlb.monitoring.views import SessionsView
+from meshlb.views import SessionsView
 from tests.fakes.mesh import FakeMesh
 
 

@@ -23,7 +23,7 @@ from meshlb.monitoring.findings.verdict import (
     SHARED_OF_A_KIND_MAX,
     ClusterVerdict,
 )
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import pack
 from tests.fakes.mesh import a_member

@@ -8,8 +8,8 @@ from meshlb.cluster.backends.overrides import WEIGHT, Overrides, Sighting
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.rollout_record import DRILL, LEASE_S, RolloutProgress, RolloutRecord
 from meshlb.monitoring.rules.left_behind import ROLLOUT, LeftBehind
-from meshlb.monitoring.views import iso_time
 from meshlb.store.files import NO_CLUSTER, overrides_file
+from meshlb.views import iso_time
 from tests.fakes.evidence import evidence_from
 
 HELD = {"s1": [iso_time(1)]}

@@ -16,7 +16,7 @@ from meshlb.monitoring.rules.evidence import RecentChange
 from meshlb.monitoring.rules.outages import CHANGE_BEFORE_S, OUTAGES_MAX, of_outages
 from meshlb.monitoring.rules.symptoms import of_clients
 from meshlb.monitoring.rules.unserved import NONE_UP, POOL_FULL, why_node
-from meshlb.monitoring.views import iso_time
+from meshlb.views import iso_time
 from tests.fakes.evidence import evidence_from
 
 POOL = TrafficScope(pool="app")

@@ -6,7 +6,7 @@ from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.counters import ListenerCounters
 from meshlb.model import BackendState
 from meshlb.monitoring.rules.unserved import full_listeners, protocols_by_pool, why_node, why_pool
-from meshlb.monitoring.views import BackendView, DiscoveryView, FloatingAddressView
+from meshlb.views import BackendView, DiscoveryView, FloatingAddressView
 
 UP, DOWN, DRAINING, MAINTENANCE = (
     BackendState.UP,

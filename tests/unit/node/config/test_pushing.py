@@ -35,7 +35,6 @@ from meshlb.core.consensus.value import Change, Value
 from meshlb.core.membership.members import Member as ClusterMember
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import ClusterSecret, MemberState, NodeName
-from meshlb.monitoring.views import PushView
 from meshlb.node.config import common_file, pushing
 from meshlb.node.config.common_file import (
     CommonFile,
@@ -54,6 +53,7 @@ from meshlb.node.config.pushing import (
 )
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import keyring_file
+from meshlb.views import PushView
 from meshlb.wire.seal import cluster_label, key_id_of
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions

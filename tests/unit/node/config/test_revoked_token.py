@@ -11,9 +11,9 @@ from meshlb.admin.commands.inviting import Inviter
 from meshlb.config import load
 from meshlb.config.credential_files import known_revoked
 from meshlb.config.schema import RouteSettings
+from meshlb.lifecycle.wiring import Node
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.upgrade.handoff import NodeState
-from meshlb.node.wiring import Node
 from meshlb.proxy.actions.status_page import with_status_pages
 from meshlb.store.disk_queue import DiskQueue
 from tests.unit.node.config.test_rotations import node_in, replace_all

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from meshlb.admin.own_socket import places
+from meshlb.net.admin_port.own_socket import places
 
 
 @pytest.mark.parametrize(("user", "is_used"), [(1_000, True), (0, False)])

@@ -13,13 +13,13 @@ import trio
 from click.testing import CliRunner, Result
 
 from meshlb.admin.api import build_app
-from meshlb.admin.listening import AdminSocket
 from meshlb.admin.serve import STRANGERS_MAX, serve
-from meshlb.admin.tls import AdminTls
 from meshlb.cli import own_node
 from meshlb.cli.commands import main
 from meshlb.config import load
 from meshlb.model import Address
+from meshlb.net.admin_port.listening import AdminSocket
+from meshlb.net.admin_port.tls import AdminTls
 from meshlb.net.descriptors import left_to_strangers
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode

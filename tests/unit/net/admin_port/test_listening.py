@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin import own_socket
-from meshlb.admin.listening import AdminSocket, open_own
 from meshlb.cli.client import AdminClient
 from meshlb.config import UnixPath
 from meshlb.config.schema import ADMIN_ADDRESS
 from meshlb.errors import ListenError
 from meshlb.model import Address
+from meshlb.net.admin_port import own_socket
+from meshlb.net.admin_port.listening import AdminSocket, open_own
 from tests.peers.harness.network import Network
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio.lowlevel
 
-from meshlb.node.startup import serve_operators
+from meshlb.lifecycle.startup import serve_operators
 
 
 async def test_a_witness_first_waits_for_somebody_to_ask() -> None:

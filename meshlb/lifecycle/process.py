@@ -22,6 +22,8 @@ from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import kept_if_needed
 from meshlb.errors import ConfigError, HandOverError, UpgradeError, first_of
 from meshlb.files import kept_program
+from meshlb.lifecycle.startup import ADMIN_API, MONITORING, keep_program, load, serve_operators
+from meshlb.lifecycle.wiring import Node, ProcessParts
 from meshlb.logs.recent_events import recent
 from meshlb.net import descriptors
 from meshlb.net.dns.host_names import use_own_threads
@@ -31,13 +33,11 @@ from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.serving import workers_wanted
-from meshlb.node.startup import ADMIN_API, MONITORING, keep_program, load, serve_operators
 from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.upgrading import NodeHandoff, Successor, Upgrader, directory_in, parcel_of
 from meshlb.node.upkeep import freeze_gc, watch_unusable
-from meshlb.node.wiring import Node, ProcessParts
 from meshlb.records import constructors
 from meshlb.store import Owner, open_pins
 from meshlb.store.directory import StoreDirectory

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.admin import local_users
-from meshlb.admin.local_users import is_owners, user_of
+from meshlb.net.admin_port import local_users
+from meshlb.net.admin_port.local_users import is_owners, user_of
 from tests.peers.harness.backends import tool
 
 ROOT = Path(__file__).parents[3]
@@ -93,7 +93,7 @@ def test_any_client_of_a_unix_socket_is_treated_as_the_owner(tmp_path: Path) -> 
 
 ASKS_ITSELF = """
 import socket
-from meshlb.admin.local_users import is_owners
+from meshlb.net.admin_port.local_users import is_owners
 with socket.create_server(("127.0.0.1", 0)) as listening:
     with socket.create_connection(listening.getsockname()) as client:
         print(is_owners(listening.accept()[0]))

@@ -17,10 +17,10 @@ import trio
 
 from meshlb.files import kept_program
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.lifecycle.wiring import Node
 from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
 from meshlb.net.sockets.tcp import describe
 from meshlb.node.upkeep import freeze_gc
-from meshlb.node.wiring import Node
 
 if TYPE_CHECKING:
     from meshlb.admin.parts import AdminParts
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from meshlb.monitoring.monitor import Monitor
 
 RULE_LIST: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
-MONITORING: Final = ("meshlb.node.monitoring_wiring",)
+MONITORING: Final = ("meshlb.lifecycle.monitoring_wiring",)
 ADMIN_API: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
 LOADING_TURN_S: Final = 0.0005
@@ -100,7 +100,7 @@ def _member_parts(node: Node) -> "MemberParts":
 
 async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
     await _load_while_serving(MONITORING)
-    from meshlb.node.monitoring_wiring import build_monitor
+    from meshlb.lifecycle.monitoring_wiring import build_monitor
 
     file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
     monitor = build_monitor(node, _member_parts(node), file, await in_own_thread(file.load))

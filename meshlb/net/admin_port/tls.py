@@ -12,10 +12,10 @@ from typing import Final, Self
 import structlog
 import trio
 
-from meshlb.admin.local_users import is_owners
 from meshlb.config import Settings
 from meshlb.config.schema.tls import PortTlsSettings
 from meshlb.logs.throttle import LogThrottle
+from meshlb.net.admin_port.local_users import is_owners
 from meshlb.net.tls.channel import handshake_fault, was_broken_off
 from meshlb.net.tls.own_ports import port_tls
 from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end

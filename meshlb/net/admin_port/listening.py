@@ -11,10 +11,10 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from meshlb.admin import own_socket
 from meshlb.config import UnixPath
 from meshlb.errors import ListenError
 from meshlb.model import Address
+from meshlb.net.admin_port import own_socket
 from meshlb.net.sockets.tcp import bind_tcp, describe, keep_alive
 
 BACKLOG_CONNECTIONS: Final = 64

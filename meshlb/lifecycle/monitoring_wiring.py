@@ -3,6 +3,7 @@
 import time
 from functools import partial
 
+from meshlb.lifecycle.wiring import Node
 from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
 from meshlb.monitoring.facts.headroom import Outlook
 from meshlb.monitoring.facts.member_parts import MemberParts
@@ -24,7 +25,6 @@ from meshlb.monitoring.rules.left_behind import LeftBehind
 from meshlb.monitoring.status import StatusSources, member_views
 from meshlb.node.addresses.address_watch import watch
 from meshlb.node.config.parts import ConfigParts
-from meshlb.node.wiring import Node
 
 
 def build_monitor(
