@@ -6,5 +6,6 @@ node uses `mesh`. `member_loop` runs three state machines: `membership`, `pins` 
 them. `addresses` and `backends` are further subjects that members talk about.
 
 A *stream* or *link* is the TCP connection to a peer. To *seal* is to encrypt and authenticate.
-*Values* are the keys of Redis clients. *Table time* is the clock by which pins expire.
+*Values* are the keys of Redis clients, and the cluster's own records such as certificates. *Table
+time* is the clock by which pins expire.
 """

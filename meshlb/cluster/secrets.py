@@ -2,8 +2,8 @@
 
 A secret is rotated without downtime in three steps: `install` it on all members, `use` it to *seal*
 (encrypt), and `remove` the old one. These commands are *overrides*; the last two are refused if
-they would cut a member off. So once a change is on disk, a node reports its keyring on every
-stream, and on each new one.
+they would cut a member off, unless forced. So once a change is on disk, a node reports its keyring
+on every stream, and on each new one.
 
 The configured `secrets_file` can add secrets to the keyring. The node writes each change back to it
 from the first whole rotation on: in releases up to 0.4.1 only operators write it, and clusters may

@@ -1,4 +1,4 @@
-"""Sends each new session to the backend with the fewest sessions in the whole cluster.
+"""Balances by cluster-wide counts: `least-sessions`, and `least-connections` for shared keys.
 
 A *claim* asks the cluster to pin a session. Only the node's main process has the session counts and
 sees the claims of all workers, so it replaces the backend that a claim proposes. It cannot see

@@ -1,8 +1,9 @@
 """Finds the session of a request: one answer for routing, splits, limits, logs and commands.
 
 The pool's sticky rules are tried in order, and the first one that finds a key wins. But suppose a
-request has a cookie for web1, and a Socket.IO `sid` that web2 has issued. Only web2 knows that id,
-so it outranks the cookie. This module only reads the stick table; `backend_chooser` makes pins.
+request has a load-balancer cookie for web1, and a Socket.IO `sid` that web2 has issued. Only web2
+knows that id, so it outranks the cookie. This module only reads the stick table; `backend_chooser`
+makes pins.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """

@@ -1,8 +1,9 @@
 """Keys that need attention later: expiring values, deletions, and changes made by a minority.
 
-These in-memory indexes spare `upkeep` a scan of the whole store (a *walk*), which is needed only
-after a start and when a list is full. A *deletion* is a tombstone. A *stale* key needs a read
-repair. An *unshared* key was created while this member had no peer, so no peer needs its tombstone.
+These in-memory indexes spare `upkeep` a scan of the whole store (a *walk*), which is needed when
+they may lack a key: after a start, when a list is full, or when distant expiries come near. A
+*deletion* is a tombstone. A *stale* key needs a read repair. An *unshared* key was created while
+this member had no peer, so no peer needs its tombstone.
 """
 
 import math

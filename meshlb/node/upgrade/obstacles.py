@@ -1,6 +1,7 @@
 """Finds out beforehand whether a node needs an upgrade, and what would make that fail.
 
-For example, the installed release may reject the configuration, or a new port may be in use.
+For example, the installed release may reject the configuration, or a new port may be in use. The
+checks change nothing.
 """
 
 import math
