@@ -128,7 +128,7 @@ def changed_files(
 
 
 def _like(path: Path, content: bytes) -> NewFile:
-    """Return a new file with the same readers as `path`, even if this user may not chown it."""
+    """Return a new file that all readers of `path` can read; `ValueError` if that needs root."""
     about, user = path.stat(), os.geteuid()
     mode = about.st_mode & 0o777
     if user == 0:

@@ -1,8 +1,8 @@
 """The `Target` of an HAProxy rule (a backend or a direct response), and the edits made to it.
 
-Some rules let a request continue: after `http-request auth unless { http_auth(staff)
-}`, members of `staff` reach the next rule. A request takes only one route in meshlb, so such a
-login, limit or path change is added to the targets of later rules.
+Some rules let a request continue: after `http-request auth unless { http_auth(staff) }`, members of
+`staff` reach the next rule. A request takes only one route in meshlb, so such a login,
+limit or path change is added to the targets of later rules.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,6 +1,6 @@
 """Converts the limits on requests and connections of other proxies into options of meshlb.
 
-Values are copied unchanged, although the old limits applied to each machine and the new ones apply
+Values are not scaled, although the old limits applied to each machine and the new ones apply
 to the whole cluster. Operators have to know that.
 """
 

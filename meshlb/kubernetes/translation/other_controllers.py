@@ -1,4 +1,4 @@
-"""Reports annotations for other controllers, such as Traefik or Kong, which meshlb ignores.
+"""Reports annotations for other controllers, such as Traefik or Kong, which meshlb cannot apply.
 
 Ignoring a login, an address list or a firewall would expose the application. These are recognized
 by words such as `auth` or `allowlist` in their names, which also works for unlisted controllers.

@@ -1,6 +1,7 @@
 """Assigns each path of a host to one Ingress, and finds the pool or redirect for that path.
 
-If two objects both have `/api`, the older one wins. The oldest one also gets unmatched requests.
+If two objects both have `/api`, the older one wins. The host's oldest object also gets unmatched
+requests, if it has a `defaultBackend` or a redirect.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,8 @@
 """Serves a node's dashboard, or its metrics, on a route of a listener, read-only.
 
 Such a route is expanded into one route for each permitted path of the admin API, such as
-`/v1/status`. These routes accept only GET and HEAD, and add the admin token.
+`/v1/status`. These routes accept only GET and HEAD, and add the admin token. A route for metrics
+stays one route, which is rewritten to `/metrics`.
 """
 
 import contextlib

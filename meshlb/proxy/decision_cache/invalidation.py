@@ -1,6 +1,7 @@
 """Decides when a listener's cache of routing decisions (see `decisions`) is flushed.
 
-A reload, new secrets or another stick table flush it; a change of Kubernetes sites does not.
+A reload, new secrets or another stick table flush it. Changes of Kubernetes sites do so only once
+they have outdated more than `OUTDATED_ROUTES_MAX` routes.
 """
 
 from collections.abc import Callable

@@ -1,6 +1,6 @@
 """Buffers a whole request body before a backend gets it, so slow uploads do not occupy backends.
 
-A chunked body is sent with `Content-Length`. It is kept until the exchange ends, for retries.
+The body is kept until the exchange ends, for retries. A chunked one is sent with `Content-Length`.
 """
 
 from copy import copy

@@ -2,7 +2,7 @@
 
 A request becomes a `CommandPlan`, with one *step* (`KeyEdit`) for each key. For example, the step
 of `INCR hits` turns `Document(b"41")` into a `KeyOutcome` with `Document(b"42")` and the reply 42.
-Consensus may run a step several times, so the time is passed in.
+Consensus may run a step several times, so it must not read a clock: the time is passed in.
 """
 
 from abc import ABC, abstractmethod

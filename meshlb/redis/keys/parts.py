@@ -1,7 +1,8 @@
 """Reads, stores and removes the parts among which large keys divide their elements.
 
 A large hash, set, list or stream is split into *parts*, each stored as a separate value (see
-`elements`). Its key is their *owner*. Parts never change, so cached ones need no invalidation.
+`elements`). Its key is their *owner*. Parts never change, so a cached one is valid for as long as a
+key refers to it.
 """
 
 import math
