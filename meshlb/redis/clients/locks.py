@@ -66,11 +66,11 @@ class Locks:
     def poll(self) -> None:
         """Start checking which locks the client still has; to be called repeatedly."""
         now = trio.current_time()
-        if self._noted and now >= (self._poll_at or 0.0):
+        if now >= (self._poll_at or 0.0):
             for lock in [*self._noted]:
                 step = KeyEdit(lock.key, partial(_has_token, lock.token))
                 lock.keyspace.ask(step, partial(self._note_holder, lock))
-        self._poll_at = now + POLL_LOCKS_S
+            self._poll_at = now + POLL_LOCKS_S
 
     def _note_holder(self, lock: _Lock, answer: object) -> None:
         if isinstance(answer, KeyOutcome) and not answer.reply and lock in self._noted:

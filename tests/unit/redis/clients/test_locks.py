@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from meshlb.redis.clients.locks import LOCKS_MAX, TOKEN_BYTES_MAX, Locks
+from meshlb.redis.clients.locks import LOCKS_MAX, POLL_LOCKS_S, TOKEN_BYTES_MAX, Locks
 from tests.fakes.redis_client import RedisClient
 
 
@@ -58,3 +58,15 @@ async def test_a_cache_that_adds_many_keys_is_remembered_in_part() -> None:
 async def test_a_long_value_is_not_taken_for_the_token_of_a_lock() -> None:
     assert await held(RedisClient(), "SETNX l " + "t" * TOKEN_BYTES_MAX)
     assert not await held(RedisClient(), "SETNX l " + "t" * (TOKEN_BYTES_MAX + 1))
+
+
+async def test_frequent_polls_notice_that_another_client_has_released_a_lock(mock_clock) -> None:
+    client, locks = RedisClient(), Locks()
+    locks.note(client.keyspace, [b"SETNX", b"l", b"t"])
+    for request, is_held in (("SETNX l t", True), ("DEL l", False)):
+        await client.ask(*request.split())
+        for _ in range(8):
+            locks.poll()
+            await trio.testing.wait_all_tasks_blocked()
+            mock_clock.jump(POLL_LOCKS_S / 4)
+        assert locks.are_held is is_held
