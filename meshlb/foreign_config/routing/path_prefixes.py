@@ -62,13 +62,6 @@ class Prefix:
     rest: int = 0
     is_beginning: bool = False
 
-    def takes(self, path: str) -> bool:
-        """Return whether `path` is one of them."""
-        if self.is_exact or self.is_beginning:
-            return path == self.path or (self.is_beginning and path.startswith(self.path))
-        above = self.path.rstrip("/")
-        return path == above or path.startswith(f"{above}/")
-
 
 def prefixes(pattern: str) -> list[Prefix]:
     """Return the paths that a regular expression matches; empty if prefixes cannot express it."""

@@ -12,7 +12,6 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-import structlog
 import trio
 
 from meshlb.cluster.addresses.floating_addresses import AddressCleanup, FloatingAddresses
@@ -47,9 +46,6 @@ DELIVERY_S: Final = 0.5
 the address. The wait is limited because some clients have vanished and will never acknowledge."""
 
 DELIVERY_POLL_S: Final = 0.02
-
-
-log = structlog.get_logger()
 
 
 def floating_addresses(
