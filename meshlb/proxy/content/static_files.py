@@ -47,9 +47,9 @@ from meshlb.upstream.connections.http1 import Upstream
 T = TypeVar("T")
 
 SERVER: Final = BackendSettings.model_construct(
-    name=BackendName("files"), address=Address("127.0.0.1", 1), weight=1
+    name=BackendName("files"), address=Address("127.0.0.1", 0), weight=1
 )
-"""Stands for a backend; nothing connects to its address."""
+"""Stands for a backend; nothing connects to its address, and no program can listen there."""
 
 SETTINGS: Final = PoolSettings().model_copy(update={"backends": (SERVER,)})
 
@@ -445,8 +445,8 @@ class FileConnector(Connector):
 
     server: FileServer
 
-    def open(self, backend: Backend, is_in_pieces: bool) -> Upstream | None:
-        """Return a connection to the server, or None without descriptors; see `Connector.open`."""
+    def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream | None:
+        """Return a connection to the server, or None if no descriptor is left."""
         try:
             upstream = self._open_file(backend)
         except OSError:

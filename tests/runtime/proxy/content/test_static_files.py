@@ -1,13 +1,15 @@
 """Files of a folder, as routes give them to clients."""
 
 import os
+import socket
 
 import pytest
 import trio
 
 from meshlb.config import load
 from meshlb.errors import ConfigError
-from meshlb.proxy.content.static_files import LISTED_MAX, WHOLE_BYTES_MAX
+from meshlb.model import Address
+from meshlb.proxy.content.static_files import LISTED_MAX, SERVER, WHOLE_BYTES_MAX
 from tests.fakes.lookup_cache import skip_unless_cached
 from tests.memory import allocating_below, sparse_file
 from tests.runtime.proxy.http2_client import Http2Client
@@ -392,3 +394,31 @@ async def test_a_large_file_is_not_read_into_memory(tmp_path, site) -> None:
         with allocating_below(500 * WHOLE_BYTES_MAX):
             client = await rig.exchange(get(b"/static/huge.bin"))
             assert (await client.message(bodiless=True)).status == 200
+
+
+@pytest.mark.parametrize(
+    ("method", "fields", "status"),
+    [
+        (b"GET", (), 200),
+        (b"HEAD", (), 200),
+        (b"GET", (b"Range: bytes=0-1",), 206),
+        (b"GET", (b"Connection: Upgrade", b"Upgrade: websocket"), 200),
+        (b"POST", (b"Content-Length: 0",), 405),
+    ],
+)
+async def test_no_request_goes_to_the_address_that_stands_for_the_folder(
+    tmp_path, site, monkeypatch, method, fields, status
+):
+    with socket.create_server(("127.0.0.1", 0)) as stranger:
+        stranger.setblocking(False)
+        monkeypatch.setitem(vars(SERVER), "address", Address(*stranger.getsockname()))
+
+        async def fail_on_connection():
+            await trio.lowlevel.wait_readable(stranger)
+            raise AssertionError("the node has connected to another program")
+
+        async with scripted(tmp_path, listener=FILES) as rig, trio.open_nursery() as nursery:
+            nursery.start_soon(fail_on_connection)
+            for _ in range(3):
+                assert (await asked(rig, b"/index.html", *fields, method=method)).status == status
+            nursery.cancel_scope.cancel()
