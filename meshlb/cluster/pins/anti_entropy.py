@@ -119,6 +119,7 @@ class OwnComparison:
     has that too."""
     began_at: float
     heard_at: float
+    sent_at: float
     differing: int = 0
     """The number of differing keys found so far."""
     told: int = 0
@@ -400,6 +401,10 @@ class RepairSchedule:
 COMPARE_STALL_S: Final = 10.0
 """The time without an answer after which a comparison is given up."""
 
+KEEPALIVE_S: Final = 2.0
+"""How often the keys of a bucket are sent even if it is equal, so that neither side takes a long
+comparison for a stalled one."""
+
 RECEIVING_S_MAX: Final = 60.0
 """The time limit while the peer reports that it is still receiving its own table, which takes a
 while if it is large."""
@@ -454,7 +459,7 @@ class ComparisonClient:
         if self._current is not None:
             return False
         self._requests += 1
-        self._current = OwnComparison(peer, self._requests, claimed, vector, now, now)
+        self._current = OwnComparison(peer, self._requests, claimed, vector, now, now, now)
         self._counters.comparisons += 1
         self._streams.send(peer, BucketHashes(self._requests, self._store.buckets.sums()))
         return True
@@ -509,7 +514,8 @@ class ComparisonClient:
             bucket, theirs = asked.todo.popleft()
             records = _live(self._store, bucket, now)
             read += len(records) + 1
-            if live_hash(records, now) != theirs:
+            if live_hash(records, now) != theirs or now >= asked.sent_at + KEEPALIVE_S:
+                asked.sent_at = now
                 self._send_keys(asked, bucket, records)
         self._finish_if_done(asked, now)
 

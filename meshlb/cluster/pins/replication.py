@@ -30,6 +30,7 @@ Spec: protocol/spec/replication.md, R3 and R5.
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
@@ -47,7 +48,15 @@ from meshlb.wire.messages import Delta, DeltaAck, PullChunk, PullRequest, Rank, 
 _log = structlog.get_logger("meshlb.cluster")
 
 PULL_STALL_S: Final = 5.0
-"""The time without data after which a pull is given up, and tried with another peer."""
+"""The time without data after which a pull is given up and begun again. It doubles with each stall
+of the same peer, or a large table would never arrive from a busy one."""
+
+STALLS_MAX: Final = 3
+"""After so many stalls that time stops growing, and the peer is asked for chunks: the slowest form
+of a pull, but the only one that every peer can serve."""
+
+FEW_PINS: Final = 2_048
+"""The chunks of a smaller table arrive sooner than a stalled comparison can be repeated."""
 
 REPLAY_PINS: Final = 512
 """The number of records of the replaced table that one round merges, which takes a millisecond, or
@@ -123,6 +132,8 @@ class Replication:
         self._plain: set[NodeName] = set()
         """Peers with which a copy or a comparison has failed, and which are asked for chunks
         instead."""
+        self._stalls: Counter[NodeName] = Counter()
+        """How many pulls in a row have stalled on the stream to each peer."""
 
     def _left_over(self) -> _Pull | None:
         """Return the pull whose replaying was interrupted when the node stopped, or None."""
@@ -141,6 +152,7 @@ class Replication:
 
     def closed(self, peer: NodeName) -> None:
         """Forget everything that was under way on the stream to `peer`, which has closed."""
+        self._stalls.pop(peer, None)
         self._unplaced.discard(peer)
         self._log.close(peer)
         self._acks.drop(peer)
@@ -202,6 +214,8 @@ class Replication:
         """End a pull whose table is complete; return the markers that waited for that."""
         self._pull = None
         self.stuck.discard(pull.peer)
+        self._plain.discard(pull.peer)
+        self._stalls.pop(pull.peer, None)
         if pull.from_synced:
             self.away_since_ms = None
         self.pulled_from.add(pull.peer)
@@ -375,8 +389,13 @@ class Replication:
     def give_up_stalled(self, now: float) -> None:
         """End a pull whose peer has stopped sending."""
         pull = self._pull
-        if pull is not None and now - pull.heard_at > PULL_STALL_S and not self.is_replaying:
-            self._plain.add(pull.peer)
+        if pull is None or pull.is_replaying:
+            return
+        if now - pull.heard_at > PULL_STALL_S * 2 ** min(self._stalls[pull.peer], STALLS_MAX):
+            self._stalls[pull.peer] += 1
+            is_small = pull.is_comparison and len(self._store.scan(None, FEW_PINS)) < FEW_PINS
+            if is_small or self._stalls[pull.peer] >= STALLS_MAX:
+                self._plain.add(pull.peer)
             self.stuck.add(pull.peer)
             self._give_up()
 

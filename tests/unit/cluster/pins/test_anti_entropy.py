@@ -14,6 +14,7 @@ from meshlb.cluster.pins.anti_entropy import (
     HASTE_EVERY_S,
     HASTE_S_MAX,
     RECEIVING_S_MAX,
+    WORK_EVERY_S,
 )
 from meshlb.cluster.pins.history import HEALING_S, PinMove
 from meshlb.cluster.pins.replication import PULL_STALL_S
@@ -332,6 +333,23 @@ def test_a_node_answers_a_comparison_as_soon_as_its_table_has_arrived() -> None:
     world.run(until=lambda: bool(world["a"].turns.replication.pulled_from))
     assert world.now < began_at + COMPARE_STALL_S
     assert not world["a"].turns.replication.stuck, "nothing is wrong with the network"
+
+
+def test_a_slow_comparison_of_equal_buckets_does_not_count_as_stalled() -> None:
+    world = World("a", "b")
+    asker = world["a"]
+    world.loses = lambda message: isinstance(message, Delta | Digest)
+    for number in range(8_000):  # The sums of most buckets differ, but only by expired pins.
+        asker.create_unclaimed(number, ttl_s=0.1)
+    world.run(0.2)
+    asker.turns.pull(NodeName("b"), is_synced=False)
+    for _ in range(10):
+        asker.has_room = False
+        world.run(PULL_STALL_S / 2)
+        asker.has_room = True
+        world.run(WORK_EVERY_S)
+    assert asker.turns.replication.pulled_from == {"b"}
+    assert len(world.sent(BucketHashes)) == 1
 
 
 def met(world: World, *, name: str) -> list[NodeName]:

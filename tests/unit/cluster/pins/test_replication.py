@@ -7,6 +7,7 @@ import pytest
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.replication import (
     ACK_S,
+    FEW_PINS,
     GATHER_S,
     PEERS_AT_ONCE_MAX,
     PULL_STALL_S,
@@ -273,6 +274,20 @@ def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Rig) -> None
     assert rig.replication.compared(A) == [(A, ViewMarker(2))]
     assert rig.replication.has_pulled_synced
     assert rig.replication.gaps == frozenset()
+
+
+def test_a_large_table_waits_longer_after_each_stall_and_takes_chunks_last(rig: Rig) -> None:
+    rig.table.update((key(number), pin()) for number in range(FEW_PINS))
+    for times, may_compare in [(1, True), (2, True), (4, False), (8, False), (8, False), (1, True)]:
+        if times == 1:  # A success ends both.
+            rig.replication.compare(A, is_synced=True, now=0.0)
+            rig.replication.compared(A)
+        rig.replication.compare(A, is_synced=True, now=0.0)
+        rig.replication.give_up_stalled(times * PULL_STALL_S)
+        assert rig.replication.pulling_from == A
+        rig.replication.give_up_stalled(times * PULL_STALL_S + 0.1)
+        assert rig.replication.pulling_from is None
+        assert rig.replication.may_compare(A) == may_compare
 
 
 def test_a_comparison_that_somebody_else_began_ends_no_pull(rig: Rig) -> None:
