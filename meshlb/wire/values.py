@@ -212,7 +212,9 @@ class RecordsPull:
     after: ValueKey | None
     upto: ValueKey | None
     known: tuple[KeyBallot, ...]
-    """Everything that the sender has in this range."""
+    """Everything that the sender has in this range, unless `hashes` has that."""
+    hashes: bytes = b""
+    """The hashes of those keys and ballots, joined; only with the feature RECORD_HASHES."""
 
 
 @dataclass(frozen=True, slots=True)

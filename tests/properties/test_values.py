@@ -60,10 +60,13 @@ def test_records_are_the_same_in_whichever_order_they_come(
     assert accepted(a_member(told)[2]) == accepted(a_member(shuffled)[2])
 
 
-@given(st.lists(records(), max_size=300), st.lists(records(), max_size=300))
-def test_a_comparison_leaves_nothing_out(mine: list[KeyRecord], theirs: list[KeyRecord]) -> None:
+@given(st.lists(records(), max_size=300), st.lists(records(), max_size=300), st.booleans())
+def test_a_comparison_leaves_nothing_out(
+    mine: list[KeyRecord], theirs: list[KeyRecord], knows_hashes: bool
+) -> None:
     member, acceptor, disk = a_member(mine)
     copying, source = Copying(member, acceptor), Copying(*a_member(theirs)[:2])
+    copying.stream_changed(PEER, knows_hashes=knows_hashes)
     copying.pull_next([PEER], 0.0)
     while member.effects:
         (pull,), member.effects = member.effects, []

@@ -111,6 +111,8 @@ def wire_type(hint: typing.Any) -> str:
 def _as_toml(default: typing.Any) -> typing.Any:
     if hasattr(default, "_asdict"):
         return default._asdict()
+    if isinstance(default, bytes):
+        return default.hex()
     return list(default) if isinstance(default, tuple) else default
 
 

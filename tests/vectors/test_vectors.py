@@ -48,6 +48,7 @@ from meshlb.wire.versions import Dialect, Feature, Versions
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 LATER = {
+    "records-pull of a release up to 0.5.1",
     "keyring-state of a cluster that has rotated",
     "keyring-state of a node that has heard nothing",
     "fields of a later version are ignored",

@@ -21,6 +21,7 @@ from meshlb.core.consensus.events import (
 from meshlb.core.membership.membership import Membership
 from meshlb.model import NodeName
 from meshlb.wire.values import Abstention, ValuesMessage, VotersState
+from meshlb.wire.versions import Feature
 
 VALUES_MESSAGES: Final[frozenset[type]] = frozenset(get_args(ValuesMessage))
 """The messages for the agreement on values."""
@@ -50,7 +51,8 @@ class ValuePeers:
     def opened(self, link: Link) -> None:
         """Report a new stream."""
         if link.supports(VotersState):
-            self._tell(PeerConnected(link.name, link.supports(Abstention)))
+            knows_hashes = link.dialect.has(Feature.RECORD_HASHES)
+            self._tell(PeerConnected(link.name, link.supports(Abstention), knows_hashes))
 
     def closed(self, link: Link) -> None:
         """Report that a stream has closed."""

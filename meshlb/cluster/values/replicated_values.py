@@ -375,8 +375,9 @@ class ReplicatedValues(Machine[Effect]):
                 self.receive(RangeAsked(token, after, limit))
                 with trio.move_on_after(ASK_AGAIN_S):
                     await has_come.wait()
-            while self._lacks_keys and self._note_time(self.clock()) - self.stood_still_s < ends_at:
-                self.machine.hurry()
+            while self._lacks_keys:
+                if self._note_time(self.clock()) - self.stood_still_s >= ends_at:
+                    break
                 await trio.sleep(LACKS_POLL_S)
         finally:
             del self._listing[token]
@@ -406,7 +407,6 @@ class ReplicatedValues(Machine[Effect]):
                 raise ValuesError(
                     "ERR", "this node is not a voter and cannot list keys: ask another node"
                 )
-            self.machine.hurry()
             raise ValuesError("LOADING", "this node does not have all keys yet: try again")
         return self._store.live_keys(after, limit, upto, now_ms=self._time().wall_ms)
 

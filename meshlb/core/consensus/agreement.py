@@ -109,8 +109,6 @@ class Agreement:
     """Whether others may have agreed on keys that this member missed while it was away."""
     _has_gap = True
     """Whether a voter's stream has opened since this member last compared with a majority."""
-    _is_hurried = True
-    """Whether somebody is waiting for the missing records, as at the start of the node."""
     _abstention = _VOTING
     """What this member has told its peers."""
 
@@ -280,15 +278,11 @@ class Agreement:
         self._copying.restart()
         self._listing.clear()
         self._upkeep.wake(now)
-        self._may_lack = self._is_hurried = True
+        self._may_lack = True
         self._electorate.announce()
         member.effects.append(self._electorate.proven)
         self._count_voters(now)
         return self._finished(now)
-
-    def hurry(self) -> None:
-        """Fetch missing records as fast as possible, because somebody is waiting for them."""
-        self._is_hurried = self._may_lack
 
     @property
     def voters(self) -> VotersProven:
@@ -421,7 +415,7 @@ class Agreement:
             self._has_gap |= event.peer in self._member.quorum.names
             self._leases.connected(event.peer)
             self._acceptor.lender.connected(now)
-            self._copying.lost(event.peer)
+            self._copying.stream_changed(event.peer, knows_hashes=event.knows_hashes)
             self._restores.connected(event.peer, now)
             self._forget_abstention(event.peer)
             if event.knows_abstention:
@@ -434,7 +428,7 @@ class Agreement:
             self._proposer.ask_again(event.peer)
         elif isinstance(event, PeerLost):
             self._joiners.pop(event.peer, None)
-            self._copying.lost(event.peer)
+            self._copying.stream_changed(event.peer, knows_hashes=False)
             self._restores.lost(event.peer)
             self._electorate.lost(event.peer)
             self._forget_abstention(event.peer)
@@ -689,7 +683,7 @@ class Agreement:
         elif told.request:
             must_look = self._proposer.abstentions.must_look
             is_lacking = self._member.is_behind or not self._member.state.is_whole
-            is_hurried = self._is_hurried or must_look or is_lacking
+            is_hurried = self._may_lack or must_look or is_lacking
             self._copying.receive(sender, told, now, is_hurried=is_hurried)
             if is_hurried or self._member.is_behind:
                 self._continue_copying(now)
@@ -741,7 +735,7 @@ class Agreement:
         self._electorate.restored(said)
         self._ballots.store = self._member.state.store
         self._proposer.give_up_all(now)
-        self._may_lack = self._is_hurried = True
+        self._may_lack = True
         self._voters_changed(now)
 
     # Voters ------------------------------------------------------------------------------
@@ -843,7 +837,7 @@ class Agreement:
         member.is_behind = self._has_gap = False
         if member.abstains:
             return
-        self._may_lack = self._is_hurried = False
+        self._may_lack = False
         if not self._member.state.is_whole:
             self._member.state.is_whole = True
             self._electorate.announce()

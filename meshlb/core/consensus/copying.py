@@ -4,10 +4,14 @@ Suppose only voters A and B have a value, and they are replaced one after the ot
 other voters copy the value in between, it is lost. So under each new list of voters, `Copying`
 compares records with the others, one range of keys at a time, and takes the newer ones.
 
+A request has a hash for each record, and the answer has the records with other hashes. One hash for
+a whole range would save little: both sides read every key anyway, and a few thousand missed writes
+leave hardly a large range equal. Releases up to 0.5.1 get keys and ballots instead.
+
 Once it has compared with a majority of the list, counting itself, a member is *whole*: it has all
 that was agreed on under earlier lists. It still continues with the other voters, and starts again
-with each new stream, since messages may have been lost with the old one. But then it goes slowly,
-because clients have to wait while a range is compared.
+with each new stream, since messages may have been lost with the old one. But it goes slowly
+unless its readiness depends on that, because clients have to wait while a range is compared.
 
 Even a whole member may lack a recent value. So before keys are listed for a client, `Listing` gets
 the newer records of that range from enough other voters for a majority.
@@ -36,6 +40,9 @@ SILENCE_S: Final = 1.0
 DOUBLINGS_MAX: Final = 4
 """How often that time doubles while all voters are late; a request may also have been dropped."""
 
+PATIENCE_S_MAX: Final = 10.0
+"""A voter may also be silent for as long as its comparison has taken so far, up to this limit,
+because that with another voter has to cover the same keys again."""
 
 NEXT_STEP_S: Final = 0.001
 """How soon received records are stored if nothing else happens first."""
@@ -43,6 +50,9 @@ NEXT_STEP_S: Final = 0.001
 
 KEYS_AT_LEISURE: Final = 128
 """How many keys a whole member compares with each call of `pull_next`."""
+
+HASHED_KEYS_MAX: Final = 2_048
+"""The most keys in a request with hashes, which takes either side a few milliseconds."""
 
 
 class Copying:
@@ -59,7 +69,11 @@ class Copying:
         self._after: dict[NodeName, ValueKey | None] = {}
         """How far each voter is compared, so that a late answer undoes no long comparison."""
         self._request = 0
-        self._asked_at = 0.0
+        self._chosen_at = self._asked_at = self._patience_s = 0.0
+        self._asked_keys = 0
+        self._asked_upto: ValueKey | None = None
+        self._know_hashes: set[NodeName] = set()
+        """The connected members that have the feature RECORD_HASHES."""
         self.is_busy = False
         """Whether an answer is on its way that may hold an older record than this member has."""
         self.unapplied: tuple[KeyRecord, ...] = ()
@@ -76,6 +90,13 @@ class Copying:
         self._timeouts.clear()
         self._after.clear()
         self._peer, self.is_busy = None, False
+
+    def stream_changed(self, peer: NodeName, *, knows_hashes: bool) -> None:
+        """Note that the stream to `peer` has opened or closed."""
+        self.lost(peer)
+        self._know_hashes.discard(peer)
+        if knows_hashes:
+            self._know_hashes.add(peer)
 
     def lost(self, peer: NodeName) -> None:
         """Compare with `peer` again, because messages from it may have been lost."""
@@ -101,12 +122,14 @@ class Copying:
         waiting = [name for name in voters if name not in self._compared]
         if self._peer is not None:
             fewest = min((self._timeouts[name] for name in waiting), default=0)
-            if now < self._asked_at + SILENCE_S * 2 ** min(fewest, DOUBLINGS_MAX):
+            patience_s = self._patience_s if self._peer in waiting else 0.0
+            if now < self._asked_at + max(patience_s, SILENCE_S * 2 ** min(fewest, DOUBLINGS_MAX)):
                 return
             self._timeouts[self._peer] += 1
         peer = min(waiting, key=self._timeouts.__getitem__, default=None)
         if peer != self._peer:
             self._peer, self.is_busy = peer, False
+            self._chosen_at, self._patience_s = now, 0.0
         if peer is not None:
             self._ask(KEYS_AT_LEISURE, now)
 
@@ -115,13 +138,17 @@ class Copying:
         if not self.is_busy:  # A repeated request keeps its number, so that a late answer counts.
             self._request += 1
         self._asked_at, self.is_busy = now, True
-        pull = self._acceptor.pull(self._request, self._after.get(self._peer), keys)
+        after = self._after.get(self._peer)
+        if self._peer in self._know_hashes:
+            pull = self._acceptor.hashed_pull(self._request, after, keys)
+        else:
+            pull = self._acceptor.pull(self._request, after, min(keys, KEY_BALLOTS_PER_MESSAGE_MAX))
+        self._asked_keys, self._asked_upto = keys, pull.upto
         self._member.send(self._peer, pull, at_once=bool(self._member.abstains))
 
     def answer(self, asked: RecordsPull) -> Records:
-        """Return the records that are newer here."""
-        known: dict[bytes, Ballot] = {each.key: each.accepted for each in asked.known}
-        found, upto = self._acceptor.newer(known, asked.after, asked.upto)
+        """Return the records that may be newer here."""
+        found, upto = self._acceptor.missing(asked)
         return Records(asked.request, upto, tuple(found))
 
     def receive(self, sender: NodeName, told: Records, now: float, *, is_hurried: bool) -> None:
@@ -135,9 +162,12 @@ class Copying:
             return
         self.is_busy = False
         self._after[sender] = told.upto
+        self._patience_s = min(now - self._chosen_at, PATIENCE_S_MAX)
         self.unapplied = told.records
         if told.upto is not None and is_hurried:
-            self._ask(KEY_BALLOTS_PER_MESSAGE_MAX, now)
+            # The hashes beyond the end of a full answer were computed in vain.
+            grown = min(2 * self._asked_keys, HASHED_KEYS_MAX)
+            self._ask(grown if told.upto == self._asked_upto else KEY_BALLOTS_PER_MESSAGE_MAX, now)
             self.due_at = now + NEXT_STEP_S
             return
         self.apply()

@@ -111,6 +111,8 @@ class PeerConnected:
     peer: NodeName
     knows_abstention: bool = False
     """Whether the stream has the feature ABSTENTION."""
+    knows_hashes: bool = False
+    """Whether the stream has the feature RECORD_HASHES."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ A Redis command such as INCR passes a `Change`, a function from the old value to
 round of Paxos, identified by its ballot.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -72,6 +72,10 @@ class ValueRange(NamedTuple):
     """The last key that the range covers; None if it covers all further keys."""
 
 
+RecordFilter = Callable[[bytes, Ballot], bool]
+"""Chooses records by their key and their accepted ballot."""
+
+
 class RecordStore(Protocol):
     """The records of one member, which are on disk before any answer leaves the process."""
 
@@ -100,12 +104,12 @@ class RecordStore(Protocol):
     def scan(self, after: bytes | None, limit: int) -> list[tuple[bytes, Record]]:
         """Return at most `limit` records with keys above `after`, in order; none at the end."""
 
-    def scan_newer(
-        self, after: bytes | None, upto: bytes | None, limit: int, known: Mapping[bytes, Ballot]
+    def scan_wanted(
+        self, after: bytes | None, upto: bytes | None, limit: int, is_wanted: RecordFilter
     ) -> list[tuple[bytes, Record | None]]:
         """Return records like `scan`, but none with keys above `upto`, if that is given.
 
-        None stands for a record that is not newer than the `known` ballot of its key.
+        None stands for a record that is not wanted.
         """
 
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:

@@ -22,7 +22,7 @@ import shutil
 import struct
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, takewhile
@@ -35,7 +35,7 @@ from sortedcontainers import SortedList
 
 from meshlb.bounded import UNUSED_S, RecentCache, cache_key
 from meshlb.core.consensus.ballots import next_of
-from meshlb.core.consensus.value import Ballot, Record, Value
+from meshlb.core.consensus.value import Ballot, Record, RecordFilter, Value
 from meshlb.errors import SealError, StoreError, UnusableStoreError
 from meshlb.records import dataclass
 from meshlb.store.directory import OnUnusable, opened
@@ -97,7 +97,6 @@ _CHECK_KEY: Final = b"check"
 _STATE_KEY: Final = b"state"
 
 _SIZES: Final = struct.Struct("<QQ")
-_NO_BALLOT: Final = Ballot(0, 0)
 _FIRST: Final = Ballot(1, 1)
 """The ballot of values that were set aside, which is below every ballot of the node that opens
 them."""
@@ -446,14 +445,10 @@ class LmdbValues:
         """Return at most `limit` records with keys above `after`, in order; empty at the end."""
         return [(key, self._record(key, row)) for key, row in islice(self._after(after), limit)]
 
-    def scan_newer(
-        self,
-        after: bytes | None,
-        upto: bytes | None,
-        limit: int,
-        known: Mapping[bytes, Ballot],
+    def scan_wanted(
+        self, after: bytes | None, upto: bytes | None, limit: int, is_wanted: RecordFilter
     ) -> list[tuple[bytes, Record | None]]:
-        """Return records like `scan`, up to a key; None if `known` has at least the same ballot.
+        """Return records like `scan`, up to a key; None for those that are not wanted.
 
         The values of these are not decrypted, because somebody who compares records has most of
         them.
@@ -462,8 +457,8 @@ class LmdbValues:
         for key, row in islice(self._after(after), limit):
             if upto is not None and key > upto:
                 break
-            is_newer = self._accepted(row) > known.get(key, _NO_BALLOT)
-            found.append((key, self._record(key, row) if is_newer else None))
+            record = self._record(key, row) if is_wanted(key, self._accepted(row)) else None
+            found.append((key, record))
         return found
 
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:

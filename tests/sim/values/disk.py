@@ -1,10 +1,9 @@
 """What a simulated member keeps: flushed records and state survive a kill, others do not."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import NamedTuple
 
-from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.value import Ballot, Record
+from meshlb.core.consensus.value import Ballot, Record, RecordFilter
 from meshlb.errors import StoreError
 
 
@@ -67,15 +66,11 @@ class Disk:
         )
         return [(key, record) for key in keys[:limit] if (record := everything[key]) is not None]
 
-    def scan_newer(
-        self,
-        after: bytes | None,
-        upto: bytes | None,
-        limit: int,
-        known: Mapping[bytes, Ballot],
+    def scan_wanted(
+        self, after: bytes | None, upto: bytes | None, limit: int, is_wanted: RecordFilter
     ) -> list[tuple[bytes, Record | None]]:
         return [
-            (key, record if record.accepted > known.get(key, ZERO) else None)
+            (key, record if is_wanted(key, record.accepted) else None)
             for key, record in self.scan(after, limit)
             if upto is None or key <= upto
         ]

@@ -285,9 +285,9 @@ class Hosts(World):
         if one.is_settled != other.is_settled:
             one.is_settled = other.is_settled = True
             self.update_members()
-        knows_abstention = one.knows_abstention and other.knows_abstention
-        one.take(PeerConnected(other.name, knows_abstention))
-        other.take(PeerConnected(one.name, knows_abstention))
+        are_recent = one.knows_abstention and other.knows_abstention
+        one.take(PeerConnected(other.name, knows_abstention=are_recent, knows_hashes=are_recent))
+        other.take(PeerConnected(one.name, knows_abstention=are_recent, knows_hashes=are_recent))
 
     def rename(self, host: Host, name: str) -> Host:
         """The machine of a host that is down gets another name; it keeps its disk."""

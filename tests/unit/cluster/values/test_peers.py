@@ -5,6 +5,7 @@ from meshlb.cluster.values.peers import ValuePeers
 from meshlb.core.consensus.events import MembersChanged, PeerConnected, PeerLost, PeerMessages
 from meshlb.model import MemberState, NodeName
 from meshlb.wire.values import VotersState
+from meshlb.wire.versions import Dialect, Feature
 
 
 def member(name: str, state: MemberState = MemberState.ALIVE, *, is_witness: bool = False) -> Any:
@@ -23,8 +24,10 @@ def membership(*members: Any, quorate: bool = True) -> Any:
     )
 
 
-def link(name: str, *, knows_values: bool) -> Any:
-    return SimpleNamespace(name=NodeName(name), supports=lambda message: knows_values)
+def link(name: str, *, knows_values: bool, features: Feature = Feature.VALUES) -> Any:
+    return SimpleNamespace(
+        name=NodeName(name), supports=lambda message: knows_values, dialect=Dialect(2, features)
+    )
 
 
 def test_each_membership_change_reaches_the_agreement_once() -> None:
@@ -85,3 +88,12 @@ def test_a_witness_begins_no_cluster_and_zones_count_once_all_are_known() -> Non
     zones["b"] = "west"
     peers.view_changed()
     assert told[-1].zones == zones
+
+
+def test_only_a_stream_with_the_feature_carries_hashes() -> None:
+    told: list[Any] = []
+    peers = ValuePeers(membership())
+    peers.begin(told.append)
+    for features in (Feature.VALUES, Feature.VALUES | Feature.RECORD_HASHES):
+        peers.opened(link("peer", knows_values=True, features=features))
+    assert [it.knows_hashes for it in told if isinstance(it, PeerConnected)] == [False, True]

@@ -1,6 +1,8 @@
 import random
 from dataclasses import replace
 
+import pytest
+
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_of
 from meshlb.core.consensus.events import (
@@ -30,6 +32,7 @@ from meshlb.wire.values import (
     Look,
     Prepare,
     RecordAnswer,
+    RecordsPull,
     RequestNumber,
     ValueKey,
     ValuesMessage,
@@ -309,7 +312,8 @@ def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 
-def test_a_reconnected_member_has_all_keys_only_after_comparing_them() -> None:
+@pytest.mark.parametrize("knows_hashes", [False, True])
+def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_hashes: bool) -> None:
     """Else FLUSHDB at a node that is back would leave sessions, and say that there are none."""
     pair = Pair()
     for number in range(1_000):
@@ -320,23 +324,15 @@ def test_a_reconnected_member_has_all_keys_only_after_comparing_them() -> None:
     for name, other in ((A, B), (B, A)):
         pair.tell(name, PeerLost(other))
     told = {
-        name: pair.members[name].receive(PeerConnected(other), pair.now)
+        name: pair.members[name].receive(PeerConnected(other, knows_hashes=knows_hashes), pair.now)
         for name, other in ((A, B), (B, A))
     }
+    assert not member.has_all
+    pair.sent.clear()
     for name, effects in told.items():
         pair.carry(name, effects)
-    assert not member.has_all
-
-    def wait(seconds: float) -> None:
-        pair.now += seconds
-        pair.carry(B, member.handle_timer(pair.now))
-
-    wait(0.2)
-    assert not member.has_all, "it compares at leisure, since clients wait meanwhile"
-    member.hurry()
-    wait(0.2)
-    wait(0.2)
-    assert member.has_all
+    assert member.has_all, "it is not ready meanwhile, so it must not pause between ranges"
+    assert {bool(it.hashes) for it in pair.sent if isinstance(it, RecordsPull)} == {knows_hashes}
 
 
 def test_a_member_says_what_it_lacks_before_others_may_rely_on_it() -> None:

@@ -6,13 +6,21 @@ import pytest
 
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS
-from meshlb.core.consensus.copying import KEYS_AT_LEISURE, SILENCE_S, Copying
+from meshlb.core.consensus.copying import (
+    HASHED_KEYS_MAX,
+    KEYS_AT_LEISURE,
+    PATIENCE_S_MAX,
+    SILENCE_S,
+    Copying,
+)
 from meshlb.core.consensus.state import LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
+from meshlb.wire.codec import decode, encode
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
-from meshlb.wire.values import KeyRecord, RecordsPull, ValueKey
+from meshlb.wire.values import KeyRecord, Prepare, RecordsPull, ValueKey
 from tests.sim.values.disk import Disk
+from tests.vectors.test_vectors import MESSAGES
 
 A, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 QUORUM = Quorum(1, (A, B, C), 2)
@@ -27,6 +35,9 @@ class Member:
         self.member.quorum = QUORUM
         self.acceptor = Acceptor(disk, self.member)
         self.copying = Copying(self.member, self.acceptor)
+        self.learn(keys, count)
+
+    def learn(self, keys: range, count: int) -> None:
         for number in keys:
             key, accepted = ValueKey(b"%05d" % number), Ballot(1 << COUNT_BITS | count, 7)
             self.acceptor.learn(KeyRecord(key, accepted, Value(b"%d" % count), ()))
@@ -131,3 +142,53 @@ def test_a_comparison_ends_although_voters_are_slow_or_silent(answers_s: list[fl
             *_, peer, pull = heappop(under_way)
             member.copying.receive(peer, other.copying.answer(pull), now, is_hurried=True)
     assert any(member.copying.has_compared([peer]) for peer in takes_s)
+
+
+@pytest.mark.parametrize(("taken_s", "waits_s"), [(4.0, 4.0), (60.0, PATIENCE_S_MAX)])
+def test_a_long_comparison_stays_with_a_late_voter(taken_s: float, waits_s: float) -> None:
+    member, full = Member(range(0)), Member(range(300))
+    member.copying.pull_next([B, C], 0.0)
+    member.copying.receive(B, full.copying.answer(member.asks()[0][1]), taken_s, is_hurried=True)
+    for silent_s, asked in (waits_s - 0.1, B), (waits_s, C), (waits_s + 2 * SILENCE_S, B):
+        member.copying.pull_next([B, C], taken_s + silent_s)
+        assert [peer for peer, _ in member.asks()] == [asked]
+
+
+def copy_by_hashes(to: Member, source: Member) -> list[tuple[int, int]]:
+    """Compare through the codec; return the numbers of hashes and records of each round trip."""
+    to.copying.stream_changed(B, knows_hashes=True)
+    to.copying.pull_next([B], 0.0)
+    trips = []
+    while pulls := to.asks():
+        (pull,) = decode(encode([pulls[0][1]]))
+        (told,) = decode(encode([source.copying.answer(pull)]))
+        trips.append((len(pull.hashes) // 32, len(told.records)))
+        to.copying.receive(B, told, 0.0, is_hurried=True)
+    assert to.copying.is_whole()
+    return trips
+
+
+def test_the_hash_of_a_record_is_that_of_the_vector() -> None:
+    vectors = {each["name"]: decode(bytes.fromhex(each["hex"])) for each in MESSAGES["valid"]}
+    acceptor = Member(range(0)).acceptor
+    acceptor.learn(KeyRecord(*vectors["records-pull of a range"][0].known[0], None, ()))
+    (hashed,) = vectors["records-pull of a range, by hashes"]
+    assert acceptor.hashed_pull(1, None, 9).hashes == hashed.hashes
+
+
+def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> None:
+    member, other = Member(range(6_100)), Member(range(6_100))
+    other.learn(range(0, 7_000, 100), 2)
+    for key in (b"00001", b"new"):  # A promise is not a difference.
+        ballot = Ballot(1 << COUNT_BITS | 9, 7)
+        other.acceptor.prepare(Prepare(1, 1, ValueKey(key), ballot, ballot), 0.0)
+    hashes, records = zip(*copy_by_hashes(member, other), strict=True)
+    assert member.contents() | {b"new": None} == other.contents()
+    assert (len(hashes), max(hashes), sum(records)) == (7, HASHED_KEYS_MAX, 70)
+
+
+def test_requests_shrink_where_most_records_differ() -> None:
+    member, other = Member(range(2_000)), Member(range(2_000))
+    other.learn(range(900, 2_000), 2)
+    assert copy_by_hashes(member, other)[3:5] == [(1_024, 256), (256, 256)]
+    assert member.contents() == other.contents()

@@ -314,7 +314,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     store.close()
 
 
-def test_scan_newer_returns_only_newer_records(tmp_path: Path) -> None:
+def test_scan_wanted_returns_only_newer_records(tmp_path: Path) -> None:
     store = LmdbValues(tmp_path, KEYRING)
     for committed in (b"alice", b"bob"):
         store.put(committed, a_record(counter=5))
@@ -324,11 +324,15 @@ def test_scan_newer_returns_only_newer_records(tmp_path: Path) -> None:
     store.remove(b"dave")
     store.put(b"eve", a_record(counter=5))
     known = {key: a_record(counter=5).accepted for key in (b"alice", b"bob", b"carol")}
+
+    def differs(key: bytes, accepted: Ballot) -> bool:
+        return known.get(key) != accepted
+
     newer = [(b"bob", a_record(counter=7)), (b"carol", None), (b"eve", a_record(counter=5))]
-    assert store.scan_newer(None, None, 9, known) == [(b"alice", None), *newer]
-    assert store.scan_newer(b"alice", b"carol", 9, known) == newer[:2]
+    assert store.scan_wanted(None, None, 9, differs) == [(b"alice", None), *newer]
+    assert store.scan_wanted(b"alice", b"carol", 9, differs) == newer[:2]
     store.commit()
-    assert store.scan_newer(b"alice", None, 3, known) == newer
+    assert store.scan_wanted(b"alice", None, 3, differs) == newer
     ballots = [(key, record.accepted) for key, record in store.scan(None, 9)]
     assert store.scan_ballots(None, 9) == ballots
     assert store.scan_ballots(b"alice", 2) == ballots[1:3]
