@@ -1,5 +1,5 @@
-"""The admin API: how operators ask a node and give it orders.
+"""The admin API, through which operators inspect a node and change the cluster.
 
-`serve` and `guard` admit a request, and `api` passes it to its function in `routes`. That reads
-from `meshlb.monitoring`, or changes the node; longer work is in `commands`.
+`serve` accepts a connection, `guard` checks access, and `api` passes the request to a function in
+`routes`. A route reads from `meshlb.monitoring`, or changes the node; longer work is in `commands`.
 """

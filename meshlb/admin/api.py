@@ -1,7 +1,7 @@
 """The admin API as an ASGI application, made of the functions in `meshlb.admin.routes`.
 
-Owns what happens around each of them: the check of the role, the log of orders, the confirmation,
-and the JSON of responses. Must not know the server (`serve`) nor who may ask (`guard`).
+Around each route, this module checks the token's role, writes a change to the audit log (`orders`),
+has the nodes confirm it (`confirming`), and encodes the response as JSON.
 
 docs/admin-api.md and docs/openapi.json describe the API for its users.
 """
@@ -136,7 +136,7 @@ async def _logged(route: AdminRoute, call: Call) -> object:
 
 
 async def _confirmed(route: AdminRoute, call: Call, change: Change) -> dict[str, object]:
-    """Carry out a command, and add to its answer where it holds and what it means."""
+    """Carry out a command; add to its response the nodes that have applied it, and warnings."""
     confirmations = call.parts.confirmations
     before = confirmations.before_change()
     answer = _fields(await _logged(route, call))

@@ -25,7 +25,7 @@ class Call:
 
     Attributes:
         path: the parameters in the path, by name.
-        parsed_body: the result of `body`, for the log of orders.
+        parsed_body: the result of `body`, for the audit log.
         status: the HTTP status of the answer; a route may set it.
         question: what the nodes have to confirm; a route sets it if its path does not say that.
     """

@@ -1,7 +1,8 @@
-"""Finds out, after a command, whether it holds at every node and worker.
+"""Finds out, after a command, whether its change is in force at every node and worker.
 
-Owns what a node checks before it confirms a change or the health of a backend, and how the answers
-add up. Must not know HTTP, nor how questions travel (`cluster.asking`).
+Suppose a script runs `meshlb drain web1`, but one worker has not applied the drain yet. So that the
+script can tell, the admin API asks all nodes before it responds, and lists those that lag behind,
+with warnings from `consequences`. In the same way, it can have all nodes probe a backend.
 
 Spec: protocol/spec/broadcast.md, B44 to B46.
 """
@@ -51,7 +52,7 @@ BY_ALL_NODES: Final = Change()
 
 
 class ChangeQuestion(NamedTuple):
-    """What a node has to check, in addition to whether its workers have all that it has."""
+    """What a node has to check, in addition to whether its workers are up to date."""
 
     scope: str = ""
     """The pool or split that may have lost its backends, or `consequences.EVERYTHING`."""
@@ -202,7 +203,7 @@ class Confirmations:
         }
 
     async def _carry_over(self, before: consequences.OverridesInForce) -> list[str]:
-        """Set the weights of a split under its new name, unless that has a later order; say so."""
+        """Copy a split's override to its new name, unless that has a later one; return notes."""
         mesh, said = self._mesh, []
         for old, new, weights in list(before.extended_splits()):
             source, target = (mesh.overrides.setting(SPLIT, name, "") for name in (old, new))

@@ -1,4 +1,4 @@
-"""Logs on every node who has given an order through the admin API.
+"""The audit log: every node logs each *order* (a change through the admin API), and who sent it.
 
 Queries and most of a body are left out, as they may hold session keys and secrets.
 

@@ -78,12 +78,12 @@ def route(
     Args:
         role: the least role that may use it; None for the guard's `OPEN_PATHS`.
         confirm: how its change is confirmed; required for every method but GET.
-        is_step: whether a waiting command repeats it, so that it is not logged as an order. With
+        is_step: whether a waiting command repeats it, so that the audit log omits it. With
             the role `EVERYTHING` it is logged now and then.
         body: the fields of a JSON body, or the media type of another one.
         errors: its error codes by status, separated by spaces. Leave out those that any route may
             give, and those for an unknown name in its path.
-        in_lockdown: whether it works while stolen secrets do; if not, it gives the error `stolen`.
+        in_lockdown: whether it works during `keys rotate --stolen`; if not, the error is `stolen`.
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
     return lambda handler: AdminRoute(

@@ -1,7 +1,8 @@
 """The server of the admin API: Hypercorn, as a task in the node's nursery.
 
-Owns Hypercorn's settings, the check of the user behind each connection, and how many connections
-strangers may hold for how long. Must not know the content of the API.
+Anybody who reaches the port could use up the node's descriptors. So a connection counts as a
+*stranger's* unless it has a request in progress that only operators may make. Strangers'
+connections are limited in number and in duration.
 """
 
 import math
@@ -141,7 +142,7 @@ async def serve(
     named_tokens: Callable[[], Sequence[AdminToken]] = tuple,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve `app` at `door`, which the caller owns, until cancelled; for `token` see `Guard`."""
+    """Serve `app` on the caller's socket `door` until cancelled; for `token` see `Guard`."""
     config, context = Config(), WorkerContext(None)
     config.errorlog = None
     config.include_server_header = False

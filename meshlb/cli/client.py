@@ -1,8 +1,4 @@
-"""A client of a node's admin API.
-
-Owns the connections to the node, one for each request, and the translation of its refusals into
-`NodeRefusedError`. Must not know what any command asks for.
-"""
+"""A client of a node's admin API. It opens one connection for each request."""
 
 import base64
 import json

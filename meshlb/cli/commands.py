@@ -1,7 +1,6 @@
 """The command `meshlb`: the list of its subcommands, and how a command line is parsed.
 
-Owns the table of each command's module: only that module is imported. `exit_codes` decides how a
-command ends.
+Only the module of the command that runs is imported, so that it starts quickly.
 """
 
 import functools

@@ -1,8 +1,4 @@
-"""Where commands print texts and tables for people, in a terminal or a pipe.
-
-Owns the width and the style of tables, and what becomes of a table in a narrow terminal. Must not
-know what they show.
-"""
+"""Prints texts and tables for people, and fits tables into a narrow terminal."""
 
 import re
 from collections.abc import Iterator, Sequence

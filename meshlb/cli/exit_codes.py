@@ -1,7 +1,4 @@
-"""The frame of every command: its standard streams, its errors, and its exit code.
-
-Owns how a command ends: an error is one clear line on stderr, and `MEANINGS` has the codes.
-"""
+"""How every command ends: with an exit code from `MEANINGS`, and any error as a line on stderr."""
 
 import errno
 import os
@@ -34,7 +31,7 @@ MEANINGS: Final = (
     ("4", "A node lacks a change or was silent in a wait, or a copy has left something out."),
     (str(INTERRUPTED), "Ctrl-C has ended the command."),
 )
-"""The exit codes, for the help. That of a command says what else they mean there."""
+"""The exit codes, for `meshlb --help`. A command's own help may add further meanings."""
 
 
 class NodeRefusedError(click.ClickException):

@@ -1,6 +1,6 @@
 """Finds the pool, backend, member or session that a command names, in any form that meshlb shows.
 
-Owns these forms. The admin API takes a backend by its pool and name, and a key with its pool.
+For example, a backend may be `web1`, `app/web1` or `10.0.0.5:80`; the API needs its pool and name.
 """
 
 import re

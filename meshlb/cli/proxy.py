@@ -1,8 +1,6 @@
 """`meshlb proxy`: a sticky proxy in front of one's own servers, without a file.
 
-Owns what people may type for a server, the choice of free ports, and what they read while the proxy
-runs. The proxy itself is a node like any other: its configuration is in memory, and its pins are in
-a temporary directory.
+It runs an ordinary node, with its configuration in memory and its pins in a temporary directory.
 """
 
 import contextlib

@@ -1,8 +1,6 @@
 """The commands that read a configuration file: `meshlb run` and `meshlb check`.
 
-Owns the way from the file to a node in the foreground, or to a list of faults and warnings. Must
-not know what a good configuration is: `meshlb.config` does. Everything that a node needs is
-imported when the node runs, so that `check` stays quick.
+The modules of a node are imported only when it runs, so that `check` starts quickly.
 """
 
 import os

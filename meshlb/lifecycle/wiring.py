@@ -1,4 +1,4 @@
-"""One membership of a node: it wires the store, the mesh and the data plane.
+"""Wires a node's store, mesh and data plane for one *membership*: from joining to leave or upgrade.
 
 This is the only place where proxy and cluster meet. The phases are
 

@@ -55,7 +55,7 @@ def _view_decoder(view: Any) -> Callable[[Any], Any]:
         for name, decoder in decoders.items():
             if name in given or name in required:
                 try:
-                    value = given[name]  # Unlike `get`, this lets `ApiResponse` refuse a stranger.
+                    value = given[name]  # Not `get`: `ApiResponse` must see a missing field.
                 except KeyError:
                     value = None
                 values[name] = decoder(value)

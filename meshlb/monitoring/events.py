@@ -1,7 +1,7 @@
 """The recent events of a node as operators read them: a sentence and a subject for each.
 
-Owns these sentences. An event without one is shown with the text and the fields that it has in the
-log. Must not know which events are kept; see `meshlb.logs.recent_events`.
+Events are log entries that `meshlb.logs.recent_events` keeps. "backend is up" becomes "Backend web1
+of pool app is up". An event that is not in `WORDINGS` is shown with its logged text and fields.
 """
 
 import contextlib

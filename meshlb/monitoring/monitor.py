@@ -1,7 +1,6 @@
 """Watches a running node: collects its figures, looks for findings, and runs the webhook.
 
-Owns the parts that observe a node over time, and when findings are brought up to date. Works
-without the admin API.
+Findings are updated every few seconds, even without an admin API, and for each status request.
 """
 
 import time

@@ -1,7 +1,4 @@
-"""Selects the pools that a short list shows, out of perhaps thousands.
-
-Owns what matches a text, and which pools come first. Must not know how a pool is shown.
-"""
+"""Selects the pools that a short list shows, out of perhaps thousands."""
 
 from collections.abc import Collection, Iterable
 

@@ -1,4 +1,4 @@
-"""Lists pins for a backup, and makes them again. Must not know HTTP or files."""
+"""Lists pins for a backup, and recreates them from a backup or from HAProxy's stick table."""
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from meshlb.node.values import NodeValues
 
 CLAIMS_AT_A_TIME: Final = 128
-"""The claims of clients wait behind at most so many."""
+"""The size of a batch of restored pins; a client's claim waits behind at most one batch."""
 
 COMPARISONS_S_MAX: Final = 100.0
 """How long the first page of pins waits for all comparisons: less than the command does."""
@@ -44,10 +44,10 @@ class SessionStores(NamedTuple):
 
 
 async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
-    """Compare the table with those of the other members; return those that are still needed.
+    """Fetch the pins that this node has missed; return the peers that may still have some.
 
-    A node that was cut off or suspended counts as in sync while it catches up. Two members have
-    each agreed pin, so one of several may be out of reach.
+    A node that was cut off or suspended counts as in sync while it catches up. Each agreed pin is
+    on two members, so one unreachable peer does no harm if the comparison with all others works.
     """
     gaps = mesh.pins.replication.gaps
     # A sick member comes last, since it may use up the time.

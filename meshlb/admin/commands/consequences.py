@@ -1,7 +1,8 @@
-"""Says what a change means for clients, where its author may not expect it.
+"""Warns an operator of effects of a change that they may not expect, as one node sees them.
 
-Owns the sentences about pools that are left without a backend, and about overrides that hide a
-change or end with it. Judges one node; must not know HTTP or the other nodes.
+For example, `meshlb drain web1` may leave a pool without a backend, and `meshlb ready web1` brings
+no new sessions while web1 has weight 0. An `order` here is the response of the route that made the
+change, such as `{"pool": "app", "backend": "web1", "state": "up"}`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -106,7 +107,7 @@ def overruled(plane: DataPlane, known: Overrides, order: Mapping[str, Any]) -> I
 
 
 class OverridesInForce:
-    """The overrides that apply before a change."""
+    """A snapshot of the overrides before a change, to find those that the change ends."""
 
     def __init__(self, plane: DataPlane) -> None:
         self._plane = plane
@@ -140,7 +141,7 @@ class OverridesInForce:
         self._splits.pop(split, None)
 
     def ended(self) -> Iterator[str]:
-        """Yield a sentence for each one that has ended since, although nobody has reset it."""
+        """Yield a warning for each override that has ended since, although nobody has reset it."""
         yield from self._ended_for_backends()
         for name, before in self._splits.items():
             now, weights = self._plane.splits.overrides.get(name), before.weights.items()

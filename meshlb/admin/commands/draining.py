@@ -1,10 +1,9 @@
-"""The commands of the admin API that show what is left of a backend, and move it elsewhere.
+"""Reports what still uses a drained backend (its *remainder*), and moves its sessions elsewhere.
 
-Sessions move in the order of their keys, so one number says how far a move has come, and a
-session's pin moves together with its tunnels at all nodes. The caller sets the pace: no node goes
-on by itself, or remembers anything.
-
-Owns when a backend is empty, and where its pins go. Must not know HTTP, nor how tunnels are closed.
+`meshlb drain --move` moves sessions gradually. Each session key has a fixed *position* in the key
+space. The command asks for one range after the other, such as 0 to 0.1 and then 0.1 to 0.2. The
+pins in that range get other backends, and all nodes close the tunnels up to its end, so a session's
+pin and tunnels move together. No node remembers the progress, or continues without the command.
 """
 
 import math
@@ -46,7 +45,7 @@ CLAIMS_MAX: Final = 32
 """The most pins that move at a time, so that the claims of clients do not queue behind them."""
 
 Redirect = Callable[[Proposal], Proposal]
-"""Returns a session's pin as it is to be at its new place."""
+"""A function that changes a proposed pin to name the session's new backend or pool."""
 
 log = structlog.get_logger()
 
@@ -130,7 +129,7 @@ class DrainCommands:
         end: float,
         onto: Mapping[str, int] | None = None,
     ) -> MovedView:
-        """Move the pins between two shares of all keys, and close the tunnels below the second.
+        """Move the pins from `start` to `end` of the key space; close the tunnels up to `end`.
 
         `onto` has the backends that are to get them, with weights. It is ignored if none of these
         takes new sessions.
@@ -196,13 +195,13 @@ class DrainCommands:
 
 def _to_backends(pool: Pool, onto: Mapping[str, int]) -> Redirect | None:
     """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
-    level, _ = pool.chooser.first  # Of backups; the zone of this node says nothing of clients.
+    level, _ = pool.chooser.first  # The backup tier; this node's zone says nothing of clients.
     heirs = [
         each
         for each in pool.backends.values()
         if each.takes_new and each.is_sticky and each.precedence[0] == level
     ]
-    # Otherwise a session would move again with its next request to a partner.
+    # Otherwise a session would move again with its next request to a pool that shares it.
     heirs = [
         each
         for each in heirs

@@ -1,7 +1,7 @@
 """Invitations: give a machine with a valid token all files that it needs to join the cluster.
 
 A token contains the addresses of members, and a key that is valid until a certain time. The key is
-derived from the inviting member's credentials, so it knows the key without having seen it. The
+derived from the inviting member's credentials, so that member need not store any token. The
 member that is asked returns the files of its node, encrypted with that key; without the token, the
 response is useless.
 

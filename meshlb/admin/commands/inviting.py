@@ -1,7 +1,4 @@
-"""A member's answer to a machine that wants to join.
-
-Owns when a token has expired. Must not know HTTP, nor the formats (`invitations`).
-"""
+"""Answers `meshlb join`: checks the token's expiry, and returns this node's files, encrypted."""
 
 import os
 import time
@@ -41,7 +38,7 @@ class Inviter:
         self._mesh, self._file, self._reloader = mesh, config.file, config.reloader
         self._members, self._log = members, InvitationLog()
         self.turn = trio.CapacityLimiter(1)
-        """Anybody may ask, and on a disk that hangs would hold all of trio's shared threads."""
+        """Anybody may request the files, so on a hung disk they could block all shared threads."""
 
     def invitation(self, until: int, proof: str) -> bytes:
         """Return the node's files, encrypted for holders of a token valid until `until`.
@@ -98,7 +95,7 @@ class Inviter:
         return files._replace(content=content)
 
     def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
-        """Put the keyring's secrets in place of a `secrets_file` that could not follow it."""
+        """Put the secrets in use into the copy of a `secrets_file` that is out of date."""
         cluster, folder = self._reloader.settings.cluster, self._file.path.parent
         assert cluster is not None
         secrets = keys.keyring.secrets

@@ -1,7 +1,7 @@
 """Commands that change the cluster's secrets: sent to all members, and awaited.
 
-Owns the wait for acknowledgements, and which error of the admin API each refusal becomes. The rules
-are in `meshlb.cluster.secrets`.
+A rotation has three steps: `install` a new secret everywhere, `use` it to seal (encrypt), and
+`remove` the old one. `meshlb.cluster.secrets` has the rules for when each step is safe.
 
 Spec: protocol/spec/sealing.md, "Commands".
 """

@@ -1,7 +1,6 @@
 """The listeners of a node with their routes, as the admin API lists them.
 
-Owns which options of a route are shown. Conditions and options are only named, as their values may
-be secret. Must not know HTTP.
+A route's conditions and options are only named, as their values may be secret.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,4 @@
-"""Searches, explains and deletes pins.
-
-Owns the forms in which an operator may write a session's key. Must not know HTTP.
-"""
+"""Searches, explains and deletes pins. A key is given as the client sends it, or by its hash."""
 
 import re
 from itertools import islice
@@ -185,7 +182,7 @@ class PinCommands:
         ]
 
     def _find_unrecorded(self, pool: Pool, key: str) -> tuple[Proposal, LbCookie] | None:
-        """Return the pin to be and the content of `key`, if it is a cookie that has no pin yet."""
+        """If `key` is meshlb's own cookie without a pin, return a proposed pin and the cookie."""
         found = pool.chooser.unrecorded(
             key.encode(errors="surrogateescape"), self._mesh.clock.now()
         )

@@ -1,7 +1,4 @@
-"""The commands of the admin API that spread connections over the nodes.
-
-Owns their responses and errors. Must not know HTTP, nor how a rebalance goes.
-"""
+"""The commands of the admin API that spread connections over the nodes."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,7 @@
-"""What the admin API does for `meshlb rollout`: it collects results, and keeps its record.
+"""Serves `meshlb rollout`: counts the good and bad responses of backends, and stores its progress.
 
-The command decides everything; a node never acts on a record. Owns which counters are the results
-of a backend, and who may replace a record. Must not know HTTP, nor what a record's progress means.
+The progress is a *record* for each pool, replicated as an override. It is also a lock: only its
+owner, or a command that has read the latest revision, may replace it. A node never acts on it.
 
 Spec: protocol/spec/replication.md, R40.
 """

@@ -1,7 +1,4 @@
-"""Checks and sets the weights that an operator asks for a split.
-
-Must not know HTTP, nor how an override reaches the other nodes.
-"""
+"""Checks and sets the weights that an operator asks for a split."""
 
 from collections.abc import Iterable, Mapping
 

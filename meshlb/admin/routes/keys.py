@@ -1,4 +1,4 @@
-"""The routes about the cluster's secrets: ids go out, and a secret only comes in."""
+"""The routes about the cluster's secrets. Responses contain only their ids, never a secret."""
 
 import re
 from collections.abc import Sequence

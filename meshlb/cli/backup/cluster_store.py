@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class ClusterStore:
-    """Implements `ValueStore`, and also carries pins and orders.
+    """Implements `ValueStore`, and also carries pins and overrides.
 
     Attributes:
         status: the status of the node at the start.
@@ -47,7 +47,7 @@ class ClusterStore:
         return round(time.monotonic() * 1_000 + self._ahead_ms)
 
     def begin_backup(self) -> SavedCluster:
-        """Return the hash key and the orders; all nodes log the request."""
+        """Return the hash key and the overrides; all nodes log the request."""
         return self._fetch("/v1/backup", b"", backup.CLUSTER)
 
     def files_not_in_force(self, digests: Mapping[str, bytes]) -> list[str]:
@@ -61,12 +61,12 @@ class ClusterStore:
             return []
 
     def begin_restore(self, saved: SavedCluster) -> Any:
-        """Send the hash key and the orders, and return the response; all nodes log the request."""
+        """Send the hash key and the overrides; return the response; all nodes log the request."""
         send = partial(self._client.send, new=str(self._is_new).lower())
         return self._post(send, "/v1/restore", backup.CLUSTER.pack(saved))
 
     def log_restore(self) -> str:
-        """Begin a restore that has neither a hash key nor orders; return the fingerprint."""
+        """Begin a restore that has neither a hash key nor overrides; return the fingerprint."""
         return str(self.begin_restore(SavedCluster(None, encode(())))["fingerprint"])
 
     def pins(self) -> Iterator[tuple[SavedPin, ...]]:

@@ -1,8 +1,8 @@
-"""The file in which copies between Redis and a cluster remember each key, for both directions.
+"""The `--state` file: remembers what each key held at the last copy between Redis and a cluster.
 
-It is an SQLite database, so that memory stays bounded and an interruption damages nothing. It holds
-the names of keys, which are often session ids, and digests in place of values. Must not know how
-two sides are compared.
+Without it, a key that only one side has could be either new there, or deleted on the other side. It
+is an SQLite database, so that memory stays bounded and an interruption damages nothing. It holds
+the names of keys, which are often session ids, and digests in place of values.
 """
 
 import hashlib

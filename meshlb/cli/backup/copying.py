@@ -1,15 +1,15 @@
-"""One pass of a copy between two stores that clients use meanwhile.
+"""Copies keys between Redis and a cluster while clients use both; each run is one *pass*.
 
 It is a three-way merge. The *base* of a key is its version at the source of the last pass, in
 either direction. A change of the source is copied, be it a deletion or a new lifetime, unless the
 target has changed too. Each write is conditional, so it cannot undo that of a client.
 
 A key that was renewed at the source, and has expired at the target, is copied again. If a pass is
-killed or loses its connection, the next may revive a logout among its last thousand keys. Keys that
+killed or loses its connection, the next may undo a logout among its last thousand keys. Keys that
 Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a day.
 Lifetimes of single hash fields are not copied.
 
-Must not know Redis, the admin API, or how the bases are stored.
+For example, a copied session that a logout has since deleted at the target is not copied again.
 """
 
 import math

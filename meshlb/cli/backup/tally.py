@@ -22,7 +22,7 @@ _OUTCOMES: Final = frozenset(CopyOutcome)
 
 
 class Tally:
-    """The number of orders, pins and values for each outcome."""
+    """The number of overrides (`orders`), pins and values for each outcome."""
 
     def __init__(self) -> None:
         self._counts = defaultdict[str, Counter[str]](Counter)

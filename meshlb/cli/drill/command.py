@@ -1,7 +1,6 @@
 """The command line of `meshlb drill`.
 
-Owns the options and the exit code. `scenarios` and whatever it needs are imported only when a drill
-runs, so that `--help` stays quick; the options are named like the fields of `DrillOptions`.
+The options are named like the fields of `DrillOptions`. Late imports keep `--help` quick.
 """
 
 import math

@@ -1,7 +1,7 @@
 """The files that a drill leaves: a page for people, and JUnit XML for CI.
 
-Owns the promise that they hold no secret. A report has no cookies, tokens, arguments of commands or
-output of commands; this module removes the logins and queries of the addresses in its errors.
+These files must hold no secret. A report has no cookies, tokens, or arguments or output of
+commands; this module also removes logins and queries from the URLs in its errors.
 """
 
 import os

@@ -1,7 +1,7 @@
 """The operator's own commands, with which a drill causes a fault and repairs it.
 
-Owns their processes, and the promise that the repair runs however the drill ends. Must not know the
-sessions, nor ask the nodes.
+The repair must run even if the drill is killed. So its shell is started before the fault, and waits
+for its stdin to close. `meshlb rollout` and `--probe` also use `ShellCommand`.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Runs a drill file: each fault in turn, under all of the traffic, with one verdict in the end.
 
-Owns the promise that faults do not add up: after a step that failed, or a repair from which the
+Faults must not add up: after a step that failed, or a repair from which the
 cluster has not recovered, no other fault is caused, and the remaining drills count as failed.
 """
 

@@ -1,8 +1,8 @@
 """The scenario `machine`: a whole machine is lost, and its floating addresses answer elsewhere.
 
-Owns the part of a configuration that is tested, and the stand-ins for its backends. The machines
-are those of `meshlb.testbed.machines`, in network namespaces of this process: so the drill can use
-the addresses of a live cluster without reaching it.
+The drill takes the floating addresses and one pool from a configuration file, starts nodes with
+stub backends (*stand-ins*), and cuts one node off. The nodes run in network namespaces
+(`meshlb.testbed.machines`), so the drill can use a live cluster's addresses without reaching it.
 """
 
 import contextlib

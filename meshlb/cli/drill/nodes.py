@@ -1,9 +1,10 @@
 """A drill's access to the nodes' admin APIs, and its override of a backend's state.
 
-Owns the choice of the node to ask, since any of them may be killed, and the promise that the drill
-leaves no trace: however it ends, its override is undone. Only SIGKILL can break that promise; then
-a finding names the override, and `meshlb ready` undoes it. Must not know the sessions.
-What the nodes notice is found by comparing their responses, which works with every release.
+Any node may be killed during a drill, so all are polled, and changes go to the first that answers.
+Events are found by comparing a node's successive responses, which works with every release.
+
+A drill that takes a backend out of service undoes that however it ends, except by SIGKILL. Then a
+finding names the override, and `meshlb ready` undoes it.
 """
 
 import os
@@ -72,7 +73,7 @@ class DrillNode:
         self.was_polled = False
         self._client = client
         self.turns = trio.CapacityLimiter(ASKED_AT_ONCE)
-        """The sessions' turns to ask for their pins."""
+        """Limits the concurrent look-ups of pins at this node."""
 
     async def ask(
         self, method: str, path: str, *, timeout_s: float = ASK_S_MAX, **arguments: Any
@@ -287,7 +288,7 @@ class DrillNodes:
     async def sign(
         self, node: DrillNode, backend: str, order_at: str, *, is_over: bool = False
     ) -> None:
-        """Note in the pool's record that an order is a drill's, unless a rollout has the record."""
+        """Mark an override as a drill's in the pool's rollout record, unless a rollout runs."""
         path = f"/v1/pools/{in_path(self.pool)}/rollout"
         with suppress(NodeRefusedError):  # Releases up to 0.3.2 keep no record.
             record = await node.ask("GET", path)

@@ -1,4 +1,4 @@
-"""Says whether a cluster can spare what a fault may hit, from the responses of a node. Pure.
+"""Finds out whether a cluster has already lost its redundancy, so that a drill would be an outage.
 
 A design without redundancy has lost none, so a pool of one backend or a single node may be drilled.
 """

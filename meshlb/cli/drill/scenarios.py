@@ -1,7 +1,7 @@
 """Runs the sessions of a drill while its scenario happens to them.
 
-Owns the steps of a drill, all of its tasks, and its signals. One fault happens to all kinds of
-traffic at once, and each gets a report. Must not know what the sessions send: see `sessions`.
+A drill opens its sessions, causes the fault (such as draining a backend), undoes it, and waits for
+the sessions to recover. All kinds of traffic meet the same fault, and each gets its own report.
 """
 
 import signal

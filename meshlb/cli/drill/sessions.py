@@ -1,7 +1,7 @@
 """Runs the sessions of one kind of traffic through random nodes, and records how they fare.
 
-Owns their pace, their attempts, and the search for the key by which the nodes pin them. Must not
-know the fault, nor judge: see `judgement`.
+A session is one simulated user. After each response the drill asks the nodes for its pin, so it
+first finds out which key they pin by, such as a cookie. `meshlb.testbed.judgement` has the verdict.
 """
 
 import math

@@ -1,7 +1,6 @@
 """What happened when during a drill: its fault, its requests, and what the nodes noticed. Pure.
 
-Times are passed in as seconds of one clock, and come out as seconds since the drill started. Must
-not know how nodes are asked, nor judge what happened.
+Times are passed in as seconds of one clock, and come out as seconds since the drill started.
 """
 
 import math
@@ -48,7 +47,7 @@ WORDING: Final = {
 """The kinds of events, and the sentence for each."""
 
 Subject = tuple[str, str]
-"""A kind of event, and the name of the node, backend or address that it is about."""
+"""A kind of event and the name of what it is about, such as `("backend", "web1")`."""
 
 
 # The result --------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """The checks of `meshlb doctor` on the machine of a node, each with its remedy.
 
-Owns the decision of what is a problem. Reads the configuration, the kernel's files below `/proc`,
+This module reads the configuration, the kernel's files below `/proc`,
 the disk, and the status of the running node; connects only to members that the configuration names.
 What a node checks too is judged by the node's rules, in `meshlb.monitoring.rules`.
 """

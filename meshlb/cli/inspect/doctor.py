@@ -1,7 +1,4 @@
-"""The commands for troubleshooting a node: doctor and report.
-
-Owns how findings are shown, and what goes into a report. The checks are in `diagnosis`.
-"""
+"""`meshlb doctor`, whose checks are in `diagnosis`, and `meshlb report` for support tickets."""
 
 import functools
 import io

@@ -1,7 +1,4 @@
-"""A node's findings and recent events in the terminal, and the command `meshlb events`.
-
-Owns their lines and colours. Must not know the rules for findings; see `meshlb.monitoring.rules`.
-"""
+"""A node's findings and recent events in the terminal, and the command `meshlb events`."""
 
 import time
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,4 @@
-"""The commands that only read: status, members, pools, pins, explain, heals.
-
-Owns their options, and the output of `meshlb status`. Must not know how requests reach the node
-(see `client`).
-"""
+"""The commands that only read: status, members, pools, pins, explain, heals."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,8 +1,4 @@
-"""The admin API's answers as people read them: tables, lines, durations and times.
-
-Owns the words and columns. Must not know how an answer was asked for, nor the command that prints
-it.
-"""
+"""The admin API's answers as people read them: tables, lines, durations and times."""
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus

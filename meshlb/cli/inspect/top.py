@@ -1,6 +1,6 @@
 """`meshlb top`: the health, traffic, members, backends and events of a node, live in the terminal.
 
-Owns the layout, which fits 80 x 24 and uses more room if there is any, and the keyboard.
+The layout fits 80 x 24, and uses more room if there is any.
 """
 
 import contextlib

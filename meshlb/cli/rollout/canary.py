@@ -1,6 +1,7 @@
 """A canary: one pool of a split gets a growing share of the new sessions, and is watched.
 
-Owns the weights of each step, and those after a failure.
+With `--steps 5,50,100`, the pool gets 5 %, then 50 %, then all new sessions. If a step fails, its
+weight becomes 0, provided that another pool of the split can take the sessions.
 """
 
 from collections.abc import Sequence
@@ -70,7 +71,7 @@ class CanaryRelease:
         return [step for step in self._steps if step not in self._progress.done]
 
     def run(self) -> str:
-        """Raise the canary to its last step, and return the last words."""
+        """Raise the canary to its last step, and return a summary for the user."""
         progress, step, move = self._progress, self._pool, True
         try:
             steps = self.plan()

@@ -1,6 +1,6 @@
 """The cluster as a rollout sees it, through whichever of the given nodes answers.
 
-Owns retries, and which nodes have to answer. Must not know the steps of a rollout.
+A rollout needs figures from every node, except those in `--ignore` or that a majority finds dead.
 """
 
 import time
@@ -17,7 +17,7 @@ from meshlb.monitoring.findings.earlier_releases import with_facts
 from meshlb.views import BackendView, MemberView, PoolView, RemainderView, StatusView
 
 POLL_S: Final = 0.25
-"""The pause between two looks, and so about how long a broken release has clients."""
+"""The pause between two polls, and so roughly how long a broken release serves clients."""
 
 
 class RolloutCluster:

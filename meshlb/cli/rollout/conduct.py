@@ -19,7 +19,7 @@ from meshlb.monitoring.facts.rollout_record import RolloutProgress
 
 
 def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping[str, Any]) -> str:
-    """Carry out a rollout and return its last words; raise `RolloutStopError` unless it passes."""
+    """Carry out a rollout and return a summary; raise `RolloutStopError` unless it passes."""
     cluster = RolloutCluster(clients, narrator, ignored=options["ignore"])
     cluster.send("GET", "/healthz")
     if pool := options["canary"]:

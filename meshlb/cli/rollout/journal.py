@@ -1,8 +1,8 @@
 """Keeps the progress of a rollout in the cluster, so that any machine can continue it.
 
-The record is also the lock of its pools. Its owner rewrites it every few seconds, and another
-command takes it only after it has seen no change for a while, so no clocks are compared. Must not
-know what the steps of a rollout are.
+Each pool's record is also a lock against a second rollout. Its owner rewrites it every few seconds.
+Another command takes over only if the owner's process has ended, or the record has not changed for
+`LEASE_S`, so no clocks are compared.
 """
 
 import os
@@ -21,7 +21,7 @@ from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.monitoring.facts.rollout_record import LEASE_S, RENEW_S, progress_in
 
 NAMES_BYTES_MAX: Final = 1_300
-"""The size of a record with the names of all backends; the rest of an override is for the step."""
+"""The limit on a packed record with all backends' names, which leaves room for its other fields."""
 
 
 def process_name(pid: int) -> str:

@@ -1,4 +1,8 @@
-"""Decides where the sessions of the next backend go, so that few of them move again. Pure."""
+"""Decides where a drained backend's sessions go in a rollout, so that few have to move again.
+
+Suppose web1 is *done* (it has the new release), web2 is being emptied, and web3 is next. Sessions
+that went to web3 would soon move again, so web1 gets as many as `LOAD_MAX` allows.
+"""
 
 import math
 from collections.abc import Collection, Mapping

@@ -1,6 +1,8 @@
 """A rolling deployment: each backend is emptied, gets the release, and is watched.
 
-Owns the order of the backends and of these steps, and the way back after a failure.
+Sticky sessions do not return to an emptied backend, so it may get too little traffic to be judged.
+Then the next backend in turn (the *lender*) gives it some sessions. A backend that fails is put
+into maintenance, and `--rollback`, if given, restores the old release in reverse order.
 """
 
 import time
@@ -68,7 +70,7 @@ class RollingDeployment:
         return pending
 
     def run(self) -> str:
-        """Deploy to all backends, and return the last words."""
+        """Deploy to all backends, and return a summary for the user."""
         progress = self._progress
         self._scripts.await_earlier()
         try:
@@ -144,7 +146,7 @@ class RollingDeployment:
             raise RolloutStopError(error.outcome, f"{name}: {error}; {left}{rest}")
 
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
-        """Run a command for the emptied backend; return its handicap before that."""
+        """Empty a backend and run a command for it; return its slowness before (`handicap_of`)."""
         progress, steering, handicap = self._progress, self._steering, 1.0
         if not (progress.current == name and progress.is_installed):
             meter = Meter(steering.cluster, [self._pool])

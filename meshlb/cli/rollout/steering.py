@@ -1,7 +1,7 @@
 """Takes the backends of one pool out of service for a rollout, and puts them back.
 
-Owns two promises: the last backend that serves stays in service, and an operator's order is never
-replaced. Must not know releases.
+The last backend that serves stays in service, and an operator's override is never replaced. A
+backend is *held* if a rollout has taken it out of service, and *foreign* if an operator has.
 """
 
 import time
@@ -25,7 +25,7 @@ from meshlb.views import BackendView, MovedView, RemainderView
 
 
 class PoolSteering:
-    """The orders of one rollout; the times are those of `--drain`, `--move` and `--timeout`."""
+    """Sets the states of backends; the times are those of `--drain`, `--move` and `--timeout`."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class PoolSteering:
         return self.cluster.backends(self.pool)
 
     def is_held(self, backend: BackendView) -> bool:
-        """Return whether the latest order for `backend` is that of a rollout, and keeps it out."""
+        """Return whether a rollout's override keeps `backend` out of service."""
         order, ours = backend.order, self._journal.progress.held.get(backend.name, [])
         return bool(order and order.state != "up" and (order.at in ours or order.state in ours))
 
@@ -64,7 +64,7 @@ class PoolSteering:
         return backend
 
     def set_state(self, name: str, state: str) -> None:
-        """Give an order, and record before and after it that it is ours."""
+        """Override a backend's state; note in the journal, before and after, that we did."""
         backend, held = self.own(name), self._journal.progress.held
         if order_of(backend) != state:
             held[name] = [*held.get(name, ()), state]
@@ -135,14 +135,14 @@ class PoolSteering:
             raise RolloutStopError("timeout", f"something is left at {what_is_left(left)}")
 
     def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
-        """Move the sessions between two shares of all keys, with their tunnels."""
+        """Move the sessions from `start` to `end` of the key space (0 to 1), with their tunnels."""
         path = f"{backend_path(self.pool, name)}/move"
         body = {"from": start, "to": end, "onto": onto}
         answer = self.cluster.send("POST", path, body=body, timeout_s=STEP_S_MAX)
         self._narrator.report.moved += decode(MovedView, answer).moved
 
     def _until_empty(self, name: str, timeout_s: float) -> RemainderView:
-        """Return the last look. Pauses stay short, as the other backends may fail meanwhile."""
+        """Return what is left in the end. Poll often, as the other backends may fail meanwhile."""
 
         def close() -> None:
             if order_of(self.own(name)) == "maintenance" and self.heirs(name):

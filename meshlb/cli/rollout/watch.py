@@ -1,6 +1,7 @@
 """Watches a release at all nodes: first its health checks, then what its clients get.
 
-Owns how long that takes, and what the release is compared with. Changes nothing in the cluster.
+The new release (`ours`) is compared with the old one (`theirs`). Both are also compared with the
+*past*, the counts from before the rollout: a bad database migration would make them fail alike.
 """
 
 import math
@@ -22,7 +23,7 @@ from meshlb.core.monitoring.comparison import Comparison, Tally, Thresholds, com
 from meshlb.outcomes import SILENT_S
 
 PAUSE_S_MAX: Final = 2.0
-"""Looks become rarer as a step goes on, down to one in this time: each one asks all nodes."""
+"""The longest pause between two polls. Pauses grow during a step, as each poll asks all nodes."""
 
 HANG_SHOWS_S: Final = SILENT_S + 7
 """The time within which a request that hangs is in the counts; nodes look every 5 s."""
@@ -139,7 +140,7 @@ class ReleaseWatch:
         """Compare until the release has passed; raise `BadReleaseError` if it does not.
 
         Args:
-            tend: called at each look, with whether traffic is overdue. While it returns True, the
+            tend: called at each poll, with whether traffic is overdue. While it returns True, the
                 step neither passes nor times out.
             passed: the backends of earlier steps, which may fail now that they have more load.
             excuse: returns whether the step may end with too little traffic, given the number of

@@ -1,7 +1,4 @@
-"""The command `meshlb import`: converts the configuration of another proxy.
-
-Owns where the new file and the notes go. What the old file means is known to `meshlb.migration`.
-"""
+"""The command `meshlb import`: writes what `meshlb.migration` makes of another proxy's files."""
 
 import os
 from collections.abc import Mapping

@@ -1,9 +1,8 @@
 """The commands that set up the first node of a cluster and further ones: init, invite, join.
 
-Owns the initial files of a first node, and the changes that a joining node makes to the files that
-it gets from a member: it puts in its own addresses and name. These are in a separate file, unless
-an operator has moved them into the common one. The result looks like a hand-written configuration,
-and `meshlb run` needs nothing else.
+`init` writes the first node's files, and `invite` prints a token. With that token, `join` fetches a
+member's files, and puts in this machine's addresses and name. These are in `own.toml`, unless an
+operator has moved them into the common file. `meshlb run` needs nothing but the resulting files.
 """
 
 import base64

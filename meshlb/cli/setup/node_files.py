@@ -167,7 +167,7 @@ def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -
 def _lacking(
     about: os.stat_result, folder: os.stat_result, wanted: int, *, is_config: bool = False
 ) -> int:
-    """Return the node's due access to a file, as bits of a group, if it lacks a `wanted` one."""
+    """Return the node's required access as group bits (like 0o040), if it lacks a `wanted` bit."""
     is_folder = stat.S_ISDIR(about.st_mode)
     if not (is_folder or (stat.S_ISREG(about.st_mode) and about.st_nlink == 1)):
         return 0

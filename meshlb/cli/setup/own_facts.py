@@ -1,6 +1,7 @@
 """Handles the options that are true only of the inviting machine, when a new one joins.
 
-Owns which options these are, and whether each is left out or only reported.
+For example, a member's own file may say that it reaches a common backend at 127.0.0.1, which is
+removed from the copy. Its `node.zone` may be right for the new machine too, and gets a warning.
 """
 
 from collections.abc import Iterator, Mapping

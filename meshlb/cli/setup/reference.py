@@ -1,7 +1,6 @@
 """`meshlb options`: prints the reference of the configuration.
 
-Owns the search for a chapter. The text comes from `meshlb.config.reference`, so it is available on
-every machine and matches the installed version.
+The text comes from `meshlb.config.reference`, so it always matches the installed version.
 """
 
 import re

@@ -1,8 +1,4 @@
-"""The tables that every new configuration file begins with: one listener, and the pool behind it.
-
-Owns their text, which `meshlb init` and `meshlb proxy` write alike. Must not know how the node
-meets others.
-"""
+"""The listener and the pool that `meshlb init` and `meshlb proxy` write into a configuration."""
 
 import json
 from collections.abc import Sequence

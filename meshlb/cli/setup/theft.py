@@ -1,9 +1,9 @@
 """`meshlb keys rotate --stolen`: replaces the credentials of this machine, sending none of them.
 
-All are derived from a code that the operator carries from machine to machine. Owns that code, and
-the order of the steps. The thief may still be an admin and a member, so the node first stops taking
-pushes, then its configuration is examined, and only then do new credentials reach its disk. The
-nodes themselves drop the stolen secrets: see `meshlb.cluster.secrets`.
+A thief could read what nodes send each other, so the new credentials are derived from a code that
+the operator carries from machine to machine. The thief may still be an admin and a member, so the
+node first stops taking pushes, then its configuration is examined, and only then do new credentials
+reach its disk. The nodes themselves drop the stolen secrets: see `meshlb.cluster.secrets`.
 
 Decision: docs/adr/0007-secrets-rotate-and-the-hash-key-stays.md.
 """

@@ -1,7 +1,4 @@
-"""The commands that take backends out of service and put them back: drain, ready, maintenance.
-
-Owns their options, and what they print when they set a state. `backend_waiting` does the waiting.
-"""
+"""The commands that take backends out of service and put them back: drain, ready, maintenance."""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -108,7 +105,7 @@ def drain(
                 f"--move needs another backend that takes the new sessions of pool {name}, and"
                 " there is none; nothing was changed"
             )
-    # Another order would end a maintenance, and start the time of the cookies again.
+    # Draining a backend again would end its maintenance, and restart the wait for its cookies.
     _set_each(client, "draining", waiting.in_service(), is_quiet=as_json)
     for name in () if as_json else dict(places):
         warn_if_closed(client, name)

@@ -1,8 +1,8 @@
 """Waits until backends are empty or up at all nodes, and moves their sessions at a deadline.
 
-Owns the pace, the lines of progress, the last words and the exit codes. The nodes do nothing on
-their own, so whatever ends this process also ends a move. Must not know when a backend is empty:
-the node says so.
+This is `--wait` of `meshlb drain` and `meshlb ready`. Each *look* polls a backend's *remainder*:
+the requests, tunnels and pins that all nodes still have there. The command requests each step of a
+move, so the move stops if this process ends.
 """
 
 import math
@@ -84,7 +84,7 @@ def wait_for_empty(
 
 
 def paced_shares(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
-    """Yield the start and end of each share of the keys when it is due to move."""
+    """Yield ranges of the key space, such as (0, 0.05), each when it is due to move."""
     began_at, done = time.monotonic(), 0.0
     while done < 1:
         due = (time.monotonic() - began_at + POLL_S) / spread_s if spread_s else 1.0
@@ -117,7 +117,7 @@ class BackendWait:
         self._ignored = ",".join(ignored)
         self._moved = 0
         self._held_back: dict[BackendKey, str] = {}
-        """The backends that are not in service yet, with the order that each had at first."""
+        """The backends that are not in service yet, each with its override at the start."""
         self._printed: tuple[object, float] = None, -math.inf
         self._describe: Callable[[ProbedRemainder], str] = what_is_left
         self._left = [self._remainder(place, client.send) for place in places]

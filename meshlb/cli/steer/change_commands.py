@@ -1,6 +1,5 @@
-"""The commands that change something: pins, members, or the node itself.
+"""The commands unpin, forget, reload, upgrade and leave.
 
-Owns their options and their output. Must not know how requests reach the node (see `client`).
 Modules that load the views are imported late, so that `meshlb reload` starts without them.
 """
 

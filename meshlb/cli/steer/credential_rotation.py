@@ -1,7 +1,6 @@
 """`meshlb keys rotate` for admin tokens, the Redis password and the CA.
 
-Owns the output. The nodes make the new credential, and no response contains it: see
-`meshlb.node.config.rotations`.
+The nodes make the new credential, and no response contains it: see `meshlb.node.config.rotations`.
 """
 
 from typing import Final

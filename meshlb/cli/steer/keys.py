@@ -1,7 +1,6 @@
 """`meshlb keys`: the replacement of the cluster's secrets, as a whole or step by step.
 
-Owns the reading of secrets and key ids from the command line or stdin, which never repeats a
-secret. Must not decide whether a step is safe: the node does.
+The node decides whether a step is safe. No error message repeats a secret.
 """
 
 import base64

@@ -1,7 +1,4 @@
-"""`meshlb mute` and `meshlb unmute`, which keep known findings from raising alarms.
-
-Owns their options and their output. Must not know how requests reach the node (see `client`).
-"""
+"""`meshlb mute` and `meshlb unmute`, which keep known findings from raising alarms."""
 
 import math
 import re

@@ -1,7 +1,4 @@
-"""The command that gives all nodes one configuration file: push.
-
-Owns its output, including the progress lines. The nodes decide: see `meshlb.node.config.pushing`.
-"""
+"""`meshlb push`: sends one configuration to all nodes; `meshlb.node.config.pushing` applies it."""
 
 import base64
 import getpass

@@ -1,7 +1,4 @@
-"""The command `meshlb rebalance`, which spreads lasting connections over the nodes again.
-
-Owns its options and its output. Must not know how a rebalance goes: a node leads it.
-"""
+"""`meshlb rebalance`: has a node spread long-lived connections evenly, and shows the progress."""
 
 import math
 import time

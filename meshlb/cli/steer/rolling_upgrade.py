@@ -1,8 +1,8 @@
 """Upgrades the members of a cluster one after the other, through the admin API of one of them.
 
-Owns the order, and when to stop. The node that is asked comes last, because its upgrade may change
-its admin API, or go back to a release that cannot ask the others. Each run finds out from the
-members what is left to do, so an interrupted one needs no record.
+That node comes last, because its upgrade may change its admin API, or be a downgrade to a release
+that cannot ask the others. Each run finds out from the members what is left to do, so an
+interrupted run needs no record.
 """
 
 import time

@@ -1,7 +1,4 @@
-"""The command `meshlb split`: shows and changes how routes split new sessions between pools.
-
-Owns its arguments and its output. Must not know how requests reach the node (see `client`).
-"""
+"""The command `meshlb split`: shows and changes how routes split new sessions between pools."""
 
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,4 @@
-"""`meshlb weight`, which changes a backend's share of the new sessions on all nodes.
-
-Owns its options and its output. Must not know how requests reach the node (see `client`).
-"""
+"""`meshlb weight`, which changes a backend's share of the new sessions on all nodes."""
 
 import click
 

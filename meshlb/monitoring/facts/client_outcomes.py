@@ -24,7 +24,7 @@ PortOutcomes = Mapping[str, Mapping[str, int]]
 _NO_OUTCOMES: Final[PortOutcomes] = MappingProxyType({})
 
 _WRITES: Final = "//writes"
-"""The place of writes, so that many reads do not hide that all writes fail."""
+"""Writes are counted under this separate key, so that many reads do not hide failing writes."""
 
 _BY_DNS_OUTCOME: Final = {
     "answered": Reason.SERVED,
@@ -46,7 +46,7 @@ class OwnPorts:
     values: "NodeValues | None"
     names: DelegatedNames
     earlier_outcomes: PortOutcomes
-    """What earlier memberships have counted, and these parts have not taken over."""
+    """The counts from before an upgrade that are missing from these parts' own counters."""
 
 
 def client_outcomes(

@@ -1,7 +1,7 @@
 """The recent traffic of all nodes together, for the dashboard's graphs.
 
-Owns the question to the other nodes, which is only asked while somebody looks, and the sum of their
-answers. Periods are matched by their ages, so wall clocks need not agree.
+The other nodes are asked for their figures only when somebody requests the sum. Periods are matched
+by their ages, so wall clocks need not agree.
 
 Spec: protocol/spec/broadcast.md, B47.
 """

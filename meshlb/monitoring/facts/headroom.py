@@ -23,7 +23,7 @@ RESTART_S: Final = 120.0
 
 
 class Outlook:
-    """The findings ahead of time of one node, except for expiries."""
+    """Finds a node's early warnings about voters, floating addresses and limits."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Outlook:
     def _of_addresses(
         self, status: StatusView, live: set[str], dead: set[str]
     ) -> Iterator[Finding]:
-        """Blame only dead members and this node: another one may be drained, and knows that."""
+        """Yield addresses without a spare node. A live peer may be drained, so it is not blamed."""
         floating, me = self._addresses, status.node
         for address, view in status.addresses.items():
             able = {*floating.able(address), *([] if view.why_not else [me])}

@@ -1,4 +1,9 @@
-"""Reads a running node's counters for the detector of outages, and says which ones it reports."""
+"""Feeds a node's counters to the outage detector, and picks the outages that this node reports.
+
+A 404 may come from a scanner, or from a release that has lost a page. To tell them apart, the node
+remembers what it has served before (the *past*), and keeps that in a file across restarts. A
+*place* is where clients are counted: a node, listener, route, pool and backend.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -194,7 +199,7 @@ def _files_in(value: object) -> Iterator[Path]:
 
 
 def recent_changes() -> list[RecentChange]:
-    """Return the recent reloads, upgrades and orders, oldest first."""
+    """Return the recent reloads, upgrades and overrides, oldest first."""
     changes = (each for each in recent.all() if each.event.startswith(CHANGES))
     return [
         RecentChange(each.at, each.text, *map(each.fields.get, ("changes", "pool", "split")))

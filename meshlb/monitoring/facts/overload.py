@@ -1,7 +1,6 @@
 """Which listeners are overloaded: their new clients have lately waited long, or were shed.
 
-Owns when a listener counts as overloaded, the finding that says so, and the two log events. The
-processes only count; see `proxy.admission.overload_queue`.
+Each process counts such clients in `proxy.admission.overload_queue`; this module judges the sums.
 """
 
 from collections import deque

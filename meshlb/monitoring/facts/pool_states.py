@@ -1,7 +1,4 @@
-"""What the backends of all pools add up to in the status of a node.
-
-Must not know how a status is built.
-"""
+"""Sums up the states of all pools' backends for the status of a node."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable

@@ -1,9 +1,8 @@
 """The limits that operators may run into: which are near or reached, and with which effect.
 
-Owns the table of these limits. The code that enforces a limit only counts; everything else is done
-here, in the same way for each limit: the log says when it is reached and when it no longer is, and
-meanwhile `meshlb status`, `meshlb doctor` and a metric show it. docs/architecture.md lists the
-limits for readers.
+The code that enforces a limit only counts. This module polls the counts, and logs when a limit is
+reached and when it no longer is; meanwhile `meshlb status`, `meshlb doctor` and a metric show it.
+docs/architecture.md lists the limits.
 """
 
 import os

@@ -1,7 +1,7 @@
 """How many clients the cluster has served and failed lately, and where.
 
-Owns the growth of this node's counters from step to step, and its exchange with the other members.
-Every node thus has the counts of all, and judges them alike. Must not know the rules for outages.
+At each *step*, a node broadcasts how much its counters have grown, in rows such as "12 clients were
+served by backend web1". Every node thus has the counts of all, and detects the same outages.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -23,7 +23,7 @@ from meshlb.wire.topics import Topic
 
 
 class OutcomeRow(NamedTuple):
-    """The number of clients of one place that had one outcome."""
+    """The number of clients that had one outcome at one listener, route, pool and backend."""
 
     listener: str
     route: str

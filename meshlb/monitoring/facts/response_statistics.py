@@ -1,9 +1,7 @@
 """Recent response statistics of each backend, from all nodes of the cluster.
 
-Each node counts the requests of its own clients, and periodically broadcasts its totals for the
-last minutes. Owns these totals and their encoding between nodes. For anything more there is
-Prometheus, which reads the same counters from each node. Must not know listeners, nor how a
-broadcast travels.
+Each node periodically broadcasts its requests, 5xx responses and latencies of the last minutes, so
+that `meshlb pools` can show the cluster's totals. Prometheus reads the same counters at each node.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

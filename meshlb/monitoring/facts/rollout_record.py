@@ -1,6 +1,6 @@
 """The record in which a rollout or a drill notes what it has changed in a pool.
 
-Commands write it, and nodes read it only to report what one has left behind.
+Commands write it. Nodes read it only to report the overrides that an ended command has not undone.
 """
 
 import json
@@ -16,7 +16,7 @@ LEASE_S: Final = 20.0
 """How often the owner writes its record, and after how long a silence it is taken to be gone."""
 
 DRILL: Final = "drill-"
-"""Begins the owner of a record that a drill has written, and marks its orders in `held`."""
+"""Begins the owner of a record that a drill has written, and marks its overrides in `held`."""
 
 
 class RolloutRecord(NamedTuple):
@@ -42,7 +42,7 @@ class RolloutProgress:
     is_installed: bool = False
     """Whether that command has succeeded."""
     held: dict[str, list[str]] = field(default_factory=dict)
-    """The states that it has set, each with the time of the order once that is known."""
+    """The overrides that it has set, by backend: first `["draining"]`, later the time stamp."""
     failure: list[str] = field(default_factory=list)
     """The outcome and the reason, while a release is rolled back."""
     weights: dict[str, int] = field(default_factory=dict)

@@ -1,7 +1,7 @@
 """Knows how well the sessions of each sticky pool stick.
 
-Owns the figures of the last minutes, which members tell each other, and the checks of this node's
-rules. Must not know the words of findings.
+`SessionFigures` shares recent counts of known, new and moved sessions among the members.
+`RuleChecks` samples this node's requests to find faulty sticky rules, such as a wrong cookie name.
 
 A TCP connection, a WebSocket or a UDP flow counts as one request. Pins that expire, are unpinned or
 lose after a partition do not count as moves.
@@ -28,7 +28,7 @@ from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
 CHECKED_POOLS_MAX: Final = 256
-"""The most pools with evidence, of up to 200 kB each; the longest idle sound one loses its own."""
+"""The most pools with a check (up to 200 kB each); the idlest one without a fault is evicted."""
 
 _COUNT_MAX: Final = 2**53
 _COUNTED: Final = frozenset((*ARRIVALS, *MoveReason))

@@ -1,7 +1,6 @@
 """Requests, errors and response times of the last 15 minutes, for the dashboard.
 
-Owns these few numbers: one set for every ten seconds. For anything more there is Prometheus, which
-reads the same counters.
+There is one point for every ten seconds. Prometheus reads the same counters, for longer histories.
 """
 
 import math
@@ -114,7 +113,7 @@ class Traffic:
         self.overload = Overload()
         self._counters = counters
         self._periods: deque[tuple[float, float, Period]] = deque(maxlen=POINTS_MAX)
-        """The periods, each after its end by the clock of `sample` and by the wall clock."""
+        """Each period's end by the clock of `sample`, its end in Unix time, and its counts."""
         self._before: tuple[float, _Totals] | None = None
         self._routed: deque[tuple[float, dict[str, tuple[int, int]]]] = deque(maxlen=POINTS_MAX)
 

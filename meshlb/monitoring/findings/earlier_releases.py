@@ -1,4 +1,8 @@
-"""The adapter for releases up to 0.4.1, and the only place that reads the words of a finding."""
+"""Keeps mutes and webhook messages working in a cluster with releases up to 0.4.1.
+
+Those releases hash a finding's text to get its id (the *former id*). A mute or a posted alert may
+carry that id, so this module rebuilds their texts. No other code may decide by a finding's text.
+"""
 
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""What a finding is, and how it gets its words. Must not know the rules that make one.
+"""A *finding* is a problem that monitoring reports; a `Trouble` is the template for such findings.
 
 A rule declares each `Trouble` that it looks for, and calls it with the figures of a case:
 

@@ -1,7 +1,7 @@
 """Exchanges the findings of each node with the other members.
 
-Owns their form between nodes, when they are sent, and how long a member's report is believed. A
-node without findings sends one report on each stream, and then nothing. Must not know the rules.
+So `meshlb status` at any node also shows that another node's disk is full. A *report* replaces all
+earlier findings of its sender. A node without findings sends one on each stream, and then nothing.
 
 Spec: protocol/spec/broadcast.md, B71.
 """

@@ -1,7 +1,4 @@
-"""The findings of a running node.
-
-Owns the evidence that the status lacks. Must not know what the rules look for.
-"""
+"""Collects the `Evidence` of a running node, applies the rules to it, and dates the findings."""
 
 import time
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""Which findings of a node are open incidents, and since when."""
+"""Tracks a node's *incidents*: findings that have lasted long enough to be reported."""
 
 from collections.abc import Collection, Iterable
 from typing import Final

@@ -1,7 +1,7 @@
 """The verdict of the cluster: the findings of all its nodes, as one list.
 
-Owns when two findings are the same, how another node's finding is worded, and how a list is
-shortened. Must not know how findings travel between nodes.
+If three nodes report that web1 is down, the findings have the same id, and become one that lists
+all three nodes. "This node" in another node's text is replaced by that node's name.
 """
 
 import re

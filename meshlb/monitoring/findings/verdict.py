@@ -1,7 +1,6 @@
 """The findings of the whole cluster, as this node knows them.
 
-Owns this node's latest findings, which of them the members get, and the subscribers. Every node has
-one from its start, also a witness that has not loaded its admin API. Must not know the rules.
+Every node has a `ClusterVerdict` from its start, even a witness that has not loaded its admin API.
 """
 
 import time

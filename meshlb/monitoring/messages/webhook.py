@@ -1,6 +1,9 @@
 """Posts the cluster's findings and its heartbeat, as `core.monitoring.webhook_outbox` decides.
 
-Owns what the nodes tell each other about it, and its file. Spec: protocol/spec/broadcast.md, B72.
+All nodes know the same findings, but an operator wants each *notice* (a finding's start or end)
+only once. So nodes tell each other what they have posted, and keep that in a file across restarts.
+
+Spec: protocol/spec/broadcast.md, B72.
 """
 
 import contextlib

@@ -1,8 +1,4 @@
-"""Turns numbers into metrics whenever Prometheus scrapes them.
-
-Owns the steps from plain numbers to the text that Prometheus reads. Must not know which numbers a
-node has: `meshlb.monitoring.prometheus.metrics` lists its families.
-"""
+"""Formats the numbers from `metrics` for Prometheus, in parts, so that clients are not held up."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial

@@ -1,8 +1,5 @@
 """Every metric of a node: its name, its labels, its help text, and the source of its value.
 
-Owns the list. Must not know how metrics are formatted: that is the subject of
-`meshlb.monitoring.prometheus.exposition`.
-
 `make reference` lists them for operators in docs/monitoring/metrics.md.
 """
 

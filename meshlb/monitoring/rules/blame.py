@@ -1,4 +1,8 @@
-"""What each outcome means for the detection of outages; one of a later release means nothing."""
+"""Tells the outage detector whether an outcome counts as served, failed or refused.
+
+An outcome is the label of a `Reason`, perhaps with `Remark`s after colons, for example that a
+response was much slower than before. An unknown label, from a later release, is not counted.
+"""
 
 from typing import Final
 

@@ -73,7 +73,7 @@ class Evidence(NamedTuple):
     tls_files: Callable[[TrafficScope], Iterable[object]] = lambda place: ()
     """The certificates, CAs and revocation lists on which the clients of a place depend."""
     changes: Sequence[RecentChange] = ()
-    """The recent reloads, upgrades and orders, oldest first."""
+    """The recent reloads, upgrades and overrides, oldest first."""
     panics: Sequence[tuple[str, str]] = ()
     """Each pool that ignores its health checks, and why a backend fails them."""
     unstable: Sequence[tuple[str, str, str]] = ()

@@ -1,4 +1,4 @@
-"""The private names of Python and of libraries that a node has not found, and what that costs.
+"""Warns if Python or a library lacks a private API that meshlb uses, and says what that costs.
 
 The code that uses such a name probes for it, and falls back to public ones.
 """

@@ -1,6 +1,7 @@
-"""Words the diagnoses of sick members as findings.
+"""Turns the diagnoses of `meshlb.core.fitness` into findings, such as "The disk of lb2 is slow".
 
-Must not know how a member is judged; see `meshlb.core.fitness`.
+A *sick* member runs, but has a fault, and may leave *duties* such as its floating addresses to
+other members. A `line` is the network link between two members.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

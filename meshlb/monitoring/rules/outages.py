@@ -1,6 +1,6 @@
-"""Words outages as findings, and attaches their known causes.
+"""Turns the outages that `meshlb.core.monitoring.outages` detects into findings with likely causes.
 
-Must not know how an outage is detected; see `meshlb.core.monitoring.outages`.
+If clients of pool app get errors, a cause may be a dead backend there, or a reload just before.
 """
 
 import re
@@ -19,7 +19,7 @@ OUTAGES_MAX: Final = 500
 """The most outages that become findings; each is compared with all other findings."""
 
 CHANGE_BEFORE_S: Final = 120.0
-"""A reload, push, upgrade or order is named if an outage began within this time after it."""
+"""A reload, push, upgrade or override is named if an outage began within this time after it."""
 
 OWN_PORTS: Final = {REDIS_PORT: "the Redis port", NAME_SERVER: "the name server"}
 

@@ -52,7 +52,7 @@ NOT_CLOSED: Final = SPLIT.stage(
 )
 
 SPLIT_S: Final = 10.0
-"""How long connections may be apart as a routine, such as during `meshlb drain --move`."""
+"""How long connections may be at another backend than their pin, as during `drain --move`."""
 
 NOT_CLOSED_S: Final = 90.0
 """How long connections may be apart despite `shared`, because a slow gRPC call may finish."""

@@ -1,7 +1,7 @@
 """What all kinds of traffic share: a session, its response, and the ways in which a visit fails.
 
-Owns what `--send`, `--expect` and the patterns mean. A failure's text goes into reports, so it
-never quotes a response.
+A *visit* is one attempt of a session at one node, such as an HTTP request. This module checks the
+response against `--expect` and the patterns. Failures go into reports, so none quotes a response.
 """
 
 import re
