@@ -51,8 +51,8 @@ log = structlog.get_logger()
 async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | None") -> None:
     """Watch the node and serve its admin API until cancelled; call `ready` once all is served.
 
-    A witness should stay small. It imports its monitoring when it has a finding, and that and the
-    API at the first request.
+    A witness should stay small, so at first it imports only the rules. Its monitoring follows when
+    it has a finding, and that and the API at the first request.
     """
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
     with trio.move_on_after(WAIT_S):
@@ -100,6 +100,7 @@ def _member_parts(node: Node) -> "MemberParts":
 
 async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
     await _load_while_serving(MONITORING)
+    freeze_gc()
     from meshlb.lifecycle.monitoring_wiring import build_monitor
 
     file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
@@ -110,6 +111,7 @@ async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
 
 async def _start_admin_api(node: Node, monitor: "Monitor", nursery: trio.Nursery) -> "AdminParts":
     await _load_while_serving(ADMIN_API)
+    freeze_gc()
     from meshlb.admin.api import build_app
     from meshlb.admin.commands.backup import SessionStores
     from meshlb.admin.parts import AdminParts
@@ -148,7 +150,6 @@ async def _load_while_serving(modules: Sequence[str]) -> None:
         except OSError as error:  # No descriptor is free to read a module.
             log.error("cannot load the admin API; retrying", reason=describe(error))
             await trio.sleep(LOAD_AGAIN_S)
-    freeze_gc()
 
 
 def load(modules: Sequence[str]) -> None:

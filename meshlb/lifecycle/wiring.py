@@ -163,6 +163,7 @@ class Node:
     """The parts of one node, wired together; `startup` adds those for operators.
 
     Attributes:
+        settings: those of the start; `reloader.settings` has those in force.
         parts: the parts that outlive this membership.
         store: the pins on disk.
         serves: set once clients are accepted.

@@ -1,10 +1,16 @@
 """What monitoring remembers through an upgrade, so that no incident ends or begins again."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 from meshlb.core.monitoring.outages import OutageDetector
 from meshlb.node.upgrade.handoff import NodeState
+
+
+class _Packed(TypedDict):
+    outages: dict[str, Any]
+    onsets: dict[str, str]
+    rule_faults: Sequence[Sequence[str]]
 
 
 class MonitoringState:
@@ -15,7 +21,7 @@ class MonitoringState:
         self.onsets: dict[str, str] = {}
         self.rule_faults: Sequence[Sequence[str]] = ()
 
-    def pack(self) -> dict[str, Any]:
+    def pack(self) -> _Packed:
         """Return the fields for `NodeState`."""
         outages, onsets = self.outages.pack(), dict(self.onsets)
         return {"outages": outages, "onsets": onsets, "rule_faults": self.rule_faults}

@@ -6,7 +6,7 @@ from meshlb.admin.commands import keys
 from meshlb.cli import client
 from meshlb.cli.steer import rolling_upgrade
 from meshlb.cluster import asking, mesh
-from meshlb.cluster.backends import lookup, survey
+from meshlb.cluster.backends import lookup
 from meshlb.cluster.pins import anti_entropy, initial_sync, replication
 from meshlb.cluster.transport import broadcasts, link, links
 from meshlb.core.affinity import backend_chooser, version_pins
@@ -92,7 +92,7 @@ NESTED = {
         leases.LEASE_S + proposer.RESEND_S,
     ),
     "a push outlasts a change and a read": (pushing.DECIDE_S_MAX, 2 * CHANGE_S),
-    "a question is repeated in time": (asking.ANSWER_S_MAX, survey.REPEAT_S + TRAVEL_S),
+    "a question is repeated in time": (asking.ANSWER_S_MAX, asking.REPEAT_S + TRAVEL_S),
     "a command outlasts a change and its broadcast": (
         client.TIMEOUT_S,
         CHANGE_S + broadcasts.TIMEOUT_S,

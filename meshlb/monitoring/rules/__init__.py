@@ -1,1 +1,1 @@
-"""The rules that turn facts into findings. Only `all_rules` reads a running node."""
+"""The rules that turn facts into findings; `all_rules` lists them."""

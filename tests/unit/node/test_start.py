@@ -74,7 +74,10 @@ def test_a_node_loads_only_what_its_clients_need_before_it_serves_them() -> None
 
 IN_LAYERS = """
 import sys
-import meshlb.lifecycle.monitoring_wiring
+from meshlb.lifecycle.startup import MONITORING, RULE_LIST, load
+load(RULE_LIST)  # An idle witness loads no more.
+print(*sys.modules.keys() & {"prometheus_client", "meshlb.monitoring.status"})
+load(MONITORING)
 print(*sys.modules.keys() & {"hypercorn", "starlette", "meshlb.admin"})
 """
 

@@ -11,7 +11,7 @@ from meshlb.net.admin_port import local_users
 from meshlb.net.admin_port.local_users import is_owners, user_of
 from tests.peers.harness.backends import tool
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 
 RESET_ON_CLOSE = b"\1\0\0\0\0\0\0\0"
 
