@@ -1,4 +1,4 @@
-"""The options that older releases lack, so that a configuration can be checked before a downgrade.
+"""The options that each release lacks, so that a configuration can be checked before a downgrade.
 
 A test compares this list with the schema of each release in it. A release lists itself, because
 newer members of its cluster ask for it.
