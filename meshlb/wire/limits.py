@@ -73,6 +73,9 @@ VALUE_PART_BYTES_MAX = 128 * 1024
 KEY_BALLOTS_PER_MESSAGE_MAX = 256
 """The records of replicated values that are compared at once, in at most 145 kB."""
 
+PACKED_BALLOTS_MAX = 2_048
+"""The packed ballots in a message; reading them from a store takes a few milliseconds."""
+
 VALUES_PER_FIELD_MAX = 8
 """The items of a field that holds several values of any other type."""
 

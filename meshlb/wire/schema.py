@@ -44,6 +44,7 @@ from meshlb.wire.limits import (
     MEMBERS_PER_MESSAGE_MAX,
     MESSAGES_PER_FRAME_MAX,
     NAME_BYTES_MAX,
+    PACKED_BALLOTS_MAX,
     PACKED_END_BYTES,
     PACKED_PIN_BYTES,
     PAYLOAD_BYTES_MAX,
@@ -69,7 +70,7 @@ from meshlb.wire.messages import (
     RunName,
     TopicName,
 )
-from meshlb.wire.values import KeyBallot, KeyRecord, RequestNumber, ValueKey
+from meshlb.wire.values import KeyBallot, KeyRecord, PackedBallot, RequestNumber, ValueKey
 
 ValueReader = Callable[[Any], Any]
 """Converts what msgpack has read into a value, or raises `WireError`."""
@@ -93,6 +94,7 @@ _COUNT_MAX: dict[object, int] = {
     RunName: RUN_NAMES_MAX,
     KeyBallot: KEY_BALLOTS_PER_MESSAGE_MAX,
     KeyRecord: KEY_BALLOTS_PER_MESSAGE_MAX,
+    PackedBallot: PACKED_BALLOTS_MAX,
     RequestNumber: MESSAGES_PER_FRAME_MAX,
 }
 _PORT_MAX = 65_535
@@ -140,6 +142,7 @@ _SCALARS: dict[Any, str] = {
     ClusterSecret: _exactly(CLUSTER_SECRET_BYTES),
     HashKey: _exactly(HASH_KEY_BYTES),
     ValueKey: f"type({{0}}) is bytes and 0 < len({{0}}) <= {VALUE_KEY_BYTES_MAX}",
+    PackedBallot: "type({0}) is bytes",
     bytes: "type({0}) is bytes",
     str: _TEXT,
     float: "type({0}) in (float, int)",

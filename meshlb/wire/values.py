@@ -12,6 +12,9 @@ from typing import Final, NamedTuple, NewType
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 
+PackedBallot = NewType("PackedBallot", bytes)
+"""An accepted ballot in MessagePack, followed by its key."""
+
 ValueKey = NewType("ValueKey", bytes)
 """The key of a replicated value."""
 
@@ -212,9 +215,9 @@ class RecordsPull:
     after: ValueKey | None
     upto: ValueKey | None
     known: tuple[KeyBallot, ...]
-    """Everything that the sender has in this range, unless `hashes` has that."""
-    hashes: bytes = b""
-    """The hashes of those keys and ballots, joined; only with the feature RECORD_HASHES."""
+    """Everything that the sender has in this range, unless `packed` has that."""
+    packed: tuple[PackedBallot, ...] = ()
+    """The same in a form that needs no decoding; only with the feature PACKED_BALLOTS."""
 
 
 @dataclass(frozen=True, slots=True)

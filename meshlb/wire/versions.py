@@ -68,8 +68,8 @@ class Feature(enum.IntFlag):
     """This member follows the rotations of admin tokens, the Redis password and the CA."""
     ROOMS = 1073741824
     """This member reports its connections with a shared key on request."""
-    RECORD_HASHES = 2147483648
-    """This member answers a RecordsPull that names records by their hashes."""
+    PACKED_BALLOTS = 2147483648
+    """This member answers a RecordsPull whose ballots are packed."""
 
 
 TERM_SHIFT: Final = 48
@@ -99,7 +99,7 @@ ALL_FEATURES: Final = (
     | Feature.COOKIE_KEYS
     | Feature.ROTATION
     | Feature.ROOMS
-    | Feature.RECORD_HASHES
+    | Feature.PACKED_BALLOTS
 )
 NO_FEATURES: Final = Feature(0)
 

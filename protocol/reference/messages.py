@@ -32,6 +32,7 @@ _ITEMS_MAX = {
     "name": "run_names_max",
     "CookieKey": "key_overrides_max",
     "KeyOverride": "key_overrides_max",
+    "bytes": "packed_ballots_max",
     "KeyBallot": "key_ballots_per_message_max",
     "KeyRecord": "key_ballots_per_message_max",
 }

@@ -62,11 +62,11 @@ def test_records_are_the_same_in_whichever_order_they_come(
 
 @given(st.lists(records(), max_size=300), st.lists(records(), max_size=300), st.booleans())
 def test_a_comparison_leaves_nothing_out(
-    mine: list[KeyRecord], theirs: list[KeyRecord], knows_hashes: bool
+    mine: list[KeyRecord], theirs: list[KeyRecord], knows_packed: bool
 ) -> None:
     member, acceptor, disk = a_member(mine)
     copying, source = Copying(member, acceptor), Copying(*a_member(theirs)[:2])
-    copying.stream_changed(PEER, knows_hashes=knows_hashes)
+    copying.stream_changed(PEER, knows_packed=knows_packed)
     copying.pull_next([PEER], 0.0)
     while member.effects:
         (pull,), member.effects = member.effects, []

@@ -111,7 +111,7 @@ NESTED = {
     ),
     "an upgrade outlasts a join with a stalled pull": (
         upgrading.READY_S_MAX,
-        initial_sync.LINKS_S_MAX + replication.PULL_STALL_S,
+        initial_sync.LINKS_S_MAX + replication.PULL_STALL_S * (2**replication.STALLS_MAX - 1),
     ),
     "an upgrade outlasts the release of its workers": (
         upgrading.GOODBYE_S_MAX,

@@ -49,6 +49,7 @@ from meshlb.wire.values import (
     DelegateResult,
     KeyBallot,
     KeyRecord,
+    PackedBallot,
     Progress,
     RequestNumber,
     Value,
@@ -83,6 +84,7 @@ WIRE_TYPES: dict[object, str] = {
     Address: "address",
     ValueKey: "value-key",
     bytes: "bytes",
+    PackedBallot: "bytes",
 }
 ENUMS: list[type[enum.Enum]] = [
     MemberState,
@@ -111,8 +113,6 @@ def wire_type(hint: typing.Any) -> str:
 def _as_toml(default: typing.Any) -> typing.Any:
     if hasattr(default, "_asdict"):
         return default._asdict()
-    if isinstance(default, bytes):
-        return default.hex()
     return list(default) if isinstance(default, tuple) else default
 
 

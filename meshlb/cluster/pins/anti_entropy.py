@@ -30,7 +30,7 @@ import structlog
 
 from meshlb.bounded import keep_newest
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
-from meshlb.cluster.pins.replication import Replication
+from meshlb.cluster.pins.replication import COMPARE_STALL_S, Replication
 from meshlb.core.clock.ticks import next_tick
 from meshlb.core.pins.digest import (
     before,
@@ -397,9 +397,6 @@ class RepairSchedule:
                 if self._client.has_work:
                     self._work_at = min(self._work_at, now)
 
-
-COMPARE_STALL_S: Final = 10.0
-"""The time without an answer after which a comparison is given up."""
 
 KEEPALIVE_S: Final = 2.0
 """How often the keys of a bucket are sent even if it is equal, so that neither side takes a long

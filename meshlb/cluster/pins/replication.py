@@ -51,11 +51,14 @@ PULL_STALL_S: Final = 5.0
 """The time without data after which a pull is given up and begun again. It doubles with each stall
 of the same peer, or a large table would never arrive from a busy one."""
 
+COMPARE_STALL_S: Final = 10.0
+"""The time without an answer after which a comparison is given up."""
+
 STALLS_MAX: Final = 3
-"""After so many stalls that time stops growing, and the peer is asked for chunks: the slowest form
+"""After so many stalls the wait stops growing, and the peer is asked for chunks: the slowest form
 of a pull, but the only one that every peer can serve."""
 
-FEW_PINS: Final = 2_048
+FEW_PINS: Final = 1_024
 """The chunks of a smaller table arrive sooner than a stalled comparison can be repeated."""
 
 REPLAY_PINS: Final = 512
@@ -76,6 +79,7 @@ class _Pull:
     fills: frozenset[NodeName]
     """The gaps that the end of the pull fills."""
     heard_at: float
+    stall_s: float
     upto: SessionKey | None = None
     """The last key of the chunks, or of the replaced table, so far."""
     copy: IncomingCopy | None = None
@@ -139,7 +143,9 @@ class Replication:
         """Return the pull whose replaying was interrupted when the node stopped, or None."""
         if not self._store.has_replaced:
             return None
-        return _Pull(EARLIER_PEER, 0, False, frozenset(), 0.0, is_replaying=True, is_telling=True)
+        return _Pull(
+            EARLIER_PEER, 0, False, frozenset(), 0.0, math.inf, is_replaying=True, is_telling=True
+        )
 
     # Streams -----------------------------------------------------------------------------
 
@@ -359,13 +365,20 @@ class Replication:
 
     def compare(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
         """Start a comparison with `peer` instead of a pull; `compared` ends it."""
-        self._begin(peer, is_synced=is_synced, now=now).is_comparison = True
+        pull = self._begin(peer, is_synced=is_synced, now=now)
+        pull.is_comparison = True
+        if not self._has_few_pins():
+            pull.stall_s = COMPARE_STALL_S
+
+    def _has_few_pins(self) -> bool:
+        return len(self._store.scan(None, FEW_PINS)) < FEW_PINS
 
     def _begin(self, peer: NodeName, *, is_synced: bool, now: float) -> _Pull:
         assert self._pull is None
         self._pulls += 1
         fills = frozenset(self.gaps if is_synced else {peer})
-        self._pull = _Pull(peer, self._pulls, is_synced, fills, now)
+        stall_s = PULL_STALL_S * 2 ** min(self._stalls[peer], STALLS_MAX)
+        self._pull = _Pull(peer, self._pulls, is_synced, fills, now, stall_s)
         self._counters.pulls_started += 1
         return self._pull
 
@@ -391,9 +404,9 @@ class Replication:
         pull = self._pull
         if pull is None or pull.is_replaying:
             return
-        if now - pull.heard_at > PULL_STALL_S * 2 ** min(self._stalls[pull.peer], STALLS_MAX):
+        if now - pull.heard_at > pull.stall_s:
             self._stalls[pull.peer] += 1
-            is_small = pull.is_comparison and len(self._store.scan(None, FEW_PINS)) < FEW_PINS
+            is_small = pull.is_comparison and self._has_few_pins()
             if is_small or self._stalls[pull.peer] >= STALLS_MAX:
                 self._plain.add(pull.peer)
             self.stuck.add(pull.peer)

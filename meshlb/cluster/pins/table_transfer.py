@@ -108,15 +108,18 @@ class PullServer:
         self._stamps = stamps
         self.served: dict[NodeName, ChunkSender | CopySender] = {}
         """The peers that are being sent the table."""
+        self._failed: set[NodeName] = set()
+        """The peers for which a copy could not be packed on the present stream."""
 
     def closed(self, peer: NodeName) -> None:
         """Stop sending the table to `peer`, as its stream has closed."""
         self.served.pop(peer, None)
+        self._failed.discard(peer)
 
     def asked(self, peer: NodeName, request: PullRequest) -> None:
         """Start to send the table to `peer`; `serve` does so as far as its stream has room."""
         if peer in self.served or len(self.served) < PULLS_SERVED_MAX:
-            sender = CopySender if request.packed else ChunkSender
+            sender = CopySender if request.packed and peer not in self._failed else ChunkSender
             self.served[peer] = sender(self._store, request.request)
             self._counters.pulls_served += 1
 
@@ -132,7 +135,8 @@ class PullServer:
                 try:
                     part = sender.next_part(stamp_ms=self._stamps.last_ms, now=table_now)
                 except StoreError:
-                    del self.served[peer]  # Its pull stalls, and it asks for chunks instead.
+                    del self.served[peer]  # Its pull stalls, and the next one gets chunks.
+                    self._failed.add(peer)
                     continue
                 self._streams.send(peer, part)
                 if part.last:

@@ -51,8 +51,8 @@ class ValuePeers:
     def opened(self, link: Link) -> None:
         """Report a new stream."""
         if link.supports(VotersState):
-            knows_hashes = link.dialect.has(Feature.RECORD_HASHES)
-            self._tell(PeerConnected(link.name, link.supports(Abstention), knows_hashes))
+            knows_packed = link.dialect.has(Feature.PACKED_BALLOTS)
+            self._tell(PeerConnected(link.name, link.supports(Abstention), knows_packed))
 
     def closed(self, link: Link) -> None:
         """Report that a stream has closed."""

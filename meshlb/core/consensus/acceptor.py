@@ -12,16 +12,13 @@ Spec: protocol/spec/values.md, "Acceptors".
 """
 
 import math
-import struct
-from hashlib import sha256
-from itertools import starmap
 from typing import Final
 
 from meshlb.core.clock.expiries import moved
 from meshlb.core.consensus.ballots import ZERO, is_at_rest, is_outbid, list_of, next_of
 from meshlb.core.consensus.leases import GrantedLeases
 from meshlb.core.consensus.state import NOTHING, LocalMember, StrayState
-from meshlb.core.consensus.value import KEY_BYTES_MAX, Ballot, Record, RecordFilter, RecordStore
+from meshlb.core.consensus.value import KEY_BYTES_MAX, Ballot, Record, RecordStore
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, MESSAGE_BYTES_MAX, VALUE_PART_BYTES_MAX
 from meshlb.wire.values import (
     Accept,
@@ -47,10 +44,12 @@ REGISTERS: Final = frozenset((LIST_KEY, FOUNDING_KEY))
 RECORDS_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024
 """The space for records in one message; a record that exceeds it is sent on its own, in parts."""
 
-SCANNED_AT_A_TIME: Final = 32
+PACKED_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 8 * 1024
+"""The space for packed ballots in one message; the rest is for their lengths, and two keys."""
 
-HASH_BYTES: Final = 32
-_pack_ballot: Final = struct.Struct(">QQQ").pack
+SCANNED_AT_A_TIME: Final = 32
+SCANS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX // SCANNED_AT_A_TIME
+"""The scans made for one message, limited so that an answer does not keep clients waiting."""
 
 
 class Acceptor:
@@ -193,29 +192,45 @@ class Acceptor:
         if self.is_voter and key not in REGISTERS and self.known(key) is not NOTHING:
             self.learn(KeyRecord(key, agreed.accepted, agreed.value, agreed.earlier))
 
-    def missing(self, asked: RecordsPull) -> tuple[list[KeyRecord], ValueKey | None]:
-        """Return the records of a range that a peer may lack, and the last key covered.
+    def newer(
+        self, known: dict[bytes, Ballot], after: bytes | None, upto: bytes | None
+    ) -> tuple[list[KeyRecord], ValueKey | None]:
+        """Return the records of a range that are newer than `known`, and the last key covered.
 
-        The result fits in one message. The number of records scanned for it is limited, so that
-        clients do not wait.
+        The result fits in one message, and the number of records scanned for it is limited.
         """
         found: list[KeyRecord] = []
-        room, is_missing = RECORDS_BYTES_MAX, _missing_in(asked)
-        after: bytes | None = asked.after
-        scanned_max = KEY_BALLOTS_PER_MESSAGE_MAX + len(asked.hashes) // HASH_BYTES
-        for _ in range(scanned_max // SCANNED_AT_A_TIME):
-            scanned = self._records.scan_wanted(after, asked.upto, SCANNED_AT_A_TIME, is_missing)
+        room = RECORDS_BYTES_MAX
+        for _ in range(SCANS_MAX):
+            scanned = self._records.scan_newer(after, upto, SCANNED_AT_A_TIME, known)
             for key, record in scanned:
                 if record is not None:
                     mine = KeyRecord(ValueKey(key), record.accepted, record.value, record.earlier)
                     room -= _size_bytes(mine)
-                    if (room < 0 and found) or len(found) == KEY_BALLOTS_PER_MESSAGE_MAX:
+                    if room < 0 and found:
                         return found, found[-1].key
                     found.append(mine)
                 after = key
             if len(scanned) < SCANNED_AT_A_TIME:
-                return found, asked.upto
+                return found, None if upto is None else ValueKey(upto)
         return found, None if after is None else ValueKey(after)
+
+    def differing(self, asked: RecordsPull) -> tuple[list[KeyRecord], ValueKey | None]:
+        """Answer packed ballots like `newer`; as they are not decoded, older records pass too."""
+        found: list[KeyRecord] = []
+        room, theirs, upto = RECORDS_BYTES_MAX, set(asked.packed), asked.upto
+        limit = len(theirs) + KEY_BALLOTS_PER_MESSAGE_MAX
+        scanned = self._records.scan_packed(asked.after, limit)
+        for key, packed in scanned.items():
+            if upto is not None and key > upto:
+                return found, upto
+            if packed not in theirs and (record := self.known(key)).accepted > ZERO:
+                mine = KeyRecord(ValueKey(key), record.accepted, record.value, record.earlier)
+                room -= _size_bytes(mine)
+                if (room < 0 and found) or len(found) == KEY_BALLOTS_PER_MESSAGE_MAX:
+                    return found, found[-1].key
+                found.append(mine)
+        return found, upto if len(scanned) < limit else ValueKey(max(scanned))
 
     def knows_deletion(self, told: KeyBallot) -> bool:
         """Return whether nothing is left of the key here except that deletion."""
@@ -260,25 +275,15 @@ class Acceptor:
         upto = None if len(known) < limit else known[-1].key
         return RecordsPull(request, self._member.quorum.number, after, upto, known)
 
-    def hashed_pull(self, request: int, after: ValueKey | None, limit: int) -> RecordsPull:
-        """Build a request like `pull` that names the records by their hashes."""
-        known = self._records.scan_ballots(after, limit)
-        upto = None if len(known) < limit else ValueKey(known[-1][0])
-        hashes = b"".join(starmap(_hash_of, known))
-        return RecordsPull(request, self._member.quorum.number, after, upto, (), hashes)
-
-
-def _hash_of(key: bytes, accepted: Ballot) -> bytes:
-    return sha256(key + _pack_ballot(*accepted)).digest()
-
-
-def _missing_in(asked: RecordsPull) -> RecordFilter:
-    """Return a filter for newer records; hashes have no order, so they also let older ones pass."""
-    if joined := asked.hashes:
-        hashes = {joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES)}
-        return lambda key, accepted: _hash_of(key, accepted) not in hashes and accepted > ZERO
-    known: dict[bytes, Ballot] = {each.key: each.accepted for each in asked.known}
-    return lambda key, accepted: accepted > known.get(key, ZERO)
+    def packed_pull(self, request: int, after: ValueKey | None, limit: int) -> RecordsPull:
+        """Build a request like `pull` with packed ballots; fewer of them if the keys are long."""
+        known = self._records.scan_packed(after, limit)
+        is_last = len(known) < limit
+        size_bytes = sum(map(len, known.values()))
+        while size_bytes > PACKED_BYTES_MAX:
+            size_bytes, is_last = size_bytes - len(known.popitem()[1]), False
+        upto = None if is_last else ValueKey(next(reversed(known)))
+        return RecordsPull(request, self._member.quorum.number, after, upto, (), (*known.values(),))
 
 
 def _size_bytes(record: KeyRecord) -> int:

@@ -415,7 +415,7 @@ class Agreement:
             self._has_gap |= event.peer in self._member.quorum.names
             self._leases.connected(event.peer)
             self._acceptor.lender.connected(now)
-            self._copying.stream_changed(event.peer, knows_hashes=event.knows_hashes)
+            self._copying.stream_changed(event.peer, knows_packed=event.knows_packed)
             self._restores.connected(event.peer, now)
             self._forget_abstention(event.peer)
             if event.knows_abstention:
@@ -428,7 +428,7 @@ class Agreement:
             self._proposer.ask_again(event.peer)
         elif isinstance(event, PeerLost):
             self._joiners.pop(event.peer, None)
-            self._copying.stream_changed(event.peer, knows_hashes=False)
+            self._copying.stream_changed(event.peer, knows_packed=False)
             self._restores.lost(event.peer)
             self._electorate.lost(event.peer)
             self._forget_abstention(event.peer)

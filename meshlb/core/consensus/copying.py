@@ -4,9 +4,9 @@ Suppose only voters A and B have a value, and they are replaced one after the ot
 other voters copy the value in between, it is lost. So under each new list of voters, `Copying`
 compares records with the others, one range of keys at a time, and takes the newer ones.
 
-A request has a hash for each record, and the answer has the records with other hashes. One hash for
-a whole range would save little: both sides read every key anyway, and a few thousand missed writes
-leave hardly a large range equal. Releases up to 0.5.1 get keys and ballots instead.
+Most of the time goes into reading the keys. So a request has the ballots *packed*, as they are
+on disk, and the other voter compares bytes. Hashes of ranges would need the same reading, and more
+round trips wherever a write was missed. Releases up to 0.5.1 get decoded ballots.
 
 Once it has compared with a majority of the list, counting itself, a member is *whole*: it has all
 that was agreed on under earlier lists. It still continues with the other voters, and starts again
@@ -31,7 +31,7 @@ from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import Ballot, Record
 from meshlb.model import NodeName
 from meshlb.records import dataclass
-from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
+from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, PACKED_BALLOTS_MAX
 from meshlb.wire.values import KeyRecord, Records, RecordsPull, ValueKey
 
 SILENCE_S: Final = 1.0
@@ -40,9 +40,10 @@ SILENCE_S: Final = 1.0
 DOUBLINGS_MAX: Final = 4
 """How often that time doubles while all voters are late; a request may also have been dropped."""
 
-PATIENCE_S_MAX: Final = 10.0
-"""A voter may also be silent for as long as its comparison has taken so far, up to this limit,
-because that with another voter has to cover the same keys again."""
+GRACE_PER_RANGE_S: Final = 0.1
+GRACE_S_MAX: Final = 10.0
+"""How much later a voter may answer for each range so far, and at most, because a comparison with
+another voter has to cover those ranges again. Late answers use this time up."""
 
 NEXT_STEP_S: Final = 0.001
 """How soon received records are stored if nothing else happens first."""
@@ -50,9 +51,6 @@ NEXT_STEP_S: Final = 0.001
 
 KEYS_AT_LEISURE: Final = 128
 """How many keys a whole member compares with each call of `pull_next`."""
-
-HASHED_KEYS_MAX: Final = 2_048
-"""The most keys in a request with hashes, which takes either side a few milliseconds."""
 
 
 class Copying:
@@ -69,11 +67,11 @@ class Copying:
         self._after: dict[NodeName, ValueKey | None] = {}
         """How far each voter is compared, so that a late answer undoes no long comparison."""
         self._request = 0
-        self._chosen_at = self._asked_at = self._patience_s = 0.0
+        self._asked_at = self._grace_s = 0.0
         self._asked_keys = 0
         self._asked_upto: ValueKey | None = None
-        self._know_hashes: set[NodeName] = set()
-        """The connected members that have the feature RECORD_HASHES."""
+        self._know_packed: set[NodeName] = set()
+        """The connected members that have the feature PACKED_BALLOTS."""
         self.is_busy = False
         """Whether an answer is on its way that may hold an older record than this member has."""
         self.unapplied: tuple[KeyRecord, ...] = ()
@@ -91,12 +89,12 @@ class Copying:
         self._after.clear()
         self._peer, self.is_busy = None, False
 
-    def stream_changed(self, peer: NodeName, *, knows_hashes: bool) -> None:
+    def stream_changed(self, peer: NodeName, *, knows_packed: bool) -> None:
         """Note that the stream to `peer` has opened or closed."""
         self.lost(peer)
-        self._know_hashes.discard(peer)
-        if knows_hashes:
-            self._know_hashes.add(peer)
+        self._know_packed.discard(peer)
+        if knows_packed:
+            self._know_packed.add(peer)
 
     def lost(self, peer: NodeName) -> None:
         """Compare with `peer` again, because messages from it may have been lost."""
@@ -122,14 +120,17 @@ class Copying:
         waiting = [name for name in voters if name not in self._compared]
         if self._peer is not None:
             fewest = min((self._timeouts[name] for name in waiting), default=0)
-            patience_s = self._patience_s if self._peer in waiting else 0.0
-            if now < self._asked_at + max(patience_s, SILENCE_S * 2 ** min(fewest, DOUBLINGS_MAX)):
+            if self._peer not in waiting or self._peer in self._member.unfit:
+                self._grace_s = 0.0
+            if now < self._asked_at + max(
+                self._grace_s, SILENCE_S * 2 ** min(fewest, DOUBLINGS_MAX)
+            ):
                 return
             self._timeouts[self._peer] += 1
         peer = min(waiting, key=self._timeouts.__getitem__, default=None)
         if peer != self._peer:
             self._peer, self.is_busy = peer, False
-            self._chosen_at, self._patience_s = now, 0.0
+            self._grace_s = 0.0
         if peer is not None:
             self._ask(KEYS_AT_LEISURE, now)
 
@@ -139,8 +140,9 @@ class Copying:
             self._request += 1
         self._asked_at, self.is_busy = now, True
         after = self._after.get(self._peer)
-        if self._peer in self._know_hashes:
-            pull = self._acceptor.hashed_pull(self._request, after, keys)
+        # After a majority, the peer is rarely ahead, and would only send its older records.
+        if self._peer in self._know_packed and not self.is_whole():
+            pull = self._acceptor.packed_pull(self._request, after, keys)
         else:
             pull = self._acceptor.pull(self._request, after, min(keys, KEY_BALLOTS_PER_MESSAGE_MAX))
         self._asked_keys, self._asked_upto = keys, pull.upto
@@ -148,7 +150,11 @@ class Copying:
 
     def answer(self, asked: RecordsPull) -> Records:
         """Return the records that may be newer here."""
-        found, upto = self._acceptor.missing(asked)
+        if asked.packed:
+            found, upto = self._acceptor.differing(asked)
+        else:
+            known: dict[bytes, Ballot] = {each.key: each.accepted for each in asked.known}
+            found, upto = self._acceptor.newer(known, asked.after, asked.upto)
         return Records(asked.request, upto, tuple(found))
 
     def receive(self, sender: NodeName, told: Records, now: float, *, is_hurried: bool) -> None:
@@ -162,11 +168,12 @@ class Copying:
             return
         self.is_busy = False
         self._after[sender] = told.upto
-        self._patience_s = min(now - self._chosen_at, PATIENCE_S_MAX)
+        late_s = max(now - self._asked_at - SILENCE_S, 0.0)
+        self._grace_s = min(max(self._grace_s - late_s, 0.0) + GRACE_PER_RANGE_S, GRACE_S_MAX)
         self.unapplied = told.records
         if told.upto is not None and is_hurried:
-            # The hashes beyond the end of a full answer were computed in vain.
-            grown = min(2 * self._asked_keys, HASHED_KEYS_MAX)
+            # The keys beyond the end of a full answer were read in vain.
+            grown = min(2 * self._asked_keys, PACKED_BALLOTS_MAX)
             self._ask(grown if told.upto == self._asked_upto else KEY_BALLOTS_PER_MESSAGE_MAX, now)
             self.due_at = now + NEXT_STEP_S
             return

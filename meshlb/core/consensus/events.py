@@ -111,8 +111,8 @@ class PeerConnected:
     peer: NodeName
     knows_abstention: bool = False
     """Whether the stream has the feature ABSTENTION."""
-    knows_hashes: bool = False
-    """Whether the stream has the feature RECORD_HASHES."""
+    knows_packed: bool = False
+    """Whether the stream has the feature PACKED_BALLOTS."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,14 @@ A Redis command such as INCR passes a `Change`, a function from the old value to
 round of Paxos, identified by its ballot.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from meshlb.errors import MeshlbError
 from meshlb.model import NodeName
 from meshlb.wire.values import Ballot as Ballot
+from meshlb.wire.values import PackedBallot
 from meshlb.wire.values import Value as Value
 
 KEY_BYTES_MAX: Final = 480
@@ -72,10 +73,6 @@ class ValueRange(NamedTuple):
     """The last key that the range covers; None if it covers all further keys."""
 
 
-RecordFilter = Callable[[bytes, Ballot], bool]
-"""Chooses records by their key and their accepted ballot."""
-
-
 class RecordStore(Protocol):
     """The records of one member, which are on disk before any answer leaves the process."""
 
@@ -104,16 +101,19 @@ class RecordStore(Protocol):
     def scan(self, after: bytes | None, limit: int) -> list[tuple[bytes, Record]]:
         """Return at most `limit` records with keys above `after`, in order; none at the end."""
 
-    def scan_wanted(
-        self, after: bytes | None, upto: bytes | None, limit: int, is_wanted: RecordFilter
+    def scan_newer(
+        self, after: bytes | None, upto: bytes | None, limit: int, known: Mapping[bytes, Ballot]
     ) -> list[tuple[bytes, Record | None]]:
         """Return records like `scan`, but none with keys above `upto`, if that is given.
 
-        None stands for a record that is not wanted.
+        None stands for a record that is not newer than the `known` ballot of its key.
         """
 
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:
         """Return only the accepted ballots of the records that `scan` would return."""
+
+    def scan_packed(self, after: bytes | None, limit: int) -> dict[bytes, PackedBallot]:
+        """Return the same as `scan_ballots`, but packed, which is much faster."""
 
     def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
         """Return at most `limit` keys above `after` with their `expires_at_ms`; none at the end.

@@ -18,11 +18,12 @@ For one thread only, except `sync` and the function that `begin_commit` returns.
 
 import contextlib
 import enum
+import re
 import shutil
 import struct
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, takewhile
@@ -35,7 +36,7 @@ from sortedcontainers import SortedList
 
 from meshlb.bounded import UNUSED_S, RecentCache, cache_key
 from meshlb.core.consensus.ballots import next_of
-from meshlb.core.consensus.value import Ballot, Record, RecordFilter, Value
+from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import SealError, StoreError, UnusableStoreError
 from meshlb.records import dataclass
 from meshlb.store.directory import OnUnusable, opened
@@ -44,7 +45,7 @@ from meshlb.store.integrity import DATA, Owner, damaged, set_aside, set_aside_if
 from meshlb.store.journal import JOURNAL, Journal, check_end, groups_in, new_generation
 from meshlb.store.values.value_key import KEY_FILE, ValueKey
 from meshlb.wire.seal import Keyring
-from meshlb.wire.values import is_past
+from meshlb.wire.values import PackedBallot, is_past
 
 DIRECTORY: Final = "values"
 """The folder of the values in the data directory of the node."""
@@ -97,6 +98,7 @@ _CHECK_KEY: Final = b"check"
 _STATE_KEY: Final = b"state"
 
 _SIZES: Final = struct.Struct("<QQ")
+_NO_BALLOT: Final = Ballot(0, 0)
 _FIRST: Final = Ballot(1, 1)
 """The ballot of values that were set aside, which is below every ballot of the node that opens
 them."""
@@ -104,6 +106,10 @@ _HEAD: Final = struct.Struct("<BQIH")
 """A `ValueEncoding`, the expiry of the value, its length, and the length of the ballots, which
 follow."""
 _HEAD_BYTES: Final = _HEAD.size
+_BALLOT: Final = rb"\x93" + 3 * rb"(?:\xcf.{8}|[\x00-\x7f]|\xcc.|\xcd..|\xce....)"
+"""Three unsigned integers in MessagePack."""
+_match_ballots: Final = re.compile(rb"\x93%b(%b)" % (_BALLOT, _BALLOT), re.DOTALL).match
+"""Finds the accepted ballot after the promised one, in a fraction of the time of decoding them."""
 _AFTER_ALL: Final = b"\xff" * 512
 """Greater than any key that LMDB takes."""
 
@@ -445,10 +451,14 @@ class LmdbValues:
         """Return at most `limit` records with keys above `after`, in order; empty at the end."""
         return [(key, self._record(key, row)) for key, row in islice(self._after(after), limit)]
 
-    def scan_wanted(
-        self, after: bytes | None, upto: bytes | None, limit: int, is_wanted: RecordFilter
+    def scan_newer(
+        self,
+        after: bytes | None,
+        upto: bytes | None,
+        limit: int,
+        known: Mapping[bytes, Ballot],
     ) -> list[tuple[bytes, Record | None]]:
-        """Return records like `scan`, up to a key; None for those that are not wanted.
+        """Return records like `scan`, up to a key; None if `known` has at least the same ballot.
 
         The values of these are not decrypted, because somebody who compares records has most of
         them.
@@ -457,13 +467,21 @@ class LmdbValues:
         for key, row in islice(self._after(after), limit):
             if upto is not None and key > upto:
                 break
-            record = self._record(key, row) if is_wanted(key, self._accepted(row)) else None
-            found.append((key, record))
+            is_newer = self._accepted(row) > known.get(key, _NO_BALLOT)
+            found.append((key, self._record(key, row) if is_newer else None))
         return found
 
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:
         """Return keys like `scan`, with the accepted ballot of each; no value is decrypted."""
         return [(key, self._accepted(row)) for key, row in islice(self._after(after), limit)]
+
+    def scan_packed(self, after: bytes | None, limit: int) -> dict[bytes, PackedBallot]:
+        """Return keys like `scan`, with their packed ballots; no record is decoded."""
+        found: dict[bytes, Any] = {}
+        for key, row in islice(self._after(after), limit):
+            match = isinstance(row, bytes) and _match_ballots(row, _HEAD_BYTES)
+            found[key] = (match[1] if match else _packer.pack(self._accepted(row))) + key
+        return found
 
     def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
         """Return keys like `scan`, but fewer if values are large; see `RecordStore`.

@@ -1,9 +1,12 @@
 """What a simulated member keeps: flushed records and state survive a kill, others do not."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from meshlb.core.consensus.value import Ballot, Record, RecordFilter
+import msgpack
+
+from meshlb.core.consensus.ballots import ZERO
+from meshlb.core.consensus.value import Ballot, Record
 from meshlb.errors import StoreError
 
 
@@ -66,17 +69,24 @@ class Disk:
         )
         return [(key, record) for key in keys[:limit] if (record := everything[key]) is not None]
 
-    def scan_wanted(
-        self, after: bytes | None, upto: bytes | None, limit: int, is_wanted: RecordFilter
+    def scan_newer(
+        self,
+        after: bytes | None,
+        upto: bytes | None,
+        limit: int,
+        known: Mapping[bytes, Ballot],
     ) -> list[tuple[bytes, Record | None]]:
         return [
-            (key, record if is_wanted(key, record.accepted) else None)
+            (key, record if record.accepted > known.get(key, ZERO) else None)
             for key, record in self.scan(after, limit)
             if upto is None or key <= upto
         ]
 
     def scan_ballots(self, after: bytes | None, limit: int) -> list[tuple[bytes, Ballot]]:
         return [(key, record.accepted) for key, record in self.scan(after, limit)]
+
+    def scan_packed(self, after: bytes | None, limit: int) -> dict[bytes, bytes]:
+        return {key: msgpack.packb(it) + key for key, it in self.scan_ballots(after, limit)}
 
     def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
         return [

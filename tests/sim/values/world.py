@@ -286,8 +286,8 @@ class Hosts(World):
             one.is_settled = other.is_settled = True
             self.update_members()
         are_recent = one.knows_abstention and other.knows_abstention
-        one.take(PeerConnected(other.name, knows_abstention=are_recent, knows_hashes=are_recent))
-        other.take(PeerConnected(one.name, knows_abstention=are_recent, knows_hashes=are_recent))
+        one.take(PeerConnected(other.name, knows_abstention=are_recent, knows_packed=are_recent))
+        other.take(PeerConnected(one.name, knows_abstention=are_recent, knows_packed=are_recent))
 
     def rename(self, host: Host, name: str) -> Host:
         """The machine of a host that is down gets another name; it keeps its disk."""

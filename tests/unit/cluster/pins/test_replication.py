@@ -7,6 +7,7 @@ import pytest
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.replication import (
     ACK_S,
+    COMPARE_STALL_S,
     FEW_PINS,
     GATHER_S,
     PEERS_AT_ONCE_MAX,
@@ -276,16 +277,18 @@ def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Rig) -> None
     assert rig.replication.gaps == frozenset()
 
 
-def test_a_large_table_waits_longer_after_each_stall_and_takes_chunks_last(rig: Rig) -> None:
+@pytest.mark.parametrize("way", ["pull", "compare"])
+def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Rig, way: str) -> None:
     rig.table.update((key(number), pin()) for number in range(FEW_PINS))
     for times, may_compare in [(1, True), (2, True), (4, False), (8, False), (8, False), (1, True)]:
         if times == 1:  # A success ends both.
             rig.replication.compare(A, is_synced=True, now=0.0)
             rig.replication.compared(A)
-        rig.replication.compare(A, is_synced=True, now=0.0)
-        rig.replication.give_up_stalled(times * PULL_STALL_S)
+        getattr(rig.replication, way)(A, is_synced=True, now=0.0)
+        stall_s = PULL_STALL_S * times if way == "pull" else COMPARE_STALL_S
+        rig.replication.give_up_stalled(stall_s)
         assert rig.replication.pulling_from == A
-        rig.replication.give_up_stalled(times * PULL_STALL_S + 0.1)
+        rig.replication.give_up_stalled(stall_s + 0.1)
         assert rig.replication.pulling_from is None
         assert rig.replication.may_compare(A) == may_compare
 

@@ -90,10 +90,10 @@ def test_a_witness_begins_no_cluster_and_zones_count_once_all_are_known() -> Non
     assert told[-1].zones == zones
 
 
-def test_only_a_stream_with_the_feature_carries_hashes() -> None:
+def test_only_a_stream_with_the_feature_carries_packed_ballots() -> None:
     told: list[Any] = []
     peers = ValuePeers(membership())
     peers.begin(told.append)
-    for features in (Feature.VALUES, Feature.VALUES | Feature.RECORD_HASHES):
+    for features in (Feature.VALUES, Feature.VALUES | Feature.PACKED_BALLOTS):
         peers.opened(link("peer", knows_values=True, features=features))
-    assert [it.knows_hashes for it in told if isinstance(it, PeerConnected)] == [False, True]
+    assert [it.knows_packed for it in told if isinstance(it, PeerConnected)] == [False, True]

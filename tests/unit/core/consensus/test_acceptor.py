@@ -3,22 +3,15 @@ import random
 from meshlb.core.consensus.acceptor import (
     FOUNDING_KEY,
     LIST_KEY,
+    SCANNED_AT_A_TIME,
+    SCANS_MAX,
     Acceptor,
 )
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_of
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import Ballot, Record, Value
-from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, VALUE_PART_BYTES_MAX
-from meshlb.wire.values import (
-    Accept,
-    KeyBallot,
-    KeyRecord,
-    Look,
-    Prepare,
-    RecordsPull,
-    ValueKey,
-    Vote,
-)
+from meshlb.wire.limits import VALUE_PART_BYTES_MAX
+from meshlb.wire.values import Accept, KeyBallot, KeyRecord, Look, Prepare, ValueKey, Vote
 from tests.sim.values.disk import Disk
 
 K = ValueKey(b"k")
@@ -43,10 +36,6 @@ def accept(acceptor: Acceptor, at: Ballot, data: bytes | None, key: ValueKey = K
 
 def prepare(acceptor: Acceptor, at: Ballot, key: ValueKey = K) -> Vote:
     return acceptor.prepare(Prepare(1, 1, key, at, ZERO), 0.0).vote
-
-
-def newer(acceptor: Acceptor, known: dict[bytes, Ballot], *ends: bytes | None) -> tuple:
-    return acceptor.missing(RecordsPull(1, 1, *ends, tuple(KeyBallot(*it) for it in known.items())))
 
 
 def test_a_promise_keeps_lesser_attempts_out() -> None:
@@ -94,7 +83,7 @@ def test_nothing_from_before_a_forgotten_deletion_is_accepted() -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), None)
     acceptor.forget(KeyBallot(K, ballot(5)))
-    assert newer(acceptor, {}, None, None) == ([], None)
+    assert acceptor.newer({}, None, None) == ([], None)
     assert accept(acceptor, ballot(3, 9), b"late") is Vote.OUTBID
     assert accept(acceptor, ballot(7, 9), b"new") is Vote.DONE
 
@@ -127,14 +116,14 @@ def test_one_answer_has_no_more_than_a_message_takes_and_says_how_far_it_goes() 
     acceptor = an_acceptor()
     for number in range(6):
         accept(acceptor, ballot(5), bytes(100_000), ValueKey(b"%d" % number))
-    found, upto = newer(acceptor, {}, None, None)
+    found, upto = acceptor.newer({}, None, None)
     assert [record.key for record in found] == [b"0", b"1"]
     assert upto == b"1"
     known = {ValueKey(b"%d" % number): ballot(5) for number in range(5)}
-    found, upto = newer(acceptor, known, b"1", None)
+    found, upto = acceptor.newer(known, b"1", None)
     assert [record.key for record in found] == [b"5"]
     assert upto is None
-    assert newer(acceptor, known, b"1", b"4") == ([], b"4")
+    assert acceptor.newer(known, b"1", b"4") == ([], b"4")
 
 
 def test_of_the_two_registers_one_decides() -> None:
@@ -190,14 +179,14 @@ def test_a_value_that_is_learned_is_reported_as_stored() -> None:
 
 def test_one_answer_scans_a_limited_number_of_records() -> None:
     acceptor = an_acceptor()
-    keys = [ValueKey(b"%05d" % number) for number in range(KEY_BALLOTS_PER_MESSAGE_MAX + 1)]
+    keys = [ValueKey(b"%05d" % number) for number in range(SCANS_MAX * SCANNED_AT_A_TIME + 1)]
     for key in keys:
         accept(acceptor, ballot(5), b"v", key)
-    assert newer(acceptor, dict.fromkeys(keys, ballot(5)), None, None) == ([], keys[-2])
+    assert acceptor.newer(dict.fromkeys(keys, ballot(5)), None, None) == ([], keys[-2])
 
 
 def test_a_value_that_needs_several_parts_is_alone_in_its_answer() -> None:
     acceptor = an_acceptor()
     accept(acceptor, ballot(5), bytes(VALUE_PART_BYTES_MAX + 1), ValueKey(b"a"))
     accept(acceptor, ballot(5), b"small", ValueKey(b"b"))
-    assert newer(acceptor, {}, None, None)[1] == b"a"
+    assert acceptor.newer({}, None, None)[1] == b"a"

@@ -312,8 +312,8 @@ def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 
-@pytest.mark.parametrize("knows_hashes", [False, True])
-def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_hashes: bool) -> None:
+@pytest.mark.parametrize("knows_packed", [False, True])
+def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_packed: bool) -> None:
     """Else FLUSHDB at a node that is back would leave sessions, and say that there are none."""
     pair = Pair()
     for number in range(1_000):
@@ -324,7 +324,7 @@ def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_hashe
     for name, other in ((A, B), (B, A)):
         pair.tell(name, PeerLost(other))
     told = {
-        name: pair.members[name].receive(PeerConnected(other, knows_hashes=knows_hashes), pair.now)
+        name: pair.members[name].receive(PeerConnected(other, knows_packed=knows_packed), pair.now)
         for name, other in ((A, B), (B, A))
     }
     assert not member.has_all
@@ -332,7 +332,7 @@ def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_hashe
     for name, effects in told.items():
         pair.carry(name, effects)
     assert member.has_all, "it is not ready meanwhile, so it must not pause between ranges"
-    assert {bool(it.hashes) for it in pair.sent if isinstance(it, RecordsPull)} == {knows_hashes}
+    assert {bool(it.packed) for it in pair.sent if isinstance(it, RecordsPull)} == {knows_packed}
 
 
 def test_a_member_says_what_it_lacks_before_others_may_rely_on_it() -> None:

@@ -7,9 +7,8 @@ import pytest
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS
 from meshlb.core.consensus.copying import (
-    HASHED_KEYS_MAX,
+    GRACE_S_MAX,
     KEYS_AT_LEISURE,
-    PATIENCE_S_MAX,
     SILENCE_S,
     Copying,
 )
@@ -17,8 +16,8 @@ from meshlb.core.consensus.state import LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
 from meshlb.wire.codec import decode, encode
-from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
-from meshlb.wire.values import KeyRecord, Prepare, RecordsPull, ValueKey
+from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX, MESSAGE_BYTES_MAX, PACKED_BALLOTS_MAX
+from meshlb.wire.values import KeyRecord, Prepare, Records, RecordsPull, ValueKey
 from tests.sim.values.disk import Disk
 from tests.vectors.test_vectors import MESSAGES
 
@@ -144,36 +143,42 @@ def test_a_comparison_ends_although_voters_are_slow_or_silent(answers_s: list[fl
     assert any(member.copying.has_compared([peer]) for peer in takes_s)
 
 
-@pytest.mark.parametrize(("taken_s", "waits_s"), [(4.0, 4.0), (60.0, PATIENCE_S_MAX)])
-def test_a_long_comparison_stays_with_a_late_voter(taken_s: float, waits_s: float) -> None:
-    member, full = Member(range(0)), Member(range(300))
+@pytest.mark.parametrize(
+    ("ranges", "taken_s", "waits_s"), [(40, 0, 4), (200, 0, GRACE_S_MAX), (200, 9, 2.1)]
+)
+def test_a_long_comparison_stays_with_a_late_voter(
+    ranges: int, taken_s: int, waits_s: float
+) -> None:
+    member = Member(range(0))
     member.copying.pull_next([B, C], 0.0)
-    member.copying.receive(B, full.copying.answer(member.asks()[0][1]), taken_s, is_hurried=True)
-    for silent_s, asked in (waits_s - 0.1, B), (waits_s, C), (waits_s + 2 * SILENCE_S, B):
+    for number, now in enumerate([0] * (ranges - 1) + [taken_s]):
+        told = Records(member.asks()[0][1].request, ValueKey(b"%05d" % number), ())
+        member.copying.receive(B, told, now, is_hurried=True)
+    for silent_s, asked in (waits_s - 0.1, B), (waits_s + 0.1, C), (waits_s + 2 * SILENCE_S, B):
         member.copying.pull_next([B, C], taken_s + silent_s)
         assert [peer for peer, _ in member.asks()] == [asked]
 
 
-def copy_by_hashes(to: Member, source: Member) -> list[tuple[int, int]]:
-    """Compare through the codec; return the numbers of hashes and records of each round trip."""
-    to.copying.stream_changed(B, knows_hashes=True)
+def copy_packed(to: Member, source: Member) -> list[tuple[int, int]]:
+    """Compare through the codec; return the numbers of ballots and records of each round trip."""
+    to.copying.stream_changed(B, knows_packed=True)
     to.copying.pull_next([B], 0.0)
     trips = []
     while pulls := to.asks():
         (pull,) = decode(encode([pulls[0][1]]))
         (told,) = decode(encode([source.copying.answer(pull)]))
-        trips.append((len(pull.hashes) // 32, len(told.records)))
+        trips.append((len(pull.packed), len(told.records)))
         to.copying.receive(B, told, 0.0, is_hurried=True)
     assert to.copying.is_whole()
     return trips
 
 
-def test_the_hash_of_a_record_is_that_of_the_vector() -> None:
+def test_a_packed_ballot_is_that_of_the_vector() -> None:
     vectors = {each["name"]: decode(bytes.fromhex(each["hex"])) for each in MESSAGES["valid"]}
     acceptor = Member(range(0)).acceptor
     acceptor.learn(KeyRecord(*vectors["records-pull of a range"][0].known[0], None, ()))
-    (hashed,) = vectors["records-pull of a range, by hashes"]
-    assert acceptor.hashed_pull(1, None, 9).hashes == hashed.hashes
+    (vector,) = vectors["records-pull of a range, packed"]
+    assert acceptor.packed_pull(1, None, 9).packed == vector.packed
 
 
 def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> None:
@@ -182,13 +187,32 @@ def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> N
     for key in (b"00001", b"new"):  # A promise is not a difference.
         ballot = Ballot(1 << COUNT_BITS | 9, 7)
         other.acceptor.prepare(Prepare(1, 1, ValueKey(key), ballot, ballot), 0.0)
-    hashes, records = zip(*copy_by_hashes(member, other), strict=True)
+    ballots, records = zip(*copy_packed(member, other), strict=True)
     assert member.contents() | {b"new": None} == other.contents()
-    assert (len(hashes), max(hashes), sum(records)) == (7, HASHED_KEYS_MAX, 70)
+    assert (len(ballots), max(ballots), sum(records)) == (7, PACKED_BALLOTS_MAX, 70)
 
 
 def test_requests_shrink_where_most_records_differ() -> None:
     member, other = Member(range(2_000)), Member(range(2_000))
     other.learn(range(900, 2_000), 2)
-    assert copy_by_hashes(member, other)[3:5] == [(1_024, 256), (256, 256)]
+    assert copy_packed(member, other)[3:5] == [(1_024, 256), (256, 256)]
     assert member.contents() == other.contents()
+
+
+@pytest.mark.parametrize("key_bytes", [120, 480])
+def test_a_request_with_long_keys_fits_a_message_and_says_where_it_ends(key_bytes: int) -> None:
+    acceptor = Member(range(0)).acceptor
+    for number in range(PACKED_BALLOTS_MAX - 1):
+        key = ValueKey(number.to_bytes(key_bytes))
+        acceptor.learn(KeyRecord(key, Ballot(1 << COUNT_BITS, 7), None, ()))
+    pull = acceptor.packed_pull(1, ValueKey(bytes(key_bytes)), PACKED_BALLOTS_MAX)
+    assert len(encode([pull])) <= MESSAGE_BYTES_MAX
+    assert pull.upto == pull.packed[-1][-key_bytes:] < key
+
+
+def test_many_bare_promises_do_not_hide_a_value_behind_them() -> None:
+    member, other, ballot = Member(range(1)), Member(range(2)), Ballot(1 << COUNT_BITS, 7)
+    for number in range(300):
+        other.acceptor.prepare(Prepare(1, 1, ValueKey(b"00000%d" % number), ballot, ballot), 0.0)
+    copy_packed(member, other)
+    assert set(member.contents()) == {b"00000", b"00001"}

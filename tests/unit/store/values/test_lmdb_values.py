@@ -8,6 +8,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -314,7 +315,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     store.close()
 
 
-def test_scan_wanted_returns_only_newer_records(tmp_path: Path) -> None:
+def test_scan_newer_returns_only_newer_records(tmp_path: Path) -> None:
     store = LmdbValues(tmp_path, KEYRING)
     for committed in (b"alice", b"bob"):
         store.put(committed, a_record(counter=5))
@@ -324,15 +325,11 @@ def test_scan_wanted_returns_only_newer_records(tmp_path: Path) -> None:
     store.remove(b"dave")
     store.put(b"eve", a_record(counter=5))
     known = {key: a_record(counter=5).accepted for key in (b"alice", b"bob", b"carol")}
-
-    def differs(key: bytes, accepted: Ballot) -> bool:
-        return known.get(key) != accepted
-
     newer = [(b"bob", a_record(counter=7)), (b"carol", None), (b"eve", a_record(counter=5))]
-    assert store.scan_wanted(None, None, 9, differs) == [(b"alice", None), *newer]
-    assert store.scan_wanted(b"alice", b"carol", 9, differs) == newer[:2]
+    assert store.scan_newer(None, None, 9, known) == [(b"alice", None), *newer]
+    assert store.scan_newer(b"alice", b"carol", 9, known) == newer[:2]
     store.commit()
-    assert store.scan_wanted(b"alice", None, 3, differs) == newer
+    assert store.scan_newer(b"alice", None, 3, known) == newer
     ballots = [(key, record.accepted) for key, record in store.scan(None, 9)]
     assert store.scan_ballots(None, 9) == ballots
     assert store.scan_ballots(b"alice", 2) == ballots[1:3]
@@ -512,4 +509,18 @@ def test_set_aside_values_get_their_own_commit_before_they_are_removed(tmp_path:
     assert (store._aside.changes, store.changes) == (1, 1)
     store.commit()
     assert store.changes == 2
+    store.close()
+
+
+def test_packed_ballots_of_every_width_are_the_same_in_memory_and_on_disk(tmp_path: Path) -> None:
+    store, expected = LmdbValues(tmp_path, KEYRING), {}
+    numbers = (0, 10, 127, 0x93, 0xCF0A, 0x93CF0A, 2**64 - 1)
+    for one in numbers:
+        for other in numbers:
+            key, accepted = b"%d %d" % (one, other), Ballot(one, other, one)
+            store.put(key, Record(Ballot(other, one, other), accepted, None, (Ballot(1, 2),)))
+            expected[key] = msgpack.packb(accepted) + key
+    for _ in range(2):
+        assert [*store.scan_packed(None, 99).items()] == sorted(expected.items())
+        store.commit()
     store.close()
