@@ -6,7 +6,6 @@ outlives an interrupted rollout, because half an installation is worse than a wh
 
 import time
 from contextlib import suppress
-from typing import Any
 
 import trio
 
@@ -15,6 +14,7 @@ from meshlb.cli.exit_codes import echo
 from meshlb.cli.rollout.cluster import POLL_S
 from meshlb.cli.rollout.journal import Journal, is_running, process_name
 from meshlb.cli.rollout.report import BadReleaseError, Narrator, RolloutStopError
+from meshlb.views import BackendView
 
 
 class Scripts:
@@ -39,9 +39,9 @@ class Scripts:
             time.sleep(POLL_S)
         self._journal.progress.script = ""
 
-    def run(self, role: str, pool: str, backend: Any) -> None:
+    def run(self, role: str, pool: str, backend: BackendView) -> None:
         """Run a command for a backend; raise `BadReleaseError` if it fails."""
-        name, address = backend["name"], backend["address"]
+        name, address = backend.name, backend.address
         host, _, port = ("" if address.startswith("unix:") else address).rpartition(":")
         variables = {
             "MESHLB_POOL": pool,

@@ -6,10 +6,9 @@ carry that id, so this module rebuilds their texts. No other code may decide by 
 
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
-from typing import Any
 
 from meshlb.core.monitoring.webhook_outbox import Notice
+from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
 from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of
 from meshlb.text.name_lists import some
@@ -105,8 +104,7 @@ def with_facts(backend: BackendView) -> BackendView:
         "in_panic": "serves although its check fails: " in backend.reason,
         "is_idle_backup": "backup" in backend.reserve,
     }
-    lacking: dict[str, Any] = {name: it for name, it in in_words.items() if backend.lacks(name)}
-    return replace(backend, **lacking) if lacking else backend
+    return decode(BackendView, {**in_words, **backend.json})
 
 
 def _is_of_one_address(finding: Finding) -> bool:

@@ -1,7 +1,12 @@
 """Commands get the views that the node has served."""
 
-from meshlb.cli.client import AdminClient
+import pytest
+
+from meshlb.cli.client import AdminClient, ApiResponse
+from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.queries import ask_members, ask_status
+from meshlb.monitoring.decoded_views import decode
+from meshlb.views import StatusView
 from tests.fakes.node import FakeNode
 
 
@@ -9,3 +14,11 @@ def test_views_arrive_whole_through_the_admin_api(admin: str, node: FakeNode) ->
     client = AdminClient(admin, token=None)
     assert ask_status(client) == node.status()
     assert ask_members(client) == [*node.members()]
+
+
+def test_a_status_needs_the_fields_of_the_first_release_and_no_others() -> None:
+    names = "node version pid cluster uptime_s members pins in_sync ready reason quorate protocol"
+    sent = dict.fromkeys(names.split())
+    assert decode(StatusView, ApiResponse(sent, listeners={})).splits == ()
+    with pytest.raises(NodeRefusedError, match="its response has no `listeners`"):
+        decode(StatusView, ApiResponse(sent))
