@@ -8,7 +8,6 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from meshlb.core.monitoring.webhook_outbox import Notice
-from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
 from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of
 from meshlb.text.name_lists import some
@@ -100,6 +99,8 @@ def _former_texts(found: Sequence[Finding]) -> dict[str, str]:
 
 def with_facts(backend: BackendView) -> BackendView:
     """Return a backend with the fields that releases up to 0.4.1 have only in words."""
+    from meshlb.monitoring.decoded_views import decode  # Only commands need it.
+
     in_words = {
         "in_panic": "serves although its check fails: " in backend.reason,
         "is_idle_backup": "backup" in backend.reserve,
