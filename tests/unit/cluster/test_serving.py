@@ -4,6 +4,7 @@ from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.table_transfer import PULLS_SERVED_MAX, PullServer
 from meshlb.core.pins.pin import StampClock
 from meshlb.counters import MeshCounters
+from meshlb.errors import StoreError
 from meshlb.model import NodeName
 from meshlb.wire.limits import PINS_PER_MESSAGE_MAX
 from meshlb.wire.messages import Message, PullChunk, PullRequest
@@ -70,3 +71,14 @@ def test_a_new_request_takes_the_place_of_the_one_before_and_a_closed_stream_end
     rig.serving.closed(A)
     rig.serve_all()
     assert len(rig.sent) == 1
+
+
+def test_a_table_that_cannot_be_packed_is_sent_in_chunks_at_the_next_request(rig: Rig) -> None:
+    def fail(after: object) -> None:
+        raise StoreError("too many names")
+
+    rig.table.cut_run = fail
+    for request in (1, 2):
+        rig.serving.asked(A, PullRequest(request, packed=True))
+        rig.serve_all()
+    assert rig.sent == [PullChunk(2, (), last=True)]
