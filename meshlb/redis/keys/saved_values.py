@@ -31,9 +31,9 @@ from meshlb.wire.backup import (
 )
 
 READS_AT_A_TIME: Final = 128
-WRITES_AT_A_TIME: Final = 256
+WRITES_AT_A_TIME: Final = 128
 """The most keys read, and written, at once. They share round trips and flushes, but clients'
-commands wait behind them. Reads are fewer because their size is not known beforehand."""
+commands wait behind them."""
 
 _END: Final = bytes([DATABASES])
 """The keys from here on belong to the nodes themselves, or are parts of other keys."""
