@@ -410,7 +410,7 @@ def _unpack(packed: Any, counters: Counters, *, skipped: tuple[type[Exception], 
                     _unpack_numbers(value, counters, each.name)
                 case dict():
                     for name, inner in value.items():
-                        named = ours.setdefault(str(name), NAMED[each.name]())
+                        named: Any = ours.setdefault(str(name), NAMED[each.name]())
                         _unpack(inner, named, skipped=skipped)
                 case _:
                     _unpack(value, ours, skipped=skipped)

@@ -286,7 +286,7 @@ class Draft:
             if (pools := {row.options.get("pool"), *row.options.get("split", ())} - {None})
         ]
         buffering = {name for _, pools, is_on in routes if is_on for name in pools}
-        for name in buffering & self.pools.keys():
+        for name in self.pools.keys() & buffering:
             self.pools[name].options[option] = True
         for row, pools, is_on in routes:
             row.options = {key: value for key, value in row.options.items() if key != option}

@@ -250,7 +250,8 @@ class _RepeatedErrors:
     ) -> structlog.typing.EventDict:
         if fields.get("exc_info") is True and (error := sys.exception()) is not None:
             calls = tuple((at.f_code, line) for at, line in traceback.walk_tb(error.__traceback__))
-            times = self._throttle.due(time.monotonic(), (fields["event"], type(error), calls))
+            kind: type = type(error)
+            times = self._throttle.due(time.monotonic(), (fields["event"], kind, calls))
             if not times:
                 raise structlog.DropEvent
             fields["times"] = times

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -46,6 +46,8 @@ _ROLES: Final = {
 }
 
 Document = Mapping[str, Any]
+
+_Content = TypeVar("_Content")
 
 
 def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[str]:
@@ -252,7 +254,6 @@ def _pair(
     place: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Generator[str, None, Certificates]:
     """Yield faults of `cert` and `key`, as a node would find them. Return the chain."""
-    chain: Certificates | None
     chain = yield from _read(read_certificates, (*place, "cert"), table, directory)
     key = yield from _read(read_key, (*place, "key"), table, directory)
     if not (chain and key):
@@ -277,11 +278,11 @@ def _authorities(path: Path) -> Certificates:
 
 
 def _read(
-    reader: Callable[[Path], Any],
+    reader: Callable[[Path], _Content],
     place: OptionPath,
     table: Mapping[str, Any],
     directory: Path,
-) -> Generator[str, None, Any]:
+) -> Generator[str, None, _Content | None]:
     """Return the content of the file that an option names; yield a fault if it is unreadable."""
     raw = table.get(str(place[-1]))
     if isinstance(raw, str) and raw:

@@ -6,7 +6,7 @@ to the whole cluster. Operators have to know that.
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from meshlb.foreign_config.draft import Options, PoolDraft, parse_number
 from meshlb.foreign_config.nginx.conditions import ADDRESSES
@@ -110,6 +110,6 @@ def add_limit(options: Options, limit: Options) -> str:
     if any(known.get(key) != limit.get(key) for key in ("by", "name")):
         return ONE_LIMIT
     slow, fast = sorted((known, limit), key=lambda each: each["requests"] / each["per"])
-    bursts = [each.get("burst", each["requests"]) for each in (slow, fast)]
+    bursts: list[Any] = [each.get("burst", each["requests"]) for each in (slow, fast)]
     options["limit"] = slow if bursts[0] <= bursts[1] else {**slow, "burst": bursts[1]}
     return "" if bursts[0] <= bursts[1] else JOINED
