@@ -19,7 +19,9 @@ def main() -> None:
     """Run the command line, and exit."""
     if sys.argv[1:2] == ["run"]:
         gc.disable()  # Until all is imported: the node enables it.
-        # They would end the process: they wait until the node can obey.
+        # Optional for structlog and httpx, and not part of the node's copy of its program.
+        sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # as if not installed
+        # These signals would end the process, so they wait until the node can handle them.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP, signal.SIGUSR2})
         if os.getpid() == 1:
             # The kernel keeps the first process of a container from what it does not handle.
@@ -30,9 +32,6 @@ def main() -> None:
     else:
         gc.set_threshold(COLLECT_AFTER)
         atexit.register(gc.freeze)  # Python would search all modules for garbage as it exits.
-    from meshlb.files.lean_libraries import skip_unused_imports
-
-    skip_unused_imports()
     from meshlb.cli.fips_mode import why_unusable
 
     if reason := why_unusable():

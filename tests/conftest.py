@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import trio
 from hypothesis import HealthCheck, settings
+from structlog.dev import ConsoleRenderer, plain_traceback
 
-from meshlb.files.lean_libraries import skip_unused_imports
 from tests import tiers
 from tests.ci import costs, turns
 from tests.descriptors import allow_descriptors
@@ -63,7 +63,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure() -> None:
     allow_descriptors()
-    skip_unused_imports()  # With rich, each logged traceback takes half a second.
+    # With rich, each logged traceback takes half a second.
+    ConsoleRenderer.get_active().exception_formatter = plain_traceback
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -3,11 +3,9 @@
 import gc
 import sys
 
-from meshlb.files.lean_libraries import skip_unused_imports
-
 if __name__ == "__main__":
     gc.disable()  # Until all is imported: `main` enables it.
-    skip_unused_imports()
+    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # as in `meshlb.__main__`
     from meshlb.workers.template import main
 
     main(*sys.argv[1:])

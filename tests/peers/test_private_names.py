@@ -23,11 +23,10 @@ from tests.peers.harness.ports import free_port
 from tests.peers.test_client_tls import NGINX
 
 RENAME_IN_C = """
-import _socket, _ssl, ctypes, gc
-for kind, name in (_ssl._SSLContext, "_wrap_socket"), (_socket.socket, "_accept"):
-    (attributes,) = gc.get_referents(vars(kind))
-    attributes[name + "_renamed"] = attributes.pop(name)
-    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+import _ssl, ctypes, gc
+(attributes,) = gc.get_referents(vars(_ssl._SSLContext))
+attributes["_wrap_socket_renamed"] = attributes.pop("_wrap_socket")
+ctypes.pythonapi.PyType_Modified(ctypes.py_object(_ssl._SSLContext))
 del _ssl._SSLSocket
 """
 
@@ -42,7 +41,6 @@ def libraries(tmp_path_factory: pytest.TempPathFactory) -> str:
     folder = tmp_path_factory.mktemp("libraries")
     (folder / "sitecustomize.py").write_text(RENAME_IN_C)
     rename(ssl.__file__, folder / "ssl.py", "_wrap_socket|_sslobj")
-    rename(socket.__file__, folder / "socket.py", "_accept")
     shutil.copytree(trio.__path__[0], folder / "trio", ignore=shutil.ignore_patterns("_tests"))
     polling = folder / "trio" / "_core" / "_io_epoll.py"
     rename(polling, polling, "_epoll")
@@ -92,8 +90,8 @@ def test_a_node_serves_tls_on_all_sides_and_reports_each_fallback(
     assert get("/old/page").endswith("/new/page")
     assert len(alive(usual)) == 2
     found = [each for each in node.status()["findings"] if each["kind"] == "fallback"]
-    assert [each["nodes"] for each in found] == [[node.name]] * 4
-    for name in ("_wrap_socket", "_sslobj", "_SSLSocket", "_accept", "re2._re2", "epoll"):
+    assert [each["nodes"] for each in found] == [[node.name]] * 3
+    for name in ("_wrap_socket", "_sslobj", "_SSLSocket", "re2._re2", "epoll"):
         assert name in str(found)
     assert "Traceback" not in node.output()
 

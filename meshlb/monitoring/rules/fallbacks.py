@@ -8,7 +8,6 @@ from typing import Final
 from meshlb.core import expressions
 from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.net import direct_poll
-from meshlb.net.sockets import tcp
 from meshlb.net.tls import ssl_internals
 
 FALLBACK: Final = Trouble(
@@ -20,7 +19,6 @@ def fallback_findings() -> list[Finding]:
     """Return a finding for each library in which a name is missing; call it in trio's thread."""
     probes = (
         ("Python's ssl", ssl_internals.missing_names(), "TLS is slower and lacks some features"),
-        ("Python's socket", tcp.missing_names(), "Accepting clients is slower"),
         ("google-re2", expressions.missing_names(), "Regular expressions are slower"),
         ("trio", direct_poll.missing_names(), "The event loop is slower"),
     )

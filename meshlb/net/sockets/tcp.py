@@ -211,28 +211,13 @@ def local_host(fd: int) -> str:
     return host.removeprefix("::ffff:")
 
 
-_HAS_RAW_ACCEPT: Final = hasattr(socket.socket, "_accept")
-
-
-def missing_names() -> tuple[str, ...]:
-    """Return the private names that `accept` would use, and that this Python lacks."""
-    return () if _HAS_RAW_ACCEPT else ("socket._accept",)
-
-
-def accept(listening: socket.socket, family: socket.AddressFamily) -> tuple[socket.socket, str]:
+def accept(listening: socket.socket) -> tuple[socket.socket, str]:
     """Return the next client's connection, non-blocking, and the client's IP address.
-
-    `family` is that of the listening socket. `socket.accept` would determine it by way of enums,
-    which takes longer than the system call.
 
     Raises:
         OSError: no client waits, or the client has gone already.
     """
-    if _HAS_RAW_ACCEPT:
-        fd, peer = listening._accept()  # type: ignore[attr-defined]  # what `accept` itself calls
-        sock = socket.socket(family, socket.SOCK_STREAM, 0, fd)
-    else:
-        sock, peer = listening.accept()
+    sock, peer = listening.accept()
     sock.setblocking(False)
     return sock, peer[0]
 

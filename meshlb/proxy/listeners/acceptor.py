@@ -248,7 +248,7 @@ class Acceptor:
             if is_behind and 2 * len(context.newcomers) >= last_fd and not self._make_room():
                 return False
             try:
-                sock, peer = accept(self.sock, self._family)
+                sock, peer = accept(self.sock)
             except BlockingIOError:
                 self._is_late = False
                 return False

@@ -255,7 +255,7 @@ class Latecomers:
         assert self._on_accepted is not None
         for _ in range(BACKLOG_CONNECTIONS):
             try:
-                sock, peer = accept(self.sock, self.sock.family)
+                sock, peer = accept(self.sock)
             except BlockingIOError:
                 return
             except OSError as error:

@@ -237,9 +237,6 @@ def exit_quickly(status: int) -> NoReturn:
 
 
 def load_checkout() -> None:
-    from meshlb.files.lean_libraries import skip_unused_imports
-
-    skip_unused_imports()
     for name in MODULES:
         import_module(name)
 

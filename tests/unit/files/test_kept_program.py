@@ -111,7 +111,6 @@ OWN_WAYS = {
     "config/dns_command.py": "it only compares paths",
     "config/reference.py": "only commands use it",
     "files/kept_program.py": "it makes the copy",
-    "files/lean_libraries.py": "it only names a module",
     "net/crash_cleanup.py": "it runs a text",
     "net/tls/openssl.py": "it names a library that is loaded",
     "node/supervision/signals.py": "it runs a text",

@@ -18,8 +18,7 @@ address = "127.0.0.1:9001"
 LOADED = f"""
 import sys
 from pathlib import Path
-from meshlb.files.lean_libraries import skip_unused_imports
-skip_unused_imports()
+sys.modules["rich"] = None  # As `meshlb run` does.
 import meshlb.cli.run, meshlb.lifecycle.process
 from meshlb.config import parse
 parse({SMALLEST!r}, directory=Path("."))
@@ -50,11 +49,8 @@ NEEDED_LATER = (
 )
 """By operators, by Redis clients, for names in DNS, where there is TLS, or by other commands."""
 
-NEVER_NEEDED = {
-    *("acme", "asyncio", "cryptography.x509", "dns", "http.server", "httpx", "importlib.metadata"),
-    *("logging.config", "lzma", "multiprocessing", "re2", "rich", "urllib.request", "zoneinfo"),
-}
-"""By a member without TLS. If a library imports one, see `meshlb.files.lean_libraries`."""
+NEVER_NEEDED = {"acme", "cryptography.x509", "dns", "httpx", "re2"}
+"""By a member without TLS."""
 
 OWN_MODULES_MAX = 762
 """Each costs every node some 35 kB. Import a feature where its option is applied."""

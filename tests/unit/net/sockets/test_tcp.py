@@ -70,7 +70,7 @@ def test_an_accepted_socket_is_non_blocking_with_nodelay_and_keepalive(host):
         sockets.keep_alive(listening)
         listening.listen()
         with closing(socket.create_connection(listening.getsockname()[:2])) as client:
-            sock, peer = sockets.accept(listening, listening.family)
+            sock, peer = sockets.accept(listening)
             with closing(sock):
                 assert peer == host
                 assert (sock.family, sock.type) == (listening.family, socket.SOCK_STREAM)
@@ -80,7 +80,7 @@ def test_an_accepted_socket_is_non_blocking_with_nodelay_and_keepalive(host):
                 assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
                 assert is_looked_after(sock)
         with pytest.raises(BlockingIOError):
-            sockets.accept(listening, listening.family)
+            sockets.accept(listening)
 
 
 @pytest.mark.parametrize("bind", [sockets.bind_tcp, sockets.bind_udp])
