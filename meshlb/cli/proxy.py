@@ -49,8 +49,7 @@ bind = "127.0.0.1:{admin}"
 
 FILE_HEADER: Final = """\
 # A sticky proxy, written by `meshlb proxy`. `meshlb run FILE` runs it, and `meshlb check FILE`
-# lists
-# its errors. For a cluster, use `meshlb init`, which writes the same tables.
+# lists its errors. For a cluster, use `meshlb init`, which writes the same tables.
 
 """
 

@@ -61,3 +61,12 @@ def test_a_witness_that_nobody_asks_reports_its_trouble(start_mesh: StartMesh) -
     (witness.folder / "node.toml").write_text("[nonsense")
     witness.signal(signal.SIGHUP)
     wait_until(lambda: bool(failed_reloads(node)), "the finding arrives")
+
+
+def test_a_witness_that_nobody_asks_reports_a_store_set_aside(start_mesh: StartMesh) -> None:
+    node, _, witness = start_mesh(size=3, tables=lambda _: "", witness="lb-3", workers=0).nodes
+    witness.kill()
+    (values,) = witness.folder.rglob("values/data.mdb")
+    values.with_name("data.mdb.unusable").write_bytes(b"damaged")
+    witness.start()
+    wait_until(lambda: "set aside" in str(node.status()["findings"]), "the finding arrives")

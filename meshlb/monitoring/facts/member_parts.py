@@ -30,8 +30,10 @@ class MemberParts:
     directory: StoreDirectory
 
     def has_disk_fault(self) -> bool:
-        """Return whether votes cannot be saved, or the disk hangs."""
-        return bool(self.voting and self.voting.shared.degraded) or any(
+        """Return whether votes cannot be saved, a store was set aside, or the disk hangs."""
+        return bool(
+            (self.voting and self.voting.shared.degraded) or self.directory.unusable
+        ) or any(
             each.check is Check.DISK_HUNG and self.mesh.name in each.members
             for each in self.mesh.fitness.diagnoses()
         )
