@@ -27,8 +27,8 @@ LOCKS_MAX: Final = 16
 TOKEN_BYTES_MAX: Final = 256
 """A longer value is not a token."""
 
-POLL_LOCKS_S: Final = 0.02
-"""How often to check whether a client has released its locks."""
+POLL_LOCKS_S: Final = 0.5
+"""How often to check whether a lock has expired, or another connection has released it."""
 
 
 class _Lock(NamedTuple):
@@ -40,11 +40,12 @@ class _Lock(NamedTuple):
 class Locks:
     """The locks of one client."""
 
-    __slots__ = ("_noted", "_poll_at")
+    __slots__ = ("_noted", "_poll_at", "_unanswered")
 
     def __init__(self) -> None:
         self._noted: list[_Lock] = []
         self._poll_at: float | None = None
+        self._unanswered = 0
 
     def note(self, keyspace: Keyspace | None, request: Request) -> None:
         """Remember a request that may take a lock, and forget locks that it releases."""
@@ -66,13 +67,15 @@ class Locks:
     def poll(self) -> None:
         """Start checking which locks the client still has; to be called repeatedly."""
         now = trio.current_time()
-        if now >= (self._poll_at or 0.0):
+        if not self._unanswered and now >= (self._poll_at or 0.0):
+            self._unanswered = len(self._noted)
             for lock in [*self._noted]:
                 step = KeyEdit(lock.key, partial(_has_token, lock.token))
                 lock.keyspace.ask(step, partial(self._note_holder, lock))
             self._poll_at = now + POLL_LOCKS_S
 
     def _note_holder(self, lock: _Lock, answer: object) -> None:
+        self._unanswered -= 1
         if isinstance(answer, KeyOutcome) and not answer.reply and lock in self._noted:
             self._noted.remove(lock)
 

@@ -70,3 +70,13 @@ async def test_frequent_polls_notice_that_another_client_has_released_a_lock(moc
             await trio.testing.wait_all_tasks_blocked()
             mock_clock.jump(POLL_LOCKS_S / 4)
         assert locks.are_held is is_held
+
+
+async def test_checks_do_not_pile_up_while_the_store_is_stalled(mock_clock, monkeypatch) -> None:
+    keyspace, locks, asked = RedisClient().keyspace, Locks(), []
+    monkeypatch.setattr(type(keyspace), "ask", lambda *arguments: asked.append(arguments))
+    locks.note(keyspace, [b"SETNX", b"l", b"t"])
+    for _ in range(5):
+        locks.poll()
+        mock_clock.jump(POLL_LOCKS_S)
+    assert len(asked) == 1
