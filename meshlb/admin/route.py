@@ -83,7 +83,7 @@ def route(
         body: the fields of a JSON body, or the media type of another one.
         errors: its error codes by status, separated by spaces. Leave out those that any route may
             give, and those for an unknown name in its path.
-        in_lockdown: whether it works during `keys rotate --stolen`; if not, the error is `stolen`.
+        in_lockdown: whether it works while stolen secrets are accepted (see the error `stolen`).
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
     return lambda handler: AdminRoute(
