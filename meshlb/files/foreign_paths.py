@@ -28,7 +28,7 @@ class _Others(NamedTuple):
     uids: frozenset[int]
     gids: frozenset[int]
     reached: frozenset[tuple[int, int]]
-    """The folders above the file that they control, by device and inode."""
+    """The (device, inode) of each folder on the way to the file or link that they control."""
 
     def may(self, about: os.stat_result, access: int) -> bool:
         """Return whether they have this `access` to a file, such as `os.R_OK`."""
@@ -41,11 +41,11 @@ class _Others(NamedTuple):
 
 
 def open_to_read(path: Path, *, named_in: Path | None = None) -> BinaryIO:
-    """Open a file, unless a user who has chosen `path` may not read it.
+    """Open a file, unless another user controls where `path` leads and may not read that file.
 
     Args:
-        path: is chosen by the owners of the links in it.
-        named_in: the file that `path` comes from; all who can change that have chosen it, too.
+        path: the owner of any link in it controls where it leads.
+        named_in: the file that `path` comes from; its writers control `path`, too.
 
     Raises:
         OSError: it cannot be opened, or is refused; `strerror` says why.
@@ -93,7 +93,7 @@ def open_to_run(path: Path) -> BinaryIO:
 
 
 def target_to_write(path: Path) -> str:
-    """Return `path` without links, unless they lead root to where their owners may not write.
+    """Resolve `path`. As root, refuse a link to a folder that the link's owner may not write to.
 
     Raises:
         OSError: it is refused, or its folder does not exist.
@@ -123,7 +123,7 @@ def _refusal(path: Path, others: _Others, verb: str) -> OSError:
 
 
 class _Walk:
-    """Follows a path by descriptors, so that nothing that it has looked at can be exchanged.
+    """Resolves a path through open descriptors, so that no checked component can be swapped.
 
     Attributes:
         folder, name: the descriptor of the last folder, and the name of the file in it.

@@ -29,7 +29,7 @@ INDEX_PLACE = struct.Struct("=QQ")
 
 
 def pack_by_folder(table: dict[str, tuple[float, int]]) -> dict[str, bytes]:
-    """Pack a table by path for `_look_up`; as objects, it would take ten times the memory."""
+    """Marshal `{path: pair}` into one blob per folder; objects would take ten times the memory."""
     folders: dict[str, dict[str, tuple[float, int]]] = {}
     for path, numbers in table.items():
         folder, _, name = path.rpartition("/")
@@ -100,7 +100,7 @@ class KeptFiles:
 
 
 def _still_at(path: str, descriptor: int) -> str:
-    """Return a path of an open file; its own is best, as libraries may be found next to it."""
+    """Return a path to the open file; prefer `path`, as its libraries may lie next to it."""
     try:
         if os.path.samestat(os.stat(path), os.fstat(descriptor)):
             return path

@@ -42,7 +42,7 @@ UNUSED: Final = frozenset(
         *("zstandard/_cffi", "charset_normalizer/cli"),
     }
 )
-"""Parts that would only cost room or a descriptor, each with the name of its folder."""
+"""Unused `parent/name` entries, which are not copied, to save space and descriptors."""
 
 RUN_AS_TEXT: Final = ("/crash_cleanup.py", "/stand_in.py")
 """The modules of which the source is kept, because helpers get it as their program."""

@@ -1,4 +1,4 @@
-"""Asks the kernel whether it remembers that a path leads nowhere, without waiting for a disk.
+"""Asks the kernel's dentry cache whether a path is missing, without waiting for a disk.
 
 The kernel caches failed look-ups, and forgets one at the moment when the name is created.
 `openat2` with `RESOLVE_CACHED` (Linux 5.12) answers from that cache, or else fails with EAGAIN.
@@ -27,8 +27,9 @@ _syscall: Final = ctypes.PyDLL(None, use_errno=True).syscall
 def is_known_missing(path: bytes) -> bool:
     """Return whether it is certain that nothing exists at `path`, which has no zero byte.
 
-    False says nothing. It is also the answer if the name has not been looked up lately, if the file
-    system caches no missing names (tmpfs), and if the kernel or a sandbox refuses the system call.
+    False does not mean that the file exists. It is also the answer if the name has not been looked
+    up lately, if the file system caches no missing names (tmpfs), and if the kernel or a sandbox
+    refuses the system call.
     """
     if not _HAS_THAT_NUMBER:
         return False

@@ -1,6 +1,6 @@
 """How a node logs: to stderr, as text in a terminal and as JSON elsewhere.
 
-Owns that setting, so that further processes of the node can be started with the same one. `unblock`
+`chosen` keeps the level and format, so that workers can be started with the same ones. `unblock`
 lets a thread do the writing: the reader of the log may stall (a stopped terminal, a container's log
 driver, a hung disk), and no event loop should wait for that. A line that cannot be written, because
 the disk is full or the reader is gone, is lost, and the node continues.
@@ -30,8 +30,7 @@ LINES_MAX: Final = 4_096
 """The most lines that wait to be written; further ones are dropped, and counted."""
 
 EXIT_S_MAX, EXIT_STILL_S_MAX = 5.0, 1.0
-"""How long the process waits for its last lines when it exits: in total, and while none gets
-through."""
+"""How long an exiting process waits to flush its log: in total, and without any progress."""
 
 STDERR: Final = 2
 

@@ -1,7 +1,6 @@
 """The latest events of this process's log, kept in memory for operators.
 
-Owns which events are kept, how many, and how much of each. Must not know how they are worded or
-shown; see `meshlb.monitoring.events`.
+`meshlb.monitoring.events` words and shows them.
 """
 
 import math

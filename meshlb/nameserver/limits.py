@@ -3,8 +3,7 @@
 The sender of a UDP message is easily forged, and answers are larger than questions, so a server
 without limits could flood a victim. The limit applies to whole networks, because a flood may be
 meant for any machine there. Beyond it, some questions get a short answer that asks the client to
-retry over TCP, which resolvers can do and forgers cannot. The others get no answer. Must not know
-messages.
+retry over TCP, which resolvers can do and forgers cannot. The others get no answer.
 """
 
 import enum
@@ -23,11 +22,10 @@ SLIP: Final = 2
 """Beyond the limit, one in this many questions is answered with a request to use TCP."""
 
 NETWORKS_MAX: Final = 16_384
-"""The networks that are remembered at a time, in some 3 MB. With one more, the one that has been
-silent the longest is forgotten."""
+"""The most networks that are tracked (some 3 MB); the least recently seen one is evicted."""
 
 NETWORK_BYTES: Final = {4: 3, 6: 7}
-"""The bytes of an address that form its network, by IP version: this much usually has one owner."""
+"""The prefix length in bytes by IP version: a /24 or a /56 usually has a single owner."""
 
 
 class RateLimitAction(enum.Enum):

@@ -1,13 +1,12 @@
 """Reads DNS questions, and writes the answers.
 
-Each delegated name is a zone of its own, with addresses, a SOA record and NS records at its top and
-nothing below, apart from the TXT records of ACME challenges. So questions for other types get an
-empty answer, and other names below do not exist.
-Everything else is refused. A message that is not a question gets no answer, so two servers never
-answer each other.
+Each delegated name is a zone of its own, with addresses, a SOA record and NS records at its apex
+(*top*) and nothing below, apart from the TXT records of ACME challenges. So questions for other
+types get an empty answer, and other names below do not exist. Everything else is refused. A message
+that is not a question gets no answer, so two servers never answer each other.
 
-Owns the parsing of questions, which anybody can send: it only looks at the question and at EDNS,
-and uses dnspython only to read names. Must not know sockets, or how addresses are chosen.
+Anybody can send questions, so the parser reads only the question and EDNS, and uses dnspython only
+for names.
 
 RFC 1035, RFC 2308 (empty answers), RFC 6891 (EDNS), RFC 8020 (names that do not exist), RFC 8482
 (questions for any type), RFC 9619 (one question a message).
@@ -48,7 +47,7 @@ RECORDS_MAX: Final = 4
 
 ADDRESSES_MAX: Final = 8
 """The most addresses in an answer, so that it fits into the shortest datagram and is of little use
-for a flood. If there are more, answers have different ones."""
+for a flood. If there are more, the selection varies between answers."""
 
 NS_TTL_S: Final = 3_600
 """The TTL of NS records, which only change with the configuration."""
@@ -70,7 +69,7 @@ _REFUSED_TYPES: Final = frozenset(
         *(RdataType.IXFR, RdataType.AXFR),
     )
 )
-"""Types for which nobody can ask, or which nobody gets here."""
+"""Pseudo-record types and zone transfers; queries for them are refused."""
 
 
 class DnsOutcome(enum.StrEnum):
@@ -171,7 +170,7 @@ class Zones:
         ttl_s: int,
         texts: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
-        """Serve `names`; `texts` has TXT records by their names, which exist even without any."""
+        """Serve `names`. `texts` maps names to TXT records; a name exists even with none."""
         self.ttl_s = ttl_s
         self.texts = {dns.name.from_text(name): each for name, each in (texts or {}).items()}
         self._names = {dns.name.from_text(name) for name in names}
@@ -185,7 +184,7 @@ class Zones:
         self._nameservers = tuple(f"{name}." for name in nameservers)
 
     def top_of(self, name: dns.name.Name) -> dns.name.Name | None:
-        """Return the delegated name at or above `name`, spelled as there; None if there is none."""
+        """Return the apex of the zone with `name`, in the query's letter case; None if unknown."""
         for depth in self._depths:
             if depth <= len(name):
                 top = dns.name.Name(name.labels[-depth:])
@@ -249,7 +248,7 @@ def _room(edns: Edns | None) -> int:
 
 
 def _head_alone(wire: bytes, rcode: dns.rcode.Rcode) -> bytes:
-    """Return an answer to an unreadable message: only a header, so it is never longer than that."""
+    """Return a header-only error, which is never longer than the message that it answers."""
     flags = int.from_bytes(wire[2:4], "big") & (0x7800 | dns.flags.RD)
     return wire[:2] + (flags | dns.flags.QR | rcode).to_bytes(2, "big") + _EMPTY
 
@@ -267,7 +266,6 @@ def _begin(question: DnsQuestion) -> dns.message.Message:
 def _fill(
     reply: dns.message.Message, question: DnsQuestion, zones: Zones, addresses: Addresses
 ) -> DnsOutcome:
-    """Fill in the records and the status of an answer."""
     if question.edns is not None and question.edns.version:
         reply.set_rcode(dns.rcode.BADVERS)
         return DnsOutcome.UNSUPPORTED

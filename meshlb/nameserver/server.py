@@ -29,8 +29,7 @@ DATAGRAMS_PER_TURN_MAX: Final = 64
 """The most datagrams that are read in one turn, even if few of them get an answer."""
 
 CONNECTIONS_MAX: Final = 128
-"""The most connections over TCP. A further one replaces the one that has asked nothing for the
-longest time."""
+"""The most TCP connections; a further one evicts the connection that has been idle longest."""
 
 IDLE_S: Final = 10.0
 """The time for a whole question to arrive, and for an answer to be sent (RFC 7766, 6.2.3: some
@@ -42,7 +41,7 @@ LOG_EVERY_S: Final = 3_600.0
 """The time between two log lines about the same kind of trouble."""
 
 ECHOING_PORTS: Final = frozenset((0, 7, 13, 17, 19, 37))
-"""Ports from which no client asks, and whose services answer whatever they receive."""
+"""Ignored source ports: no client uses them, and services such as echo would answer back."""
 
 _LENGTH_BYTES: Final = 2
 _READ_BYTES: Final = 4_096

@@ -1,9 +1,8 @@
 """Talks to a certificate authority by ACME (RFC 8555), one step per call.
 
-Owns the requests to the authority, the meaning of its responses, and which of its errors end an
-order. Certbot's library signs the requests and keeps the nonces. Every call blocks, so it
-belongs in a thread. Must not know when certificates are ordered (`acme_schedule`), nor the
-sequence of the calls and the responses to the authority's challenges (`node.acme.orders`).
+Certbot's library signs the requests and keeps the nonces. Every call blocks, so it belongs in a
+thread. `acme_schedule` decides when to order; `node.acme.orders` makes the calls and serves the
+authority's challenges.
 
 Loads some forty modules: import it only where it is first needed.
 """
@@ -53,8 +52,7 @@ CHAIN_BYTES_MAX: Final = 256 * 1024
 """The largest certificate with its chain that is accepted. Usual ones have 4 KiB."""
 
 REASON_CHARACTERS_MAX: Final = 350
-"""The part of an authority's reason that is shown, so that operators also read what to do about
-it."""
+"""The length at which an authority's reason is cut, so that the advice after it is still read."""
 
 SHORT_LIVED: Final = "shortlived"
 """The profile of certificates that live for some days: the only one for which Let's Encrypt accepts
@@ -408,7 +406,7 @@ class AuthorityClient:
 
     @contextlib.contextmanager
     def _judging(self, names: Sequence[str] = (), *, is_order: bool = False) -> Iterator[None]:
-        """Convert errors into an `AuthorityError` that says what follows from them.
+        """Convert errors into an `AuthorityError` that says whether the order can continue.
 
         Args:
             names: the names of the order that may be refused.

@@ -92,7 +92,7 @@ class Alarms:
         self.first: Alarm | None = None
 
     def set_polled(self, *, are_polled: bool) -> None:
-        """Leave the ringing to the caller, or give it back to the tasks."""
+        """Set whether the reactor fires the alarms; otherwise each alarm's `run` task does."""
         self.are_polled, self.next_at, self.first = are_polled, math.inf, None
         for alarm in self.running:
             alarm.set(alarm.at)
@@ -129,9 +129,10 @@ def current_alarms() -> Alarms:
 
 
 async def repeat(step: Callable[[], float | None], first_s: float | None = None) -> None:
-    """Call `step` at once, or at the next tick of `first_s`, and then at ticks; see `ticks`.
+    """Call `step` repeatedly, at times that are aligned with other periodic work (see `ticks`).
 
-    `step` returns the period at whose next tick it is called again, or None to end the repeating.
+    The first call is immediate, or at the next tick of the period `first_s`. `step` returns the
+    period for its next call in seconds, or None to stop.
     """
     now = trio.lowlevel.current_clock().current_time
 
@@ -152,5 +153,5 @@ async def repeat(step: Callable[[], float | None], first_s: float | None = None)
 
 
 async def until(has_work: Callable[[], object], every_s: float = TICK_S) -> None:
-    """Sleep until a tick of `every_s` at which the calling task `has_work`."""
+    """Poll `has_work` every `every_s` seconds, and return once its result is true."""
     await repeat(lambda: None if has_work() else every_s, every_s)

@@ -40,7 +40,7 @@ def connection_limit_of(settings: ListenerSettings, limits: Limits | LimitPlan) 
 def connection_limit_at(
     name: str, limit: ConnectionLimitSettings | None, limits: Limits | LimitPlan
 ) -> Limit | None:
-    """Return the limit on the connections at the ports of all nodes that have this name."""
+    """Return the cluster-wide connection rate limit of the port called `name`, if it has one."""
     if limit is None:
         return None
     return limits.of(

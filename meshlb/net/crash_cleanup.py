@@ -8,7 +8,7 @@ the node. There is no clean-up while the process is merely stopped (SIGSTOP), or
 machine fails.
 
 This file is also the helper's program: it runs without any other part of meshlb, so that it takes
-little memory and starts at once. Must not know what the datagrams and the file contain.
+little memory and starts at once.
 """
 
 import errno
@@ -44,7 +44,7 @@ class CrashCleanup:
     """Clean-up that a helper performs if this process is killed; there is none before `write`."""
 
     def __init__(self, file: int | None = None) -> None:
-        """Set up nothing yet; `file` is for the next process of the node."""
+        """Start no helper yet. After a crash it writes to `file`, for the node's next process."""
         self._file = file
         self._line: socket.socket | None = None
         self._pid = 0

@@ -1,16 +1,13 @@
 """Time-outs for many connections at low cost, and the end of a connection whose code has failed.
 
-Owns when each connection checks its time-outs. Must not know sockets; time is an argument.
-
 A connection that makes progress notifies nobody; it only notes the time. It is in one bucket of a
 timer wheel. When that bucket is due, the connection checks its time-outs, and returns when to check
 again. So a busy keep-alive connection pays for its time-outs once every few seconds, and not with
 each request. A connection that ends soon is taken out of its bucket, while its memory is still in
 the processor's caches for the next one.
 
-If the wheel is late, this process has stood still or is behind, and the other side of a connection
-may only now have got what it is expected to answer. So the wheel then waits a moment longer. Tasks
-have `own_time` for that.
+If the wheel is late, this process was stalled or overloaded, so a peer may only just have received
+what it should answer. The wheel then grants `GRACE_S`. Tasks use `own_time` for the same purpose.
 
 `end_failed` is called by the code that runs a connection (the reactor, this wheel, a task) when the
 connection's own code has raised: that connection ends, and nothing else does.
@@ -48,7 +45,7 @@ LATE_S: Final = 0.5
 """If a check of time-outs is later than planned by this much, this process is to blame."""
 
 GRACE_S: Final = 1.0
-"""The extra time for the other side after that. It is given once, so time-outs still pass."""
+"""The extra time for peers after a late check. It is given once, so time-outs still expire."""
 
 ASKED_MAX: Final = 32
 """How many subjects are checked at a time.
@@ -59,7 +56,7 @@ other connections get their turn in between.
 
 
 class Expiring(Abortable, Protocol):
-    """Something with time-outs."""
+    """An object with time-outs, usually a connection; the timer wheel calls it a *subject*."""
 
     def check_deadline(self, now: float) -> float | None:
         """Act on time-outs that have passed; return when to check again, or None for never.

@@ -17,7 +17,7 @@ from typing import Final
 from meshlb.errors import DescriptorError
 
 RESERVED_MAX: Final = 256
-"""The most descriptors that are reserved; below that it is an eighth of all."""
+"""An eighth of the limit on open files is kept from clients, but at most this many."""
 
 
 def left_to_clients() -> int:

@@ -68,7 +68,7 @@ class DirectPoll:
         return not (self.alarms.are_polled or self._trios is None or self._trios.waiting_for_idle)
 
     async def lead(self) -> None:
-        """Begin to lead; call this only if it `may_lead`."""
+        """Start polling for the whole process; call this only if `may_lead` is true."""
         assert self._trios is not None
         # Two epoll descriptors cannot watch each other.
         trio.lowlevel.notify_closing(self._epoll.fileno())

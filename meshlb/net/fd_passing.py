@@ -126,7 +126,7 @@ class ParcelService:
         )
 
     async def expect(self, what: str) -> Parcel:
-        """Return the next parcel, whose `what` has to be this one.
+        """Return the next parcel, which must have the name `what`.
 
         Raises:
             HandOverError: another parcel has arrived; or for the reasons of `receive`.

@@ -68,7 +68,7 @@ class JobThread(Generic[T]):
             self.finish()
 
     def finish(self) -> None:
-        """Run the submitted jobs in this thread, for the case that the other one has not."""
+        """Run any jobs that the job thread has left undone, in the calling thread."""
         while self._jobs:
             job, take = self._jobs.popleft()
             take(job())

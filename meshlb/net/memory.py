@@ -34,8 +34,8 @@ RELEASE_EVERY_S: Final = 5.0
 """How often a process checks whether it has memory to give back."""
 
 QUIET_FRACTION: Final = 0.1
-"""The part of a core below which a process can afford a collection. A busier one soon uses its free
-memory again."""
+"""The CPU load, in cores, below which a process can afford a garbage collection. A busier process
+soon reuses its free memory anyway."""
 
 SWING_FRACTION: Final = 0.05
 """By how much the number of objects has to rise or fall before a collection is worth its pause."""
@@ -86,7 +86,7 @@ class _CpuReading(NamedTuple):
 
 
 async def keep_memory(processes: int) -> None:
-    """Look after the memory of one of a node's `processes`, until cancelled."""
+    """Trim the caches and the heap until cancelled; `processes` is how many share the memory."""
     swing = HeapSwing(sys.getallocatedblocks())
     at_check = at_step = _CpuReading(trio.current_time(), time.process_time())
 

@@ -24,7 +24,7 @@ class Numbers(Protocol):
 
 
 def ordered(view: memoryview) -> Numbers:
-    """Return `view` such that no other read passes its reads, and no other write its writes."""
+    """Wrap `view` so that the CPU keeps reads in order with reads, and writes with writes."""
     return view if KEEPS_ORDER else _Fenced(view)
 
 

@@ -89,7 +89,7 @@ class _Clock:
         self.running: dict[trio.lowlevel.Task, list[Timeout]] = {}
         self._lost_s = 0.0
         self._step_ends_at = math.inf
-        """The time on trio's clock at which this one stops until the task has run."""
+        """When the current step ends, on trio's clock. `now` stops there until `_run` wakes."""
         self._sleep = trio.CancelScope()
         trio.lowlevel.spawn_system_task(self._run)
 
@@ -148,7 +148,7 @@ def move_on_at(deadline: float) -> Timeout:
 
 
 def move_on_after(seconds: float) -> Timeout:
-    """Cancel the block after `seconds` in which this process has kept up."""
+    """Cancel the block after `seconds`, not counting stalls of this process."""
     return Timeout(current_time() + seconds)
 
 

@@ -1,9 +1,8 @@
 """Moves bytes from one socket to another through a pipe, without a copy in user space.
 
-Owns the one pipe of a process, and how it is used with splice(2). The pipe is empty between two
-calls: bytes that the target does not take at once are read back and returned. So one pipe serves
-all connections, a stalled connection leaves nothing in it, and an upgrade need not pass it on. Must
-not know which sockets belong together.
+The pipe for splice(2) is empty between two calls: bytes that the target does not take at once are
+read back and returned. So one pipe serves all connections, a stalled connection leaves nothing in
+it, and an upgrade need not pass it on.
 """
 
 import contextlib

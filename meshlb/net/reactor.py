@@ -1,7 +1,6 @@
 """The reactor: one trio task that waits for the sockets of all connections, and calls handlers.
 
-Owns an epoll descriptor and the order in which events and their consequences are handled. Handlers
-are synchronous and must not block. Must not know HTTP, peers or pins.
+Handlers are synchronous and must not block.
 
 The events that one call of epoll reports are a *batch*:
 
@@ -60,15 +59,15 @@ ENDS_MAX: Final = 16
 """The most connections that end in a batch, and the most that `in_turns` handles at once."""
 
 EVENTS_OF_END: Final = 4
-"""How often the kernel reports a connection that ends until it is closed: with its last request, as
-an end, and once its response is sent."""
+"""The number of epoll events assumed for a closing connection: for its last request, its end of
+stream, and its sent response."""
 
 YIELD_S_MAX: Final = 0.001
 """The longest time for which a busy reactor keeps trio from running other tasks."""
 
 WAIT_S_MAX: Final = 5.0
-"""The longest time without a pass of trio's loop, in which the reactor learns of a cancellation
-that one of its own handlers has asked for."""
+"""The longest time without yielding to trio. Only by yielding does the reactor notice a
+cancellation that one of its own handlers has requested."""
 
 OVERSLEPT_S: Final = 0.005
 """A wait that ends this late and without events is checked once more before any timer runs.
@@ -80,20 +79,20 @@ TASKS_S_MAX: Final = 0.02
 """The longest time that the reactor leaves to other tasks after a long batch."""
 
 CROWDED_EVENTS_MIN: Final = 64
-"""Other tasks get that time after a batch of at least this many events, or while work waits."""
+"""Other tasks get up to `TASKS_S_MAX` after a batch this large, or while scheduled work waits."""
 
 SLOW_ALARMS_S: Final = 0.25
-"""If periodic work has taken longer than this, other tasks get this time. On a starved machine it
-is due again whenever it ends, and would leave them one step for each round."""
+"""If alarms have run for longer than this, trio's tasks get up to this long. On a starved machine
+alarms are always due again, so tasks would otherwise advance only one step per batch."""
 
 A = TypeVar("A", bound=Abortable)
 
 Handler = Callable[[int], None]
-"""Called with the event mask. If it raises, it is aborted, or the object whose method it is."""
+"""Called with the event mask. If it raises, `abort` is called on it, or on a method's object."""
 
 
 class FastPath(Protocol):
-    """Handles events in place of the reactor, and some of them without a handler."""
+    """The C event loop, which dispatches events and handles some without calling Python."""
 
     @property
     def failed(self) -> tuple[int, Handler] | None:
@@ -142,7 +141,7 @@ class FastPath(Protocol):
         ...
 
     def own_flow(self, plan: object, ends: object, client: bytes | None, state: object, /) -> None:
-        """Own an open UDP flow; `client` is None without a session key. See `udp_plan`."""
+        """Take over a UDP flow; `client` is None without a session key. See `udp_plan`."""
         ...
 
     def relay(
@@ -203,7 +202,7 @@ class Reactor:
         self._were_alarms_slow = False
 
     def install_fast_path(self, make: Callable[..., FastPath]) -> None:
-        """Give `make` the parts of this reactor, and let the result handle the events."""
+        """Let the C event loop handle events; `make` builds it from this reactor's state."""
         self._fast_path = make(
             reactor=self,
             clock=trio.current_time,
@@ -281,7 +280,7 @@ class Reactor:
         return tick
 
     def schedule_exactly(self, subject: Expiring, at: float) -> None:
-        """Do as `schedule`, without its delay; see `Deadlines.add_exact`."""
+        """Like `schedule`, but without rounding up to a tick; see `Deadlines.add_exact`."""
         self.deadlines.add_exact(subject, at)
         if self._asleep is not None:
             self._asleep.deadline = self.deadlines.next_at
@@ -353,7 +352,7 @@ class Reactor:
                 free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
 
     async def _let_tasks_run(self, poll: DirectPoll) -> None:
-        """Yield for a pass of trio's loop; after a long batch, for as long if tasks have work."""
+        """Yield to trio once. After a long batch, let ready tasks run for up to as long."""
         began_at = trio.current_time()
         batch_s = began_at - self.now
         tasks_s = SLOW_ALARMS_S if self._were_alarms_slow else TASKS_S_MAX
@@ -479,10 +478,9 @@ class Reactor:
 
 
 def _with_ends(interest: int) -> int:
-    """Add the event for the end of the peer's stream if the connection is read."""
     return interest | select.EPOLLRDHUP if interest & READ else interest
 
 
 def _without_end(event: int) -> int:
-    """Return the mask for the handler, which finds the end when it has read all before it."""
+    """Hide EPOLLRDHUP from a handler that reads: it will reach the end of the stream itself."""
     return event & ~select.EPOLLRDHUP if event & READ else event

@@ -35,7 +35,7 @@ class PolicyAdapter(HTTPAdapter):
         return super().proxy_manager_for(proxy, ssl_context=self._context, **how)
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
-        """Name the CAs, which not every version of requests does for a given context."""
+        """Pass the CA bundle explicitly; some versions of requests omit it for a custom context."""
         verify = DEFAULT_CA_BUNDLE_PATH if verify is True else verify
         super().cert_verify(conn, url, verify, cert)
         if self._proxy_context and (conn.ca_certs or conn.ca_cert_dir):

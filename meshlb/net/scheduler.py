@@ -26,12 +26,12 @@ ROUND_S_MAX: Final = 0.01
 new clients can keep the others out. A step that has begun is not interrupted."""
 
 STEPS_MAX: Final = 16
-"""The most steps in a round. Some only begin work that the next batch pays for."""
+"""The most steps in a round, since a cheap step may cause expensive events in the next batch."""
 
 EVENTS_OF_NEW: Final = 3
 """How many events follow a new client's first step: its last handshake message, its request, and
-the response. Their part of a batch earns the next round no time. Otherwise rounds and batches would
-lengthen each other, and connected clients wait for both."""
+the response. Time spent on these events does not lengthen the next round. Otherwise rounds and
+batches would lengthen each other, and connected clients wait for both."""
 
 PASSED_OVER_MAX: Final = 16
 """After this many rounds without a turn, a stage gets one ahead of the more urgent ones."""
@@ -40,7 +40,7 @@ BEHIND_S: Final = 0.05
 """The process is behind once work has been waiting without a break for this long."""
 
 HANG_UPS_MAX: Final = 128
-"""The most waiting clients whose leaving is handled in a round."""
+"""The most disconnects of queued clients that are handled in a round."""
 
 T = TypeVar("T")
 Step = Callable[[], None]
@@ -96,9 +96,9 @@ class Scheduler:
         return not self.is_idle and self._reactor.now >= self._busy_since + BEHIND_S
 
     def try_now(self, step: Step, stage: Stage) -> bool:
-        """Call `step`, unless this batch has had its share or other work comes first.
+        """Call `step` now, unless this batch's budget is spent or queued work has priority.
 
-        Work that has begun has a larger share: it would be the first of the next round anyway.
+        `Stage.BEGUN` has a larger budget: it would be first in the next round anyway.
 
         Returns:
             Whether it was called.
@@ -144,7 +144,7 @@ class Scheduler:
         return cast("T", call.result())
 
     async def wait_turn(self, stage: Stage) -> None:
-        """Return when it is the turn of work that the calling task does itself."""
+        """Wait for a turn in `stage`; the calling task then does the work itself."""
         await self.run(lambda: None, stage)
 
     def watch_hang_up(self, fd: int, handler: Callable[[int], None]) -> None:

@@ -53,7 +53,7 @@ class StartProgress:
 
 
 def _loaded_by_family(pid: int) -> Iterator[tuple[int, int]]:
-    """Yield for a process and each child its anonymous memory, and a number that reads raise."""
+    """Yield (anonymous memory, major faults plus bytes read) for a process and each child."""
     with suppress(OSError):  # Without /proc, nothing advances.
         for each in filter(str.isdigit, os.listdir("/proc")):
             with suppress(OSError, ValueError, IndexError):  # It has ended meanwhile.

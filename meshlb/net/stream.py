@@ -181,7 +181,7 @@ class ReactorStream:
         self._reactor.register(self.fd, self.handler, interest)
 
     def take_over(self, other: "ReactorStream") -> None:
-        """Continue with the registration, socket and backlog of `other`, which is then spent."""
+        """Take the registration, socket and backlog of `other`, which must not be used again."""
         self._interest = other._interest
         self.backlog = other.backlog
         other.spend()
@@ -200,7 +200,7 @@ class ReactorStream:
         return is_usable and self.backlog is None and not (self.closed or self.muted)
 
     def leave_to_c(self, interest: int = READ) -> socket.socket | int:
-        """Do as `spend`; return the channel if there is TLS, and else only the descriptor."""
+        """Give the socket to the C fast path; return its TLS channel, or else its descriptor."""
         self._watch(interest)
         self.spend()
         return self.sock.detach() if self.is_plain else self.sock
@@ -227,7 +227,7 @@ class ReactorStream:
             self._reactor.register(self.fd, self.handler, interest)
 
     def send(self, chunk: bytes) -> bool:
-        """Write, or keep for later; return False if the source has to stop (or all is lost)."""
+        """Write `chunk` and buffer any rest. Return False if there is a backlog or an error."""
         if self.backlog:
             self.backlog += chunk
             return False
@@ -304,7 +304,7 @@ class ReactorStream:
     def latest_delivery(self) -> float:
         """Return when the peer last took some bytes; -inf if it has taken none since the last call.
 
-        The kernel knows that time. The time of the call would add its interval to a time-out.
+        The time comes from the kernel; using `now` would extend time-outs by the polling interval.
         """
         acked, _ = acked_bytes(self.sock)
         if acked == self._acked_bytes:
@@ -341,7 +341,7 @@ class ReactorStream:
         return True
 
     def asked_before(self, at: float) -> bool:
-        """Return whether an exchange with the peer is in progress that had begun by then."""
+        """Return whether a request that began by the time `at` is still in progress."""
         return False
 
     def drain(self) -> None:

@@ -65,7 +65,7 @@ async def websocket_over(
 
 
 def answered(socket: Any, name: str) -> list[str]:
-    """Return the values of the fields `name`, in lower case, of the response to the handshake."""
+    """Return the values of the header `name` (give it in lower case) in the handshake response."""
     return [
         value.decode("latin-1")
         for field, value in socket.handshake_headers

@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 
 class Turns:
-    """The work of a hub, in its order."""
+    """A first-in, first-out queue of jobs that run in time slices."""
 
     def __init__(self) -> None:
         self._waiting: deque[Work] = deque()
@@ -53,7 +53,7 @@ class Turns:
         return not self._waiting
 
     def begin(self, work: Work) -> None:
-        """Run `work` after everything that waits: now, as far as the present turn allows."""
+        """Queue `work`, and run the queue now for the rest of the current time slice."""
         self._waiting.append(work)
         if len(self._waiting) == 1 and self._left > 0:
             began = time.perf_counter()  # `thread_time` is a system call.

@@ -8,7 +8,7 @@ marks could reorder a line. Imports nothing, as every command needs it.
 from typing import Any
 
 WIDTH_IN_A_PIPE = 200
-"""Wide enough that nothing wraps where `grep` reads."""
+"""The output width when piped: wide enough that `grep` sees unwrapped lines."""
 
 
 def legible(text: str) -> str:

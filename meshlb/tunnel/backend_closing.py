@@ -36,7 +36,7 @@ CUT_S: Final = 10.0
 """How long a drain waits for the end of a message, such as a large one to a slow client."""
 
 ROOM_CUT_S: Final = 0.5
-"""The same for a room, whose clients miss the messages of the others meanwhile."""
+"""Replaces `CUT_S` when a room has moved: until they reconnect, its clients miss messages."""
 
 
 class _ClosingTimes(NamedTuple):
@@ -130,7 +130,7 @@ class BackendClosing:
 
 
 def position(key: SessionKey | None, connection: object) -> int:
-    """Return the position of a connection's session; without one, an arbitrary but fixed one."""
+    """Return the session's position in a drain; without a key, derive one from `connection`."""
     if key is None:
         return zlib.crc32(id(connection).to_bytes(8)) % POSITIONS
     return position_of(key)

@@ -19,7 +19,7 @@ ENDED: Final = CLIENT_ENDED | BACKEND_ENDED
 BACKEND_RESET: Final = 16
 CLIENT_RESET: Final = 32
 WAS_BRIEF: Final = 64
-"""The C code sets this in place of an age below `WAITED_S`."""
+"""The tunnel lasted less than `WAITED_S`; the C code reports this bit instead of an age."""
 CLIENT_SENT_LAST: Final = 128
 CLIENT_SENT_CLOSE: Final = 256
 BACKEND_SENT_CLOSE: Final = 512
@@ -73,7 +73,7 @@ def close_frame_in(read: bytes, *, is_from_backend: bool) -> int:
 
 
 def is_dropped(seen: int, *, by_backend: bool) -> bool:
-    """Return at a WebSocket's first FIN or reset whether the backend has ended it unasked."""
+    """Return whether the backend initiated a WebSocket's end; call at its first FIN or reset."""
     # A client's Close frame that gets no reply was itself the reply to one.
     was_asked = seen & CLIENT_SENT_CLOSE and not seen & CLIENT_SENT_LAST
     return not seen & END_JUDGED and bool(

@@ -34,7 +34,7 @@ UNLOGGED_MAX: Final = 32
 """The most ended tunnels that wait to be logged; lines are much cheaper to format in a batch."""
 
 SPARE_PLANS_MAX: Final = 128
-"""The most unused plans kept between reads of the counters, or as many as are in use, if more."""
+"""How many unused plans may pile up before `sum_up` runs; at least as many as are in use."""
 
 BareSocket = socket.socket | int
 """A socket as the C code holds it: a `TlsChannel`, or else only the descriptor."""
@@ -47,7 +47,7 @@ class TunnelHistory(NamedTuple):
     origin: Any
     """What access rules know of its client, or the raw form that `TunnelPlan.describe` converts."""
     tally: TunnelTally | None
-    """Its figures for the access log when the C code took over, unless `describe` makes them."""
+    """The access log's figures from before C took over; None if unlogged or left to `describe`."""
     began_at: float
     wait_s: float
     """For how long the client has waited for its backend since `began_at`."""
@@ -86,14 +86,14 @@ def socket_of(bare: BareSocket) -> socket.socket:
 
 @c_struct
 class TunnelPlan:
-    """The terms of some tunnels as numbers for the C code, and what it has counted for them.
+    """The settings that a group of tunnels shares, in a form that C reads, and C's counters.
 
     Attributes:
-        tunnels: those that are open.
+        tunnels: the open tunnels of the group.
         backend: the backend, or the endpoint of it, that they lead to.
         is_shared: whether all of them are in the `RoomRegister`.
         active_s, dropped: see `comparison.Tally`.
-        evidence: how many tunnels are to be judged by each combination of the bits of `opening`.
+        evidence: maps a mask of `opening` bits to the number of uncounted tunnels with that mask.
         address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
             `proxy.listeners.tcp_plan`.
     """
@@ -156,7 +156,7 @@ class TunnelPlan:
         owner.drop_spare_plans()
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Return the admission of a tunnel, and its tally without what the C code has moved."""
+        """Return what access rules know of the client, and the log tally without C's bytes."""
         return history.origin, history.tally
 
     def sum_up(self) -> None:
@@ -181,7 +181,7 @@ class TunnelPlan:
     # Calls from the C code
 
     def reached(self) -> None:
-        """Note that the backend, which has failed before, has taken a tunnel."""
+        """Record a successful connection to a backend that had been failing."""
         self.backend.record(BackendVerdict.GOOD)
         self.backend.outage.end()
 
@@ -215,7 +215,7 @@ class TunnelPlan:
         Args:
             fields: those of its `TunnelHistory`.
             down, up: the socket, and whether its FIN was passed on.
-            is_from_backend, pending: where the last read was, and its result; None: it is handled.
+            is_from_backend, pending: the side and the result of C's last read; None if handled.
         """
         history, now = TunnelHistory(*fields), self.owner.reactor.now
         states = [

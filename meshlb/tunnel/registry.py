@@ -40,7 +40,7 @@ TERMS_MAX = 128
 
 
 def _itself(value: Hashable) -> Hashable:
-    """Return `value`; a cache of this function returns the first one of equal values."""
+    """Return `value`. Wrapped in `lru_cache`, this interns equal values."""
     return value
 
 
@@ -80,9 +80,9 @@ class Tunnels:
     Attributes:
         counters: the counters of the process.
         sockmaps: the inherited sockmaps that are still in use, by name.
-        rooms: the tunnels, and also the streams, that have to be at the backend of their pin.
+        rooms: the tunnels and event streams that must follow their pin; see `room_register`.
         owned: the tunnels that the C code owns.
-        terms_of, plan_of: return `_terms_of` and a `TunnelPlan`, which equal arguments share.
+        terms_of, plan_of: cached constructors of `TunnelTerms` and `TunnelPlan`.
         shared: returns an admission, or an equal one of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, a call that ends its client's connection.
     """
@@ -133,13 +133,13 @@ class Tunnels:
         self.plan_of.cache_clear()
 
     def count_bytes(self) -> None:
-        """Count the bytes that have moved so far, while their backends still have series."""
+        """Add the bytes moved so far to the metrics, before any backend's series is removed."""
         self.owned.sum_up()
         for tunnel in list(self._open):
             tunnel.count_bytes()
 
     def find(self, applies: Callable[[TunnelTerms], bool]) -> list[Tunnel | OwnedClient]:
-        """Do as `where`, but leave it to the caller to call `tunnel_of`."""
+        """Like `where`, but leave C's tunnels unconverted; `tunnel_of` converts one."""
         return [*(each for each in self._open if applies(each.terms)), *self.owned.where(applies)]
 
     @property
@@ -149,7 +149,7 @@ class Tunnels:
 
     @property
     def streams_at(self) -> Counter[TunnelHost]:
-        """The number of the other open tunnels, by listener."""
+        """The number of open tunnels that are not WebSockets, by listener."""
         counts = self._streams_at.copy()
         for plan in self.owned.plans:
             if plan.tunnels and not plan.is_websocket:
@@ -162,7 +162,7 @@ class Tunnels:
         return list(self.where(lambda terms: terms.backend in same))
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
-        """Return how many tunnels `to` finds for each backend that has any, by `pool/backend`."""
+        """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to`."""
         per_backend = self._per_backend()
         retired, found = _retired(per_backend), Counter[str]()
         for pool in pools if per_backend else ():
@@ -293,7 +293,7 @@ class Tunnels:
         return tunnel
 
     def outside_rooms(self) -> list[Tunnel]:
-        """Return the tunnels with objects that have a session key, but are not in `rooms`."""
+        """Return the tunnels in Python that have a session key, but are not in `rooms`."""
         return [each for each in self._open if each.key and each not in self.rooms.places]
 
     def join_room(self, tunnel: Tunnel) -> None:

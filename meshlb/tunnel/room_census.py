@@ -20,11 +20,11 @@ from meshlb.tunnel.tunnel import TunnelTerms
 
 PAUSE_S_MIN: Final = 10.0
 TUNNELS_PER_S: Final = 100
-"""The pause between two rounds grows with the tunnels, so they take about 0.05 % of a core."""
+"""The pause between scans grows with the number of tunnels, to use about 0.05 % of a core."""
 
 
 class RoomCensus:
-    """The rounds of one process."""
+    """Scans the tunnels of one process in periodic rounds."""
 
     def __init__(self, tunnels: Tunnels, table: StickTable, table_now: Callable[[], float]) -> None:
         self._tunnels, self._table, self._table_now = tunnels, table, table_now

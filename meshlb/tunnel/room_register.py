@@ -22,7 +22,7 @@ ROWS_MAX: Final = 1_024
 
 
 class RoomPlace(NamedTuple):
-    """A room, and the server at which some of its connections are; a part of `earlier_line`."""
+    """A room and a backend with some of its connections. The `earlier_line` protocol sends it."""
 
     key: SessionKey
     pool: PoolName
@@ -42,7 +42,7 @@ class RoomPlace(NamedTuple):
 
 
 class RoomReport(NamedTuple):
-    """The numbers of a process's connections at the places where some have come or gone."""
+    """A process's current connection count for each place where connections opened or closed."""
 
     is_first: bool
     """Whether all earlier reports of that process are void."""
@@ -73,7 +73,7 @@ class RoomRegister:
         return next((rule for rule in pool.rules if rule.label == label), None) if pool else None
 
     def is_shared(self, name: PoolName, label: str) -> bool:
-        """Return whether a connection may belong to a room: no other current rule has made it."""
+        """Return whether the rule `label` is `shared`; in a pool with rooms, a removed rule is."""
         if (pool := self.find_pool(name)) is None or not pool.has_rooms:
             return False
         rules = (*pool.rules, *pool.chooser.sessions.id_rules)

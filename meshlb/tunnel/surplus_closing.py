@@ -30,7 +30,7 @@ from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import Backend
 
 SWEEPS: Final = 10
-"""The Close frames of an order are spread over this many sweeps, which is until the next order."""
+"""One order's Close frames are spread over this many sweeps, which last until the next order."""
 
 LOOKS_MAX: Final = 256
 """The most tunnels that one sweep looks at, as each look takes system calls."""
@@ -56,7 +56,7 @@ class SurplusClosing:
     ) -> None:
         """Close nothing until `close`; the caller runs `run`.
 
-        `listeners` returns those in force. The clients of a removed one could not come back.
+        `listeners` returns the current listeners; clients of a removed one could not reconnect.
         """
         self._reactor, self._tunnels, self._listeners = reactor, tunnels, listeners
         self._kind = ConnectionKind.WEBSOCKETS
@@ -164,7 +164,7 @@ def _answered_first(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
 
 
 def _has_client_spoken_last(tunnel: Tunnel) -> bool:
-    """Ask the kernel, because a tunnel at rest has only one time for both directions."""
+    """Compare the kernel's timestamps: an idle `Tunnel` keeps only one for both directions."""
     sock = tunnel.upstream.sock
     try:
         # The order matters: if the clock ticks between the calls, equal times still give False.

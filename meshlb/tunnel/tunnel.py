@@ -2,8 +2,7 @@
 
 A tunnel begins after an upgrade, for example to WebSocket, or at a TCP listener.
 
-Owns what concerns both ends (`Tunnel`: start, close, idle time-out, renewal of the pin) and how
-the bytes move (`TunnelEnd`). Must not know what the bytes mean.
+`Tunnel` starts and closes both ends, times them out and renews the pin. `TunnelEnd` moves bytes.
 
 Two `TunnelEnd`s refer to each other as `peer`. Bytes that are read from one socket are written to
 the other one immediately. While the peer has a backlog, this end is not read, which creates
@@ -164,7 +163,7 @@ class TunnelEnd(ReactorStream):
 
     @property
     def may_rest(self) -> bool:
-        """Whether the descriptor is all that must be kept of this end at rest."""
+        """Whether this end is idle and unencrypted, so that keeping its descriptor is enough."""
         return (
             self._interest == READ
             and not (self.ended or self.shut or self.backlog or self.is_bulky or self.muted)
@@ -410,7 +409,7 @@ class TunnelHost(Hashable, Protocol):
         ...
 
     def tunnel_began(self) -> None:
-        """Note that it has one more tunnel."""
+        """Count one more tunnel of this listener."""
         ...
 
     def count_bytes(self, backend: "Backend", up_bytes: int, down_bytes: int) -> None:
@@ -551,7 +550,7 @@ class Tunnel:
         return self._upstream
 
     def rest(self) -> None:
-        """Go to rest if nothing is in progress in either direction."""
+        """Free both end objects, keeping only their descriptors, if the tunnel is idle."""
         down, up = self._downstream, self._upstream
         if (
             self.closed
@@ -664,9 +663,9 @@ class Tunnel:
         return min(idle_at, self._renew_at, now + (SECOND_CHECK_S if is_busy else RECHECK_S_MAX))
 
     def _estimate_active_s(self, now: float) -> int:
-        """Return in about how many seconds since the last check the backend has sent bytes.
+        """Estimate for how many seconds since the last check the backend was sending.
 
-        The last second stands for all of them, so that a message costs nothing.
+        This extrapolates from the last second, so that messages need no bookkeeping.
         """
         if self._is_at_rest or not (sent_bytes := self.upstream.moved_bytes):
             return 0
@@ -725,7 +724,7 @@ class Tunnel:
         return now
 
     def close(self) -> None:
-        """Close both connections with a FIN, except one whose backlog is lost by that."""
+        """Close both connections with a FIN; one with unsent bytes is reset instead."""
         if self._finish():
             for end in (self.downstream, self.upstream):
                 if end.backlog:
@@ -734,9 +733,9 @@ class Tunnel:
             self._end()
 
     def cut(self) -> None:
-        """End the tunnel before its sides have, so that neither takes its stream for complete.
+        """End the tunnel early, with resets, so that neither side takes its stream for complete.
 
-        Only a reset tells them that. A WebSocket needs none, because it ends with a Close frame.
+        A WebSocket needs no reset, because a complete one ends with a Close frame.
         """
         if not (self.closed or self.terms.is_websocket):
             for end in (self.downstream, self.upstream):

@@ -1,9 +1,9 @@
 """Ends WebSockets in an orderly way: with a Close frame after a complete frame of the backend.
 
-Owns when each client gets the Close frame, and what happens if a client does not answer. The client
-answers with a Close frame of its own, which is forwarded to the backend like all its bytes. The
-backend has therefore received everything that came before, and closes as if the client had wanted
-it. What the backend sends after our Close is dropped, as the client would (RFC 6455 section 1.4).
+The client answers with a Close frame of its own, which is forwarded to the backend like all its
+bytes. The backend has therefore received everything that came before, and closes as if the client
+had wanted it. What the backend sends after our Close is dropped, as the client would (RFC 6455
+section 1.4).
 
 Nothing on the way parses the frames. So a backend that has sent nothing for a while, and whose
 bytes have all been forwarded, is assumed to be between two frames. A backend that never pauses
@@ -28,7 +28,7 @@ QUIET_S: Final = 0.2
 """How long a side must have been silent to be considered between two frames."""
 
 QUIET_LATE_S: Final = 0.05
-"""The shorter silence after the spread, when a tunnel that is still open would soon be cut."""
+"""Replaces `QUIET_S` late in a drain, when a tunnel that is still open would soon be cut."""
 
 SPREAD_FRACTION: Final = 0.5
 """The Close frames are spread over this part of a drain, so that clients reconnect in turn."""
@@ -60,11 +60,7 @@ class WebSocketClosing:
     """Sends a Close frame to each tunnel when it pauses between two frames."""
 
     def __init__(self, code: CloseCode, *, spread_s: float = 0.0) -> None:
-        """Start the spread now.
-
-        Args:
-            spread_s: the time over which the Close frames are spread.
-        """
+        """Use the close code `code`; `say` spreads the frames over `spread_s` seconds from now."""
         self._code = code
         self._spread_s = spread_s
         self._began_at = trio.current_time()

@@ -1,8 +1,7 @@
 """A Unix socket between a member and a worker: messages in batches, and file descriptors.
 
-Owns the frames, the queue of unsent messages, and descriptors in transit. Messages are sent in the
-next pass of the event loop, so that all messages of one pass cost one frame and one system call.
-Must not know what a message means.
+Messages are sent in the next pass of the event loop, so that all messages of one pass cost one
+frame and one system call.
 
 A frame is its size in bytes, followed by a batch. The kernel delivers descriptors with the first
 byte of their frame, so they arrive before the frame is complete.
@@ -37,8 +36,7 @@ MESSAGE_BYTES_MAX: Final = 256 << 20
 one is an error of the other end."""
 
 FDS_AT_A_TIME_MAX: Final = 250
-"""The number of descriptors in one system call, for which the kernel allows 253; a frame may have
-any number."""
+"""The most descriptors in one system call (the kernel allows 253); a frame may have any number."""
 
 _READ_BYTES: Final = 256 << 10
 _HEADER: Final = struct.Struct("<I")

@@ -70,7 +70,7 @@ class HealthFeed:
             self._send_changes(())
 
     def ask_for_receipts(self) -> None:
-        """Let `caught_up` also wait for all other messages that have been sent so far."""
+        """Send an empty update, so that `caught_up` also waits for all messages sent before it."""
         self._serial += 1
         for slot in self._slots:
             slot.send(States(self._serial, ()))
@@ -92,7 +92,7 @@ class HealthFeed:
         return self._lagging_workers(serial)
 
     def overdue(self) -> list[int]:
-        """Return the numbers of the workers that still lack what `caught_up` has waited for."""
+        """Return the workers, by number, that still lack an update that `caught_up` waited for."""
         return [slot.number for slot in self._lagging_workers(self._awaited)]
 
     def _lagging_workers(self, serial: int) -> list[WorkerSlot]:

@@ -100,7 +100,10 @@ class Scoreboard:
         return self._ordered_numbers[_CHANGES]
 
     def note_write(self, committed: bool, moves: memoryview, moved: set[int]) -> None:
-        """Note a write to the member's store, or a failed one; see `Buckets`, and clear `moved`."""
+        """Publish a write to the store, or its failure, to the workers.
+
+        `moves` counts moved pins (see `Buckets`); `moved` has its changed indexes, and is cleared.
+        """
         if committed:
             self._ordered_numbers[_CHANGES] += 1
         else:
@@ -112,7 +115,7 @@ class Scoreboard:
 
     @property
     def moves(self) -> memoryview:
-        """The moves of pins in the store, see `StickTable`; unknown if some are not stored."""
+        """The counters of moved pins (see `StickTable`); the first is 0 while `is_degraded`."""
         return self._moves[:]
 
     def is_degraded(self) -> bool:
@@ -126,7 +129,7 @@ class Scoreboard:
             self._ordered_moves[0] = 0
 
     def readers(self) -> int:
-        """Return the reader table that the member uses; 0 if it does not say."""
+        """Return the id of the member's LMDB reader table (`store.lock_file`); 0 if unknown."""
         return self._numbers[_READERS]
 
     def set_readers(self, table: int) -> None:
@@ -147,14 +150,14 @@ class Scoreboard:
     # Buffers -----------------------------------------------------------------------------
 
     def buffer_usage(self, *, worker: int, workers: int) -> BufferUsage:
-        """Return the bytes that the workers have buffered, to be written as `worker`."""
+        """Return a view of all workers' buffered bytes, which writes to the cells of `worker`."""
         memory, disk = self._buffers[:_ROWS], self._buffers[_ROWS:]
         return BufferUsage(memory[: workers + 1], disk[: workers + 1], worker)
 
     # Connections -------------------------------------------------------------------------
 
     def occupancy(self, place: int, *, worker: int, workers: int) -> "SharedOccupancy":
-        """Return the shared counts for the backend at `place`, to be written as `worker`.
+        """Return a view of one backend's connection counts, which writes the cell of `worker`.
 
         The member's number is `workers + 1`.
         """
@@ -184,7 +187,7 @@ class SharedOccupancy:
     __slots__ = ("_cells", "_end", "_here", "_start", "own", "processes")
 
     def __init__(self, cells: memoryview, start: int, *, worker: int, workers: int) -> None:
-        """Store the position; `worker` is the number whose count is `own`."""
+        """Use the backend's cells from index `start` on; `own` is the cell of `worker`."""
         self._cells = cells
         self._start = start
         self._here = start + 1
@@ -227,7 +230,7 @@ class BackendPlaces:
     def of(self, pool: PoolName, backend: BackendName) -> int | None:
         """Return the place of a backend, a new one if needed; None if the scoreboard is full.
 
-        The place belongs to the backend until `have` has named the backend, and later omits it.
+        The place is not reused before `have` or `have_in` has marked the backend as gone.
         """
         wanted = pool, backend
         self._gone.pop(wanted, None)
@@ -261,14 +264,14 @@ class BackendPlaces:
 
 
 AHEAD_MAX: Final = 2
-"""How many more clients than another worker a worker may have before it steps aside."""
+"""A worker pauses accepting once its lead over the least loaded worker exceeds this many
+clients."""
 
 ASIDE_S: Final = 0.01
-"""How long it steps aside: enough for a process to be woken and run, and a short wait for a
-client."""
+"""The length of that pause: enough for another worker to wake, yet short for a client."""
 
 IN_ANY_CASE_MAX: Final = 64
-"""The most clients that a worker then accepts unconditionally; the allowance starts at one."""
+"""The most clients accepted unconditionally after a pause; the allowance doubles up from one."""
 
 
 class AcceptShare:

@@ -57,7 +57,7 @@ PAUSE_ANSWER_S_MAX: Final = 3.0
 """How long a worker may take to pause in an upgrade; then it is considered stuck."""
 
 RELEASE_S_MAX: Final = 8.0
-"""How long a worker may take to become an earlier process; then it is considered stuck."""
+"""How long a worker may take to detach after an upgrade; then it is considered stuck."""
 
 log = structlog.get_logger()
 
@@ -91,7 +91,7 @@ class Supervisor:
             count: the number of workers; 0 if the member's own data plane accepts the clients.
             store: the pins that workers read.
             table: the stick table, which handles the workers' requests.
-            table_now: returns table time.
+            table_now: reads the stick table's clock ("table time").
             is_strict: whether sessions start only once they are agreed on.
             standby: starts worker processes; the supervisor takes ownership.
         """
@@ -165,7 +165,7 @@ class Supervisor:
     # Messages to all workers -------------------------------------------------------------
 
     def send(self, message: messages.Message) -> None:
-        """Send a message to all workers, and keep it for later ones if they need it."""
+        """Send a message to all workers; one that sets state is replayed to new workers."""
         match message:
             case messages.Secrets():
                 self._secrets = message
@@ -397,7 +397,7 @@ class Supervisor:
         await obey(dict.fromkeys(self.slots, (messages.Linger(), ())), timeout_s=RELEASE_S_MAX)
 
     def receive_connections(self, number: int, line: socket) -> None:
-        """Make a worker take over the connections from `line`; workers take turns by `number`."""
+        """Give the handover socket `line` to a worker, chosen round-robin by `number`."""
         with line:
             self.slots[number % self.size].send(messages.ReceiveConnections(), [line.fileno()])
 
@@ -485,7 +485,7 @@ class Supervisor:
     def _sockets(self, change: SitesChange | None = None) -> tuple[tuple[str, ...], list[int]]:
         """Return the names of the workers' listeners, and the sockets of these.
 
-        A `change` leaves out the listeners of Gateways that stay: there may be hundreds.
+        With a `change`, unchanged Gateway listeners are left out: there may be hundreds.
         """
         held = self._running.sockets
         sent = (e for e in self._streams if not (change and e.scope) or e.name in change.listeners)
@@ -539,5 +539,5 @@ def _backends(pools: Iterable[Pool]) -> Iterator[BackendId]:
 
 
 def _pause_s(strikes: int) -> float:
-    """Return the pause after `strikes` early ends in a row; the first may be an accident."""
+    """Return the restart delay after `strikes` early exits in a row; none after the first."""
     return 0.0 if strikes < 2 else min(PAUSE_S_MIN * 2.0 ** (strikes - 2), PAUSE_S_MAX)

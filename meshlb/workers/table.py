@@ -42,7 +42,7 @@ TOUCHED_KEYS_MAX: Final = 16_384
 """The most keys remembered as just touched; one more clears them, so touches may be repeated."""
 
 TOUCH_AGAIN_S: Final = 1.0
-"""The time after which a reported use is in the member's store."""
+"""The minimum time between two touches of a key; by then the first is in the member's store."""
 
 UNSENT_BYTES_MAX: Final = 256 << 10
 """While this many bytes are queued for the member, only claims are sent. Other messages would
@@ -69,10 +69,10 @@ class WorkerTable:
         """Store the dependencies.
 
         Args:
-            read: returns the record of a key in the member's store, whatever it is.
+            read: returns the record of a key in the member's store, even an expired one.
             put: sends a message to the member, or raises `WorkerError`.
             waiting_bytes: returns the size of the unsent messages.
-            now: returns table time.
+            now: reads the stick table's clock.
             is_degraded: returns whether the member cannot write its store.
             moves: see `StickTable`.
             is_strict: see `StickTable`.
@@ -167,7 +167,7 @@ class WorkerTable:
         self._send(Touch(key, pin.backend, pin.epoch, ttl_s))
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
-        """Report a use of whichever pins the member has for this session."""
+        """Ask the member to renew this session's pins, which this worker cannot read."""
         if (now := self._now()) >= self._touched.get(key, 0.0):
             self._touched.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
             for each in (key, endpoint_key(key)):

@@ -23,7 +23,7 @@ class TableServer:
 
         Args:
             table: the member's stick table.
-            now: returns table time.
+            now: reads the stick table's clock.
             answer: sends an answer to the worker; must not raise.
         """
         self._table = table
@@ -77,7 +77,7 @@ class TableServer:
 
 
 def _check(epoch: int, *lifetimes_s: float) -> None:
-    """Raise `WorkerError` if no pin can have these values, which a store has no room for."""
+    """Raise `WorkerError` if the epoch or a lifetime does not fit into a stored pin."""
     if epoch > EPOCH_MAX or not all(0 <= each <= LIFETIME_S_MAX for each in lifetimes_s):
         raise WorkerError("the epoch or lifetime of a pin is out of range")
 

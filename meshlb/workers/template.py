@@ -45,7 +45,7 @@ def main(fd: str, member: str, level: str, form: str) -> None:
 
 
 def _next_worker(orders: socket.socket) -> socket.socket | None:
-    """Return, in a new process, the socket of its worker; None if no more workers are wanted."""
+    """Fork for each received socket, and return it in the child; None once the member hangs up."""
     try:
         orders.send(b"loaded")
         while True:
@@ -60,7 +60,7 @@ def _next_worker(orders: socket.socket) -> socket.socket | None:
 
 
 def _fork() -> bool:
-    """Fork; return True in the new process, whose parent is the member, as it adopts orphans."""
+    """Fork twice, so that the member adopts the grandchild; return True only in that process."""
     try:
         between = os.fork()
     except OSError:

@@ -1,6 +1,6 @@
 """A worker: a data plane that gets everything from its member, and ends when the member ends.
 
-Owns the life of the process. It handles these messages of the member; answers are indented:
+The member is the node's main process. It sends these messages; the worker's answers are indented:
 
     Setup         opens the member's store, and builds the data plane with the member's sockets
       Ready       the worker waits: the table may not be in sync yet

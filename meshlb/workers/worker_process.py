@@ -1,9 +1,8 @@
 """Worker processes as their member sees them: how one is started, and how it ends.
 
-Owns the process and the socket to it. A worker notices the end of its member because the socket
-closes, and vice versa. Importing the program takes up to a second on a busy machine, so only one
-process does that, and all workers are forked from it (`Standby`; see `__main__`): a slot is filled
-at once.
+A worker and its member each notice the other's exit because their socket closes. Importing the
+program takes up to a second on a busy machine, so only a `template` process does that. Workers are
+forked from it (`Standby`), so a crashed one is replaced at once.
 """
 
 import contextlib
@@ -26,8 +25,7 @@ from meshlb.net import alarms, own_time
 from meshlb.net.start_progress import StartProgress
 
 REAP_S: Final = 2.0
-"""How long a worker may take to exit after its socket has closed, and how long the kernel may take
-to kill it then."""
+"""How long to wait for a worker's exit: after closing its socket, and again after SIGKILL."""
 
 POLL_S_MIN, POLL_S_MAX = 0.001, 0.05
 """The time between two checks whether a process has ended. Not every kernel has pidfd_open(2),
@@ -107,8 +105,7 @@ TEMPLATE_CHECK_S: Final = 0.5
 """How often a member checks that the process from which workers are forked is running."""
 
 AGAIN_S: Final = 1.0
-"""The pause before the program is imported again: the worker that was just started gets the CPU
-first."""
+"""The delay before the template is replaced, so that the new worker gets the CPU first."""
 
 RETRY_S: Final = 10.0
 """The pause after a worker could not be started."""
@@ -334,7 +331,7 @@ class Standby:
                 await new.reap()
 
     async def reap(self) -> None:
-        """End the process and the worker in reserve; other workers continue."""
+        """End the template process and the spare worker; running workers continue."""
         await self._reap_template()
         spare, self._spare = self._spare, None
         if spare is not None:

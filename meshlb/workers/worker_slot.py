@@ -1,7 +1,7 @@
-"""A slot of the supervisor: the communication with its present worker.
+"""The member's side of one worker: its messages, counters and liveness.
 
-Owns what the member knows of that worker, from the worker's start to its end. A worker whose
-messages are malformed, or that sends none for too long, is killed.
+A *slot* keeps its number when its worker is replaced. A worker whose messages are malformed, or
+that sends none for too long, is killed.
 """
 
 import contextlib
@@ -53,8 +53,7 @@ class WorkerSlot:
         restarts: the number of workers that have ended in this slot.
         fault: the error of the worker's last command; empty if it succeeded.
         obeyed: set once the worker has carried out a command, or has ended.
-        turn: held while waiting for that, as the worker does not say which command it has carried
-            out.
+        turn: allows one command at a time, because `Done` does not name its command.
         tried: set once the first worker is ready or has ended.
         vacant: set once the slot is empty and will not be filled again.
     """
@@ -62,7 +61,7 @@ class WorkerSlot:
     def __init__(
         self, number: int, *, on_news: "Callable[[WorkerSlot, messages.News], None]"
     ) -> None:
-        """Start without a worker; `on_news` gets those of its messages that concern others."""
+        """Start without a worker; `on_news` gets the messages that the supervisor handles."""
         self.number, self._on_news = number, on_news
         self.pid: int | None = None
         self.channel: Channel | None = None

@@ -3,8 +3,7 @@
 Speaks rtnetlink (rtnetlink(7)) with the kernel. An address can be added for a limited time, after
 which the kernel removes it automatically. It is added without a network, so that nothing else on
 the machine depends on it: an IPv4 address with a network would bring routes with it, and its
-removal would also remove the machine's own address if that was set later. Must not know which node
-should have an address.
+removal would also remove the machine's own address if that was set later.
 """
 
 import contextlib
@@ -104,7 +103,7 @@ class InterfaceAddress(NamedTuple):
 
 
 class DefaultRoute(NamedTuple):
-    """The way to machines beyond the networks of this one."""
+    """The interface and gateway of a default route."""
 
     interface: int
     gateway: str
@@ -112,7 +111,7 @@ class DefaultRoute(NamedTuple):
 
     @property
     def scoped_gateway(self) -> str:
-        """The same with the number of the interface, if it is valid only there."""
+        """The gateway, with a zone if it is link-local, such as `fe80::1%2`."""
         is_scoped = self.gateway.startswith("fe80:")
         return f"{self.gateway}%{self.interface}" if is_scoped else self.gateway
 
@@ -129,7 +128,7 @@ class BridgePort(NamedTuple):
 def interfaces_for(
     floating: Sequence[IpInterface], there: Iterable[InterfaceAddress]
 ) -> dict[str, int]:
-    """Return the interface that each of the `floating` addresses belongs to, by its network.
+    """Map each floating address to the index of the interface in its subnet: `{"10.0.0.9": 2}`.
 
     Leaves out addresses that are in no network of this machine, and those whose interface has lost
     its link, as nobody would reach them here. `there` are all addresses that the machine has now.
@@ -155,7 +154,7 @@ def interfaces_for(
 def networks_of(
     floating: Sequence[IpInterface], there: Iterable[InterfaceAddress]
 ) -> dict[str, InterfaceAddress]:
-    """Return this machine's own address on each network that has `floating` ones, link or not."""
+    """Map each subnet with a floating address to this machine's own address there, even if down."""
     hosts = {address.ip for address in floating}
     return {
         str(each.address.network): each

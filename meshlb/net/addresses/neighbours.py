@@ -24,7 +24,7 @@ import trio
 from meshlb.bounded import keep_newest
 
 ANSWER_S: Final = 1.0
-"""How long neighbours have to answer when nobody waits for the result."""
+"""The default time that neighbours have to answer, for checks that are not urgent."""
 
 HEARD_MAX: Final = 16
 """How many machines that were heard on an interface are remembered until they are probed.
@@ -86,7 +86,7 @@ class Neighbours:
         """Open nothing yet."""
         self._sender: socket.socket | None = None
         self._listening: defaultdict[tuple[Ip, int], list[socket.socket]] = defaultdict(list)
-        """The sockets that no task reads now, by what was last asked on them."""
+        """Idle sockets for reuse, by the probed IP address and the interface index."""
         self._heard: defaultdict[int, dict[str, None]] = defaultdict(dict)
         """The machines that have sent requests on each interface, the latest one last."""
 
@@ -168,7 +168,7 @@ class Neighbours:
     def heard(self, index: int) -> list[str]:
         """Return the machines that were heard on an interface, the latest one first.
 
-        They are heard from the first question on.
+        Recording begins with the first probe on that interface.
         """
         return [*self._heard[index]][::-1]
 
@@ -238,7 +238,7 @@ class Neighbours:
 class _Listener(NamedTuple):
     sock: socket.socket
     free: list[socket.socket]
-    """The list that it returns to once no task waits for an answer."""
+    """The list of idle sockets to which `sock` returns after use."""
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, str]:
@@ -263,7 +263,6 @@ def _receive(sock: socket.socket) -> tuple[bytes, str]:
 
 
 def _listening(address: Ip, index: int, name: str) -> socket.socket:
-    """Open a socket that receives messages about an address on an interface."""
     if isinstance(address, IPv4Address):
         return _listening_to_arp(name)
     return _listening_to_icmp(address, index)

@@ -1,7 +1,6 @@
 """The listening socket of the admin API; clients that connect early wait in its backlog.
 
-Owns the socket, and its file if it is a Unix socket. Must not know the server, which a node loads
-later.
+A node opens the socket early, and loads the HTTP server later.
 """
 
 import contextlib

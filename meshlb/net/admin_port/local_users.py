@@ -1,7 +1,6 @@
 """Asks the kernel which user of this machine is at the other end of a local connection.
 
-A Unix socket needs no check, as its file mode decides who may open it. Must not know what a user
-may do.
+A Unix socket needs no check, as its file mode decides who may open it.
 """
 
 import ipaddress

@@ -1,8 +1,7 @@
 """TLS for the admin API.
 
 The port serves both TLS and plain HTTP, which differ in their first byte. So a reload can switch
-TLS on, and probes need no certificate. Owns the handshake, and the rule for what a client may do
-without one. Must not know tokens, nor the content of the API.
+TLS on, and probes need no certificate. `AdminTls.refusal` decides what works without TLS.
 """
 
 import ipaddress
@@ -119,7 +118,6 @@ class AdminTls:
 
 
 def _is_local(sock: trio.socket.SocketType) -> bool:
-    """Return whether the client is on this machine."""
     if sock.family == socket.AF_UNIX:
         return True
     try:

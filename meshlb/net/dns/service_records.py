@@ -1,8 +1,7 @@
 """Asks name servers for the backends of a pool, and for how long the answer is valid.
 
 The system's resolver returns neither SRV records nor TTLs. So this module sends its own queries,
-with dnspython, but otherwise behaves like that resolver: see resolv.conf(5) and hosts(5). Must not
-know what the addresses are for, nor when to ask again.
+with dnspython, but otherwise behaves like that resolver: see resolv.conf(5) and hosts(5).
 """
 
 import copy

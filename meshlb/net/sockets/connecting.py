@@ -108,7 +108,7 @@ def known_place(address: Address) -> SocketAddress | UnixSocketAddress | None:
 
 
 def packed_place(place: SocketAddress | UnixSocketAddress) -> bytes:
-    """Return `place` as a `struct sockaddr`; nothing if it names a network interface."""
+    """Return `place` as a `struct sockaddr`; empty if it has an IPv6 zone, such as `%eth0`."""
     family, target = place
     start = struct.pack("H", family)
     if isinstance(target, str):

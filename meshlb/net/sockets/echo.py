@@ -62,7 +62,7 @@ class EchoSocket:
         self._socket.close()
 
     def send(self, count: int) -> None:
-        """Send so many pings of each size; one that the kernel refuses is lost."""
+        """Send `count` small and `count` large pings; one that the kernel refuses is lost."""
         kind, ip_bytes = (128, 40) if self._is_six else (8, 20)
         with suppress(OSError):  # From now on it gets no packets of other machines.
             self._socket.connect(self._to)

@@ -10,8 +10,6 @@ each destination. There are two remedies:
   `connect_from_free_port` chooses one, as HAProxy does with a range of ports in `source`. Linux
   lets a bound socket replace a connection in TIME_WAIT if that had TCP timestamps, which tell its
   late packets apart (RFC 6191).
-
-Must not know what is sent on a connection.
 """
 
 import errno
@@ -34,7 +32,7 @@ KERNEL_SHARE: Final = 0.25
 whatever its destination, and peers and other programs need ports too."""
 
 PORTS_DRAWN: Final = 256
-"""How many ports are tried before the kernel is asked again; its futile search visits all ports."""
+"""How many random ports are used before the kernel chooses again; its search scans all ports."""
 
 TARGETS_MAX: Final = 256
 """For how many destinations drawn ports are kept. Beyond that, the kernel is asked again sooner."""

@@ -25,7 +25,7 @@ class Strangers:
         return len(self._oldest_first)
 
     def add(self, disconnect: Disconnect) -> bool:
-        """Make a connection the newest; return whether the oldest was disconnected for it."""
+        """Add or refresh a connection; return whether that has evicted the oldest one."""
         self.discard(disconnect)
         is_full = len(self) >= min(self._connections_max, left_to_strangers())
         if is_full:

@@ -23,8 +23,7 @@ RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 """For `SO_LINGER`: `close` sends a reset instead of a FIN, so the peer sees a broken transfer."""
 
 BACKLOG_CONNECTIONS = 4096
-"""How many connections may wait in the kernel to be accepted, which caps this at
-net.core.somaxconn."""
+"""The length of the accept queue; the kernel caps it at net.core.somaxconn."""
 
 KEEPALIVE_IDLE_S = 120
 KEEPALIVE_EVERY_S = 15
@@ -338,8 +337,8 @@ def unacked_bytes(sock: socket.socket) -> int:
 def taken_bytes(sock: socket.socket) -> int:
     """Return how many bytes TCP has taken in total; nothing may be sent during the call.
 
-    The kernel keeps two numbers for it, and bytes that are acknowledged between two calls would be
-    in neither.
+    The total is acknowledged plus unacknowledged bytes. An ACK between the two reads would make the
+    sum too small, so they are repeated until stable.
     """
     acked, _ = acked_bytes(sock)
     while True:

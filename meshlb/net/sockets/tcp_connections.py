@@ -1,8 +1,7 @@
 """The kernel's list of TCP connections on this machine: those of clients, and their owners.
 
 Speaks sock_diag(7) with the kernel, which filters out all other connections (`inet_diag_bc_run` in
-net/ipv4/inet_diag.c). If the kernel or a sandbox refuses, that is an `OSError`. Must not know what
-the list is for, nor how often it is read.
+net/ipv4/inet_diag.c). If the kernel or a sandbox refuses, that is an `OSError`.
 """
 
 import os
@@ -58,7 +57,7 @@ Address = IPv4Address | IPv6Address
 
 
 def is_ending_at(addresses: Collection[Address], ports: Collection[int]) -> bool:
-    """Return whether a client there has yet to acknowledge the end of a closed connection."""
+    """Return whether a client of these addresses and ports has yet to acknowledge our FIN."""
     return any(connections_to(addresses, ports, states=_ENDING))
 
 
@@ -119,7 +118,7 @@ def _filter(addresses: Collection[Address], ports: Collection[int]) -> bytes:
 
 
 def _any(ends: Sequence[bytes], *, before: bytes) -> bytes:
-    """Return steps that continue with `before` if the local end is in `ends`, and else reject."""
+    """Return filter code that rejects local ends not in `ends`, followed by the code `before`."""
     steps = b""
     for end in reversed(ends):
         size = _STEP.size + len(end)

@@ -1,8 +1,7 @@
 """UDP sockets: the address that a datagram was sent to, and connections to backends.
 
-Owns the queue size of listening sockets, and makes a reply leave from the address to which the
-client has sent. A backend that cannot be reached is an `UpstreamError`, as for TCP. Must not know
-what datagrams mean.
+A reply must leave from the address to which the client has sent, even on a wildcard socket. An
+unreachable backend raises `UpstreamError`, as for TCP.
 """
 
 import contextlib

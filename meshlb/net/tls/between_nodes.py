@@ -1,9 +1,5 @@
 """TLS 1.3 between nodes, with a certificate on each side.
 
-Owns the two contexts made from a node's files (`MutualTls`), the bytes between OpenSSL and a TCP
-stream of trio (`TlsStream`), and the text that explains a failed handshake. Must not know what a
-cluster is, nor what is sent on a stream.
-
 `trio.SSLStream` could replace `TlsStream`, but it drops the alert that tells the peer why it is
 refused. Nor could the reactor take over after the handshake.
 """
@@ -60,7 +56,7 @@ class MutualTls:
         return cls(client, server, verify_names, authorities.digests)
 
     def accepts(self, stream: trio.abc.Stream, name: str) -> bool:
-        """Return whether the node called `name`, which opened `stream`, could still do so now.
+        """Return whether these settings still admit the node `name` at the far end of `stream`.
 
         Dates are ignored, so that neither an expiry nor a wrong clock costs a cluster its quorum.
         """

@@ -1,8 +1,6 @@
 """A TLS connection that behaves like a plain non-blocking socket, so the reactor can use it.
 
-Owns the translation of OpenSSL's results to those of a socket: `BlockingIOError` if it has to wait,
-`b""` at the end. Also holds the code that server and client contexts share. Must not know what is
-sent on a connection.
+OpenSSL's results become those of a socket: `BlockingIOError` if it has to wait, `b""` at the end.
 
 One `recv` returns one record. OpenSSL reads records from the kernel one by one and buffers none, so
 epoll reports all that there is to read. A `RecordLayer` does the same with fewer system calls.
@@ -150,7 +148,7 @@ class TlsChannel(socket.socket):
 
     @property
     def tls(self) -> ssl.SSLObject:
-        """The parameters that both sides have agreed on.
+        """The underlying TLS object, which has the negotiated parameters.
 
         Raises:
             ConnectionAbortedError: the connection was closed.
@@ -323,12 +321,12 @@ def anchor_of(tls: Any) -> bytes | None:
 
 
 def verified_digests(tls: Any) -> list[bytes]:
-    """Return the digests of the certificates from the peer's own to its `anchor_of`, if any."""
+    """Return the digests of the verified chain, from the peer's certificate to the CA."""
     return [hashlib.sha256(each).digest() for each in ssl_internals.verified_chain(tls)]
 
 
 def verified_until(tls: Any) -> float:
-    """Return when the first of those certificates expires on the wall clock; 0 if unknown."""
+    """Return the earliest expiry in the peer's verified chain, as Unix time; 0 if unknown."""
     return min(ssl_internals.verified_ends(tls), default=math.inf)
 
 

@@ -45,7 +45,7 @@ _TIMES: Final = struct.Struct("!dd")
 
 _FULL_HANDSHAKE: Final = 2
 _RESUME_BY_STATUS: Final = {5: 3, 6: 4}
-"""The results with which a ticket that was decrypted is used, without and with a renewal."""
+"""Maps OpenSSL's status of a decrypted ticket to our result: "use" or "use and renew"."""
 
 _VerifyCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p)
 _TicketCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p, c_size_t, c_int, c_void_p)

@@ -23,13 +23,13 @@ from meshlb.net.tls.openssl import OpenSsl
 from meshlb.net.tls.verification import Verification
 
 AUTHORITY_NAMES_BYTES_MAX: Final = 30_000
-"""The most bytes in the names of `client_ca` that clients are told; beyond it they are told none.
+"""The size limit of the CA names in a CertificateRequest; beyond it no names are sent.
 
 Java refuses a handshake message of more than 32 KiB. The names of all public CAs take half of that.
 """
 
 VERIFIED_MAX: Final = 65_536
-"""The most chains of connected clients whose verification is remembered until it ends.
+"""The most cached verification results for the chains of connected clients.
 
 Beyond that the oldest one is forgotten, and verified again at the next check.
 """
@@ -82,7 +82,7 @@ def client_check_of(settings: ClientCheckSettings) -> "ClientCheck":
 
 
 class ClientCheck:
-    """One set of demands.
+    """One set of requirements for client certificates.
 
     Attributes:
         digest: a hash of the files and options.
@@ -114,7 +114,7 @@ class ClientCheck:
             self._ask_for_certificates(self._context, self._trusted.names)
 
     def load(self, context: ssl.SSLContext) -> None:
-        """Make `context` demand this of all its clients."""
+        """Apply these requirements to all clients of `context`."""
         if self._trusted is None:
             return
         if openssl_of_python() is None:
@@ -140,7 +140,7 @@ class ClientCheck:
     ) -> bool:
         """Return whether a connected client would be admitted today; see `TlsProof`.
 
-        `note` gets the verification of its chain, if that decides.
+        If the chain decides the result, `note` is called with its `Verification`.
         """
         if not (authorities and self.authorities):
             return self._is_optional or not self.authorities
@@ -166,7 +166,7 @@ class ClientCheck:
         _library().set_session_scope(connection, self.digest, len(self.digest))
 
     def impose(self, connection: int) -> None:
-        """Demand this of the client of `connection`, whose context must not change afterwards."""
+        """Apply these requirements to one connection, whose context must not change afterwards."""
         _library().copy_demands(connection, self._context)
 
 

@@ -1,8 +1,7 @@
 """Certificates that a node makes itself, and certificates that are not in a file.
 
-Owns the self-signed certificate that listeners present until an authority has issued theirs, and
-the one that proves to an authority, by TLS-ALPN, that this cluster controls a name (RFC 8737). Must
-not know when they are presented. Loaded only if a listener needs one.
+Listeners present a self-signed certificate until an authority has issued theirs. Another kind
+answers a TLS-ALPN challenge (RFC 8737). This module is loaded only if a listener needs it.
 """
 
 import functools

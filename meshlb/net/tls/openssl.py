@@ -1,9 +1,8 @@
 """Functions of OpenSSL that Python's `ssl` does not offer: ticket keys, strict ALPN, close_notify.
 
-Owns the access to OpenSSL: by `ctypes`, in the library that `_ssl` is linked with, through pointers
-in Python's TLS objects. The layout of these objects is checked before a pointer is followed (ADR
-11). If anything is not as expected, `find` raises, and the caller has to manage without these
-functions.
+They are called by `ctypes`, in the library that `_ssl` is linked with, through pointers in Python's
+TLS objects. The layout of these objects is checked before a pointer is followed (ADR 11). If
+anything is not as expected, `find` raises, and the caller has to manage without these functions.
 
 Python cannot set the keys with which a server encrypts session tickets. It cannot close one
 direction of a connection without reading the other one. And if a client's ALPN offers no protocol
@@ -63,12 +62,12 @@ class UnavailableError(Exception):
 
 
 class Callbacks(NamedTuple):
-    """The addresses of compiled functions that do as the callbacks of this module."""
+    """The addresses of the C versions of this module's callbacks."""
 
     tickets: int
-    """It finds `_Tickets.find` in the application data of the context."""
+    """The ticket callback, which finds `_Tickets.find` in the context's application data."""
     alpn: int
-    """Its argument is the tuple of protocols."""
+    """The ALPN callback, whose argument is the tuple of protocols."""
 
 
 class Hello(NamedTuple):
@@ -324,7 +323,7 @@ class _Tickets:
         self._parameters: dict[bytes, Any] = {}
 
     def find(self, name: bytes) -> KeyParts | None:
-        """Return the key called `name`, or the one that seals if `name` is empty; never raise."""
+        """Return the ticket key `name`, or the current encryption key if empty; never raise."""
         try:
             key = self._keys.opening(name, self._now()) if name else self._keys.sealing(self._now())
         except Exception:

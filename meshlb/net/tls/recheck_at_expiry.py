@@ -13,7 +13,7 @@ from typing import Final
 from meshlb.net.reactor import Reactor
 
 LOOK_EVERY_S: Final = 1.0
-"""How often the wall clock is read, which may be set at any time."""
+"""How often the wall clock is polled, since it may jump at any time."""
 
 REVIEWS_PER_S_MAX: Final = 500
 """How many clients are checked in a second, on average.

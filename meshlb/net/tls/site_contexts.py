@@ -25,7 +25,7 @@ class SiteContexts(Generic[T]):
         """Read no file yet; `load` does, or raises `ValueError`."""
         self._sites, self._load = sites, load
         self._loaded: dict[Path, Candidate[T] | None] = {}
-        """None for files that cannot be used. A file is named after its content."""
+        """Certificates by path; None if unusable. A file's name changes with its content."""
 
     def use(self, sites: Sites, changed: Iterable[str]) -> None:
         """Use other sites from now on, which differ only in the `changed` hosts."""

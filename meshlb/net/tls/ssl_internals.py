@@ -1,7 +1,6 @@
 """The private names of Python's `ssl` that meshlb uses, and the public ways that replace them.
 
-Owns the probe for these names. If one is missing, none is used, because `ssl` has then changed in
-ways that are not known here. Must not know what a connection is for.
+If one name is missing, none is used, because `ssl` has then changed in unknown ways.
 """
 
 import functools
@@ -91,7 +90,7 @@ def verified_chain(tls: Any) -> list[bytes]:
 
 
 def verified_ends(tls: Any) -> list[float]:
-    """Return when each of those certificates expires on the wall clock; a single 0 if unknown."""
+    """Return the expiry of each certificate in the verified chain; `[0.0]` if unknown."""
     if missing_names():
         return [0.0]
     chain = inner_object(tls).get_verified_chain() or ()

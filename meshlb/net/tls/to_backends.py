@@ -1,7 +1,6 @@
 """TLS to the backends of a pool: the context, and connections with a finished handshake.
 
-Owns the context made from a pool's `tls`, and the sessions that save a backend most of the next
-handshake. Must not know what is sent on a connection.
+The latest TLS session of each backend is kept, so that the next handshake can resume it.
 """
 
 import copy
@@ -67,7 +66,7 @@ class ClientTls:
     """The TLS settings of one pool, ready to use, with the latest session of each address.
 
     Attributes:
-        ageing: when the chain at an address begins and ends, if its renewal was overdue at the
+        ageing: (not before, not after) of each backend's chain, if its renewal was overdue at the
             last full handshake.
         authorities: digests of the CA certificates that backends are verified with; empty if these
             are the system's, or if backends are not verified.
@@ -219,7 +218,7 @@ async def connect(
 
     Args:
         scheduler: gives each step its turn; these waits are not part of `timeout_s`. None is for
-            probes, which a crowd does not multiply and must not delay.
+            probes, whose number does not grow with load, and which must not be delayed.
         host: the server name that a request has chosen; see `ServerNameError`. Empty: the pool's.
     """
     if scheduler is not None:

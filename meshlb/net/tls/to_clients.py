@@ -1,8 +1,7 @@
 """TLS for the clients of a listener: certificates by name, versions, ALPN and session tickets.
 
-Owns the contexts made from a listener's `tls`. They are made all together or not at all, so a
-broken file leaves those in use alone; those of sites are made on demand. Must not know who the
-clients are, nor what they send.
+A listener's contexts are built all together or not at all, so a broken file leaves the running ones
+alone. Those of *sites* (hosts from Kubernetes objects) are built on demand.
 
 The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption; no renegotiation,
 no compression, no early data. The machine's policy may allow less, see `tls_policy`.
@@ -89,7 +88,7 @@ _Candidates = Sequence[Candidate[TicketContext]]
 
 
 class TlsProof(NamedTuple):
-    """The guarantees that a client's TLS handshake has given."""
+    """What a client's handshake has established, kept to recheck it against later settings."""
 
     version: str
     """The TLS version, as Python names it: `TLSv1.3`."""
@@ -126,7 +125,7 @@ def proof_of(channel: SocketChannel | None) -> TlsProof | None:
 
 
 def client_at(channel: SocketChannel, address: str) -> bytes:
-    """Return the client of an open connection: a `TlsClient` if it has more than its `address`."""
+    """Return the client's address; as a `TlsClient` if a certificate or SNI name is recorded."""
     if type(channel) is not TlsChannel:
         return address.encode()
     name, trusted = _host_of(channel)
@@ -250,7 +249,7 @@ class ServerTls:
     def _reusable(
         self, before: "ServerTls | None", purpose: bytes
     ) -> Mapping[tuple[bytes, ...], TicketContext]:
-        """Return the contexts of `before` if they are made alike, and then use its keys, too."""
+        """If the settings match `before`, adopt its ticket keys and return its contexts."""
         settings = self._settings
         self._terms: object = purpose, settings.min_version, settings.resumption, self._protocols
         self._contexts: dict[tuple[bytes, ...], TicketContext] = {}
@@ -307,7 +306,7 @@ class ServerTls:
         return check.accepts(proof.authorities, proof.chain, note)
 
     def _check_for(self, server_name: bytes) -> ClientCheck | None:
-        """Return the demands for a name; None if the files of its site cannot be used."""
+        """Return the client certificate rules for an SNI name; None if their files are broken."""
         try:
             return self._check_of(self._by_host.find(server_name))
         except (OSError, ValueError):
@@ -339,9 +338,9 @@ class ServerTls:
         issued: Sequence[CertificateSettings],
         reusable: Mapping[tuple[bytes, ...], TicketContext],
     ) -> tuple[_Candidates, _Candidates]:
-        """Return the default certificate with others for its names, and all in order of preference.
+        """Return (the default certificate and others with the same names, all certificates).
 
-        Those that are `given` come first, then the `issued` ones that expire last.
+        The second list is by preference: `given` first, then `issued`, latest expiry first.
         """
         pairs = [*given, *issued]
         first = next(number for number, pair in enumerate(pairs) if not pair.names)
@@ -369,7 +368,7 @@ class ServerTls:
         return context
 
     def _choose_in_handshakes(self, candidates: _Candidates) -> None:
-        """Have `_choose` called, and tell it a client's offer if that can make a difference."""
+        """Install the SNI callback, and inspect ClientHellos if the choice depends on them."""
         self._default.sni_callback = with_owner(self._choose)
         if self._asked or has_choice_of_keys(candidates):
             self._watch_hellos()
@@ -377,7 +376,7 @@ class ServerTls:
             self._check_by_host()
 
     def _check_by_host(self) -> None:
-        """Give each handshake from now on the demands of its server name."""
+        """From now on, choose each handshake's client certificate rules by its SNI name."""
         if not self._checks_by_host and openssl_of_python() is not None:
             self._checks_by_host = True
             self._default.sni_callback = with_owner(self._choose_for_host)
@@ -400,7 +399,7 @@ class ServerTls:
     def _choose_for_host(
         self, channel: TlsChannel, name: str | None, context: ssl.SSLContext
     ) -> int | None:
-        """Do as `_choose`, and impose the demands of the host; return an alert to refuse."""
+        """Call `_choose`, and apply the host's `ClientCheck`; return an alert to refuse."""
         (connection, server_name), self._named = self._named, (0, b"")
         if connection != OpenSsl.connection_of(channel.tls):
             return None  # A second ClientHello, which only the default context notes.
@@ -419,7 +418,7 @@ class ServerTls:
         return None
 
     def is_for_authorities(self, channel: TlsChannel) -> bool:
-        """Return whether `channel` has only served an authority's challenge, which is complete."""
+        """Return whether `channel` was opened only for an ACME TLS-ALPN challenge."""
         return bool(self._proofs) and channel.tls.context in self._proofs.values()
 
     def _choose(self, channel: TlsChannel, name: str | None, context: ssl.SSLContext) -> None:
@@ -438,7 +437,7 @@ class ServerTls:
             channel.tls.context = chosen.context
 
     def _with_sites(self, name: str, own: _Candidates | None) -> _Candidates | None:
-        """Return the certificates for `name`: exact names first, and the file's before a site's."""
+        """Return the certificates for `name`: exact names first, configured ones before sites'."""
         if self._sites is None:
             return own
         for host in (name, f"*.{name.partition('.')[2]}") if name else ():
@@ -510,7 +509,6 @@ class ServerTls:
 
 
 def _candidate(context: TicketContext, pair: CertificateSettings) -> Candidate[TicketContext]:
-    """Describe the certificate of `context`, which was made from `pair`."""
     from meshlb.config.certificates import loading
     from meshlb.net.tls.made_certificates import is_made_here
 
@@ -555,7 +553,7 @@ def _self_signed_pair(files: ExitStack) -> CertificateSettings:
 
 
 def _asked(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:
-    """Return hosts and their proofs by the name that authorities ask for (RFC 8737, RFC 8738).
+    """Map the SNI name of each TLS-ALPN challenge to (host, digest); see RFC 8737 and RFC 8738.
 
     Authorities connect to port 443, even for names of other listeners.
     """

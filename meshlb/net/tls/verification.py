@@ -184,14 +184,14 @@ class Verifier:
         return Verification(0, min(ends))
 
     def _goes_on(self, is_good: int, check: int) -> int:
-        """Ask no list for the trusted CA itself, which is not part of the path (RFC 5280 6.1)."""
+        """Ignore CRL errors for the trust anchor, which is not part of the path (RFC 5280 6.1)."""
         if is_good:
             return 1
         is_last = 0 < self._error_depth(check) == self._length(self._chain_of(check)) - 1
         return bool(is_last and self._error_of(check) in _ABOUT_LISTS)
 
     def _stays(self, is_good: int, check: int) -> int:
-        """Do as `_goes_on` for a connected peer, which a clock that is behind must not cut off."""
+        """Like `_goes_on`, but allow "not yet valid": a late clock must not disconnect peers."""
         return self._goes_on(is_good, check) or self._error_of(check) in _NOT_YET_VALID
 
     def _with_trusted_issuers(self, check: int, chain: list[int]) -> list[int]:
@@ -263,7 +263,7 @@ class Verifier:
                 yield ends
 
     def _seconds(self, moment: int | None) -> float:
-        """Return an `ASN1_TIME`; a missing one never comes, and an unreadable one has passed."""
+        """Convert an `ASN1_TIME` to Unix time; infinity if it is missing, 0 if unreadable."""
         if not moment:
             return math.inf
         parts = _CalendarTime()

@@ -25,7 +25,7 @@ class Arrivals:
         self._has_sockets = trio.Event()
         self._looked_at = -math.inf
         self._unread: dict[int, float] = {}
-        """The sockets that were not empty at the last look, and when they last were."""
+        """For each descriptor with unread bytes at the last poll: when it was last seen empty."""
 
     def add(self, descriptor: int) -> None:
         """Watch a socket until `remove`, or raise `OSError`."""

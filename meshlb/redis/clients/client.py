@@ -59,7 +59,7 @@ class ClientState:
         may_have_lost_scripts: the client comes from a process of a release up to 0.2.0.dev0, which
             has not passed its scripts on.
         is_there: tells whether a reply can still reach the client.
-        until_gone: returns when the client leaves, or has to.
+        until_gone: returns when the client disconnects, or the node has to disconnect it.
     """
 
     def __init__(

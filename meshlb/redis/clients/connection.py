@@ -112,8 +112,8 @@ REQUESTS_PER_TURN_MAX: Final = 64
 WAITS_PER_READ: Final = 2
 """How many of the PUBLISH requests of one read wait until the reactor has served other clients.
 
-The first waits for the current batch. The others may have arrived after that began, so they wait
-for the next one, but all together.
+Waiting lets an earlier SUBSCRIBE of another client run first. The first PUBLISH waits for the
+current batch. The others may have arrived after that began, so together they wait for the next.
 """
 
 FAREWELL_S: Final = 5.0
@@ -153,8 +153,7 @@ class Connection:
 
     Attributes:
         address: the client's IP address; empty if the connection was reset before it was accepted.
-        has_said_all: the client has all replies, and was told that the connection ends; it need not
-            be told if another process takes over.
+        has_said_all: the client has all replies, and the connection is shut down or parked.
         parked: the connection for another process to take over; None if it has ended.
         tls: the stream if it is encrypted; such a connection cannot move to another process.
     """
@@ -210,7 +209,6 @@ class Connection:
         self._prepare_requests()
 
     def _prepare_socket(self, pulse: StallDetector) -> None:
-        """Set up what differs between a plain stream and one with TLS."""
         stream = self._stream
         self.tls: RedisTlsStream | None = None
         self._sock: trio.socket.SocketType | socket.socket
@@ -243,7 +241,7 @@ class Connection:
         self._is_to_catch_up = False
         self._waits_left = WAITS_PER_READ
         self._has_let_others = False
-        """Whether the next request has let the reactor read what others had sent before."""
+        """Whether the next request, a PUBLISH, has already waited for other clients' requests."""
         self._is_with_task = True
         """Whether the task of the connection writes the next reply, or the client is gone."""
         self._work: Work = self._leave
@@ -405,7 +403,7 @@ class Connection:
         return bool(self._outbox_bytes) or (is_idle and is_begun and self._to_move(way) is None)
 
     def _to_move(self, way: ClientExit) -> bytes | None:
-        """Return what has arrived of the next request; None if the client cannot move with it."""
+        """Return the partial request to hand over in an upgrade; None if the client cannot move."""
         if self.tls is not None:
             return None
         begun = self._reader.begun(STATE_BYTES_MAX)
@@ -431,11 +429,11 @@ class Connection:
         return not (is_going or self._is_amid or self.has_subscriptions)
 
     def let_stay(self) -> None:
-        """Take back `ask_to_go` with `ClientExit.BACK`."""
+        """Cancel a disconnect that `ask_to_go(ClientExit.BACK)` has started."""
         self._departure, self._client.has_to_go = None, False
 
     def go_at_pause(self) -> None:
-        """Disconnect the client if it is unlikely to send a request now, or pass it on."""
+        """Once all replies are sent, park the client for an upgrade, or close it if it pauses."""
         assert self._departure is not None
         if self._owes_reply:
             return
@@ -446,7 +444,7 @@ class Connection:
 
     @property
     def _has_heard_all(self) -> bool:
-        """Whether the next process answers whatever the client sends from now on."""
+        """Whether to stop reading, because the node's next process will take over the client."""
         if self._departure is None or not self._reader.is_between:
             return False
         return can_move(self._client, self._departure.way)
@@ -744,7 +742,7 @@ class Connection:
             self._hand_over(coming)
 
     def _coming_by(self, until: float) -> CommandPlan | Call | Work | None:
-        """Return the next request like `_coming`, and read more if it may join queued requests."""
+        """Like `_coming`, but read more until the time `until`, to fill a non-empty pipeline."""
         while (coming := self._coming()) is None:
             is_over = not self._pipeline or time.perf_counter() > until
             if is_over or not self._has_more or not self._receive():
@@ -808,7 +806,6 @@ class Connection:
     def _set_replies(
         self, places: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
-        """Give each request its reply."""
         is_refused = len(places) > 1 and isinstance(outcome, CommandError)
         if isinstance(outcome, NeedsTask) or is_refused:
             self._leave_to_task(places)
@@ -824,7 +821,6 @@ class Connection:
                 events = ()
 
     def _leave_to_task(self, places: Sequence[PendingReply]) -> None:
-        """Leave requests that need a task to the task of the connection."""
         work: bytes | Work = partial(self._carry_out, [place.plan for place in places])
         for place in places:
             self._pipeline.answer(place, work)
@@ -900,7 +896,7 @@ class Connection:
         return self._is_watched and not has_come and not self._pipeline
 
     def _hand_over(self, work: Work) -> None:
-        """Leave the next reply, and everything after it, to the task until that is idle again."""
+        """Let the connection's task run `work`; the reactor stops reading until it is idle."""
         self._is_with_task = True
         self._unwatch()
         self._work = work

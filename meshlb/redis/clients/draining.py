@@ -28,10 +28,10 @@ QUIET_S: Final = 0.1
 """A client that has been silent for this long may be disconnected at any moment."""
 
 FOLLOW_UPS_MAX: Final = 32
-"""A client that has sent this many requests without a pause is not expected to make one."""
+"""After this many back-to-back requests, the drain stops waiting for the client to pause."""
 
 POLITE_FRACTION, LAST_FRACTION = 0.5, 0.8
-"""Fractions of the time limit.
+"""Fractions of the drain's time limit at which it becomes more forceful.
 
 After the first, every client is disconnected right behind a reply. After the second, so is a client
 that has begun a transaction or holds a lock: at least no command is cut off.
@@ -39,12 +39,12 @@ that has begun a transaction or holds a lock: at least no command is cut off.
 
 
 class ClientExit(IntEnum):
-    """How a client can continue after it is disconnected; each way keeps more than those before."""
+    """Where a drained client continues. Higher values preserve more of its state."""
 
     ELSEWHERE = auto()
     """It cannot connect here again, only to another node."""
     BACK = auto()
-    """It can connect to the same address again, which this or another node has by then."""
+    """It can reconnect to the same address, which this or another node will be serving."""
     ALONG = auto()
     """Another process of this node can take over the connection."""
     ALONG_SUBSCRIBED = auto()

@@ -36,7 +36,7 @@ BEAT_S: Final = 0.5
 """How often a server reads the clock, to notice that it stood still."""
 
 STOOD_STILL_S: Final = 2.0
-"""A server stood still if it has not read the clock for this long."""
+"""A gap this long between two clock readings means that the process was stalled."""
 
 GONE_ON_S: Final = 60.0
 """How long after a standstill there may be abandoned requests from before it."""
@@ -172,7 +172,7 @@ class TlsClientLiveness(ClientLiveness):
         self._has_ended, self._asked_at = has_ended, asked_at
         self._latest_data_between = -math.inf, -math.inf
         self._earlier_data_at = -math.inf
-        """When a request came, read or not: more data followed, so it was not the close_notify."""
+        """The arrival time of data known to be a request, not close_notify, as more followed."""
 
     def _signs(self) -> SocketSigns:
         has_ended, before = self._has_ended(), trio.current_time()
@@ -245,8 +245,8 @@ class StallDetector:
     def _probe(self) -> None:
         """Have the kernel probe all clients.
 
-        Do nothing if the machine was suspended. It has not heard then of clients that have closed
-        their side in the meantime, and the kernels of those would answer.
+        Do nothing after a suspension of the machine: it has missed the FINs sent meanwhile, so
+        clients that have closed would answer the probe and seem to be waiting.
         """
         if self._slept_s < STOOD_STILL_S:
             self._is_probing = True

@@ -23,7 +23,7 @@ PLACES_MAX: Final = 512
 """The most unanswered requests of a client, and so of a combined change; more are not read yet."""
 
 TURNS_MIN: Final = 3
-"""Minimum number of changes to combine that would otherwise wait for each other.
+"""Writes to different keys are combined only if at least this many would run in sequence.
 
 Fewer are made one after the other, because changing several keys atomically takes two round trips.
 """

@@ -56,7 +56,7 @@ BACKLOG_CONNECTIONS: Final = 128
 PATIENCE_S: Final = 0.5
 """How long clients that cannot reconnect here may stay, to leave on their own.
 
-Clients that serve the request for a page disconnect within this time.
+A client that connects for a single web request, as PHP does, disconnects within this time.
 """
 
 PATIENCE_FRACTION_MAX: Final = 0.3
@@ -69,7 +69,7 @@ HANDSHAKES_S_MAX: Final = 0.5
 """How long an upgrade or a drain waits for the TLS handshakes that have begun."""
 
 POLL_HELD_UP_S: Final = 0.01
-"""How often to check for such clients."""
+"""How often an upgrade checks for clients that have to read or send first."""
 
 POLL_CLIENTS_S: Final = 0.001
 """How often to check whether a client can be disconnected now."""
@@ -171,15 +171,15 @@ class RedisServer:
     async def rest(
         self, *, moves: bool, timeout_s: float, subscribed: bool = False, complete: bool = False
     ) -> list[ParkedClient]:
-        """Disconnect all clients and accept no others, which wait for this node's next process.
+        """Stop accepting for an upgrade, and park or disconnect all clients.
 
         Args:
-            moves: whether that process can take over connections.
+            moves: whether the node's next process can take over connections.
             subscribed: whether it can take over their subscriptions, too.
             complete: whether it can take over transactions and scripts, too.
 
         Returns:
-            The connections that it has to take over, or that have to be given back to `adopt`.
+            The parked connections. Send them to the next process, or give them back to `adopt`.
         """
         if complete:
             way = ClientExit.ALONG_COMPLETE
@@ -211,7 +211,7 @@ class RedisServer:
                         return
 
     async def _cut_held_up(self, way: ClientExit, *, after_s: float) -> None:
-        """Wait for the clients that are held up now, and disconnect those that stay so."""
+        """Wait up to `after_s` for clients that block the handover, then disconnect them."""
         until, held_up = trio.current_time() + after_s, [*self._connections]
         while held_up := [each for each in held_up if self._is_held_up(each, way)]:
             if trio.current_time() >= until:
@@ -261,7 +261,7 @@ class RedisServer:
         hosts: Collection[str] | None = None,
         only: Collection[Connection] | None = None,
     ) -> None:
-        """Disconnect clients between requests; return when all know it, or after the time limit.
+        """Disconnect or park clients between requests; return when done, or after `timeout_s`.
 
         Args:
             hosts: only clients that have connected to these IP addresses; None for all.
@@ -345,8 +345,8 @@ class RedisServer:
     def use_password(self, password: str | None, earlier: bytes | None = None) -> None:
         """Require this password from now on, or the one with the digest `earlier`.
 
-        Clients that have given another one have to reconnect: each as soon as nothing of it is
-        under way, and the others after `LOG_IN_AGAIN_S`. With None, all stay.
+        Clients that logged in with another password are disconnected between commands, or after
+        `LOG_IN_AGAIN_S` at the latest. If `password` is None, all clients stay.
         """
         if (password, earlier) == (self._password, self._earlier):
             return

@@ -29,7 +29,7 @@ A node that does not vote on values is not notified of changes.
 GiveBack: TypeAlias = Callable[[Reply], Awaitable[object]]
 
 Look: TypeAlias = Callable[[bool], Awaitable[Reply]]
-"""Finds something, or returns None.
+"""Tries a blocking command once; returns its reply, or None if it has to keep waiting.
 
 Its argument tells whether the client has waited already. If so, a key of another type is treated as
 missing, because the client sent its request when there was no such key.
@@ -40,7 +40,7 @@ _TRY_AGAIN: Final = "TRYAGAIN "
 
 
 class NoReplyError(MeshlbError):
-    """The client has to go before there is a reply; nothing was done."""
+    """A blocked client is disconnected or handed over without a reply; nothing was changed."""
 
 
 async def until_found(
@@ -51,15 +51,15 @@ async def until_found(
     patience_s: float,
     give_back: GiveBack | None = None,
 ) -> Reply:
-    """Return what `look` finds as soon as `keys` have it, or None after the timeout.
+    """Retry `look` until it returns a reply, and return that; None after the timeout.
 
     If the client may not wait, `look` is called once. It is never cancelled, neither at the timeout
-    nor when the client leaves, because it may have taken what it found.
+    nor when the client leaves, because it may already have popped an element.
 
     Args:
         keys: `look` is called whenever one of them has changed.
-        look: finds something, or returns None. It also sees values that have expired since the
-            request, as others may have passed one to the waiting client for a moment only.
+        look: tries the command once. It also sees values that have expired since the
+            request, because a value meant for the waiting client may have a very short TTL.
         patience_s: the timeout; 0 for none.
         give_back: undoes what `look` has done, by its reply, if the client has left by then.
 
@@ -96,7 +96,7 @@ async def _reply_of(look: Look, has_waited: bool) -> Reply:
 
 
 async def find_in(keys: Iterable[bytes], take: Callable[[bytes], Awaitable[Reply]]) -> Reply:
-    """Return what `take` finds in the first of `keys` that has something, and skip other types.
+    """Try `take` on each key, and return the first non-null reply; skip keys of the wrong type.
 
     This is for clients that have waited already.
     """

@@ -240,7 +240,7 @@ async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> 
 async def _keys_from(
     keyspace: Keyspace, cursor: int, prefix: bytes, count: int
 ) -> tuple[list[bytes], int]:
-    """Return `count` keys, with all others at the place of the last one, and the next cursor."""
+    """Return `count` keys, plus any that share the last key's cursor, and the next cursor."""
     start = prefix + cursor.to_bytes(CURSOR_BYTES).rstrip(b"\0")
     found: list[bytes] = []
     limit = min(count + 1, KEYS_AT_A_TIME)
@@ -321,7 +321,7 @@ _EVENTS: Final = b"notify-keyspace-events"
 
 @COMMANDS.task("CONFIG|GET", 1, MANY)
 async def _settings(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    """Tell clients that they are notified when keys expire, as is always the case."""
+    """Answer only for `notify-keyspace-events`: keyspace notifications are always on."""
     return {_EVENTS: b"AKE"} if any(matcher_of(each)(_EVENTS) for each in arguments) else {}
 
 

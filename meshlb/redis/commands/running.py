@@ -20,7 +20,7 @@ from meshlb.redis.transactions.transaction import Watched
 from meshlb.redis.turns import TaskPace
 
 TOGETHER_MAX: Final = 512
-"""Commands of a transaction on several keys that are executed while the keys are written.
+"""The most commands in a multi-key transaction that runs without reading a snapshot first.
 
 For more commands, the keys are read first, which gives other tasks their turn meanwhile.
 """

@@ -56,7 +56,7 @@ elements for the other calls.
 """
 
 ROUNDS_MAX: Final = 64
-"""How often a script with several keys is started again, because it needs another key or part."""
+"""The most runs of a multi-key script, which restarts whenever it needs data that is not loaded."""
 
 SLOW_S: Final = 2 * TURN_S
 """A script that has taken longer is not tried within consensus next time, but starts in a task."""
@@ -168,9 +168,9 @@ def _planning(*, is_known: bool, is_reading: bool) -> Planner:
 async def _evaluate(asked: _Run, keyspace: Keyspace) -> Reply:
     """Run a script within a transaction.
 
-    A key that was not passed to the script gets the content that this node knows of, or is treated
-    as missing; that is usually right, as job queues create such keys. Afterwards it is read, and if
-    it holds something else, the script is started again.
+    For a key that is not in KEYS, the script gets a guess: the locally known value, or "missing".
+    That is usually right, as job queues create such keys. The key is read afterwards, and the
+    script restarts if the guess was wrong.
     """
     present = await _read(keyspace, asked.keys)
     missed: set[bytes] = set()
@@ -351,14 +351,12 @@ class _Calls:
 
 
 def _copied(document: Document | None) -> Document | None:
-    """Return a copy that can be changed independently."""
     if document is None or isinstance(document.content, bytes):
         return document
     return document._replace(content=document.content.copied())
 
 
 def _plan(request: Request, *, is_reading: bool) -> CommandPlan:
-    """Return the plan of a command that a script calls."""
     if not request:
         raise CommandError("ERR Please specify at least one argument for this redis.call()")
     name = request[0].decode(errors="replace").upper()

@@ -108,7 +108,7 @@ class CommandTable(dict[str, Command]):
     def _declaring(
         self, part: str, name: str, least: int, most: int | None, **others: Any
     ) -> Callable[[F], F]:
-        """Declare a command; the decorated function becomes its `part`."""
+        """Return a decorator that stores its function in the `Command` field named `part`."""
 
         def add(work: F) -> F:
             others[part] = work

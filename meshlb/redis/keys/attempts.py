@@ -44,7 +44,7 @@ from meshlb.redis.transactions.queue import TransactionQueue
 from meshlb.redis.turns import TURN_S_MAX, Pending, TaskPace, in_turns
 
 PREPARED_MAX: Final = 4
-"""How often a result is prepared that cannot be used because others have changed the key.
+"""The most times that a task prepares a result, while other writers keep invalidating it.
 
 After that, consensus computes the change itself, however long that takes.
 """
@@ -53,7 +53,7 @@ MORE_AT_A_TIME: Final = 3
 """How far a value may exceed its usual size, as a multiple of what one change adds."""
 
 REPLACED_MAX: Final = 64
-"""How often parts may turn out to have been replaced before they are reported as missing."""
+"""The most retries when other writers keep replacing the parts; then they are reported missing."""
 
 
 class NeedsTask(NamedTuple):
@@ -125,7 +125,7 @@ class Attempt:
     def __call__(
         self, present: Value | None
     ) -> tuple[Value | None, KeyOutcome | CommandError | NeedsTask]:
-        """Apply the change to the value, as a `Change` does."""
+        """Return (new value, answer) for the key's `present` value; consensus calls this."""
         prepared = self._prepared
         if prepared is not None and prepared.present == present:
             self._made = prepared
@@ -245,9 +245,9 @@ class Attempt:
         self._parts.remove(self.key, unused)
 
     async def _prepare(self, present: Value | None, stack: ExitStack) -> _ChangeResult | None:
-        """Compute in turns what the change makes of `present`; return None to submit it again.
+        """Compute the change from `present` in time slices; None means "submit it again".
 
-        `stack` is closed when the value has been changed.
+        `stack` holds the lock for writing new parts; the caller closes it after the change.
         """
         self._tries += 1
         if self._contents is None:
@@ -337,7 +337,7 @@ def _encoded(document: Document) -> Value | None:
 
 
 def _is_crowded(value: Value | None, elements: _Divisible, present: Value | None) -> bool:
-    """Return whether a value holds more elements itself than it should.
+    """Return whether the key's own value has grown so large that elements should move to parts.
 
     A change that adds many elements at a time may leave more of them in the value. Otherwise nearly
     every such change would rewrite most parts.

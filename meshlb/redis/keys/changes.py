@@ -43,9 +43,9 @@ class KeyOutcome(NamedTuple):
     """The result of a command on one key."""
 
     document: Document | None
-    """The unchanged object if the command has only read.
+    """The key's new document; None if it has none. A read returns the very object that it got.
 
-    Otherwise it is a new one, whose elements may be the same object, changed in place.
+    A write returns a new `Document`, although its elements may have been changed in place.
     """
     reply: Reply
     events: Sequence[str | Publication] = ()
@@ -56,7 +56,7 @@ KeyChange: TypeAlias = Callable[[Document | None, int], KeyOutcome]
 """Computes a command on one key, from what the key holds and the wall clock in milliseconds.
 
 The clock counts from 1970. The function may be called several times. It raises `CommandError`, or
-`MissingError` to be called again with these elements. Either way, it has changed nothing.
+`MissingError` to be retried once the missing parts are loaded. Either way, it has changed nothing.
 """
 
 
@@ -101,7 +101,7 @@ class CommandPlan(NamedTuple):
     published: Sequence[Publication] = ()
     """Messages that are published once all steps are done."""
     several: MultiKeyChange | None = None
-    """Replaces the step if that raises a `SeveralKeysError`, or if there is none."""
+    """The transaction to run instead if the step raises `SeveralKeysError`, or there is no step."""
 
     @property
     def keys(self) -> Sequence[bytes]:
@@ -164,7 +164,7 @@ def with_expiry(document: Document, at_ms: int, now_ms: int, *, is_exact: bool) 
 
 
 def patiently(work: Callable[[], T]) -> Generator[MissingError, None, T]:
-    """Call `work` until it succeeds, and return its result; yield the elements that it lacks."""
+    """Retry `work` until it returns; yield each `MissingError` for the caller to resolve."""
     while True:
         try:
             return work()
@@ -193,7 +193,7 @@ class SteppedChange(ABC):
 def steps_of(
     change: KeyChange, document: Document | None, now_ms: int
 ) -> Generator[MissingError | Pending | None, None, KeyOutcome]:
-    """Return the steps of any change; most have none."""
+    """Wrap any change as a generator like `SteppedChange.steps`; most finish without yielding."""
     if type(change) is not FunctionType and isinstance(change, SteppedChange):  # An ABC is slow.
         return change.steps(document, now_ms)
     return patiently(partial(change, document, now_ms))

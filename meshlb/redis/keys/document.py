@@ -120,7 +120,7 @@ def decode(
         value: the stored form.
         find: returns the content of a part if it is in memory.
         find_ranking: returns the cached order of the elements.
-        is_in_haste: whether others wait, so that only a few parts may be loaded as a whole.
+        is_in_haste: whether the caller blocks the event loop, and so must not load many parts.
     """
     try:
         version, letter, packed = _unpacked(value)

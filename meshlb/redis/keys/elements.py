@@ -78,9 +78,9 @@ class MissingError(Exception):
         others: Iterable[bytes] = (),
         work: Generator[None, None, None] | None = None,
     ) -> None:
-        """`parts` are the missing ones; a later try may need any of `others`, all of the key.
+        """`parts` names the missing parts; `others` names all of the key's, for prefetching.
 
-        If `work` is given, that has to be done instead, in turns.
+        If `work` is given, the caller runs it in time slices instead of fetching parts.
         """
         super().__init__()
         self.parts, self.others, self.work = parts, others, work
@@ -110,7 +110,7 @@ class Rewriting(NamedTuple):
     contents: Mapping[bytes, Content]
     """Contents of the new parts, by their names."""
     settled: Sequence[bytes]
-    """The elements in which the value differed from the parts that are replaced."""
+    """The elements whose pending changes or deletions have been merged into the new parts."""
 
 
 class Division:
@@ -122,7 +122,7 @@ class Division:
         """`gone` are elements that were deleted, although parts still have them."""
         self.parts, self.find, self.gone = parts, find, set(gone)
         self.loaded: dict[bytes, Any] = {}
-        """The elements that were looked up in parts, as these have them."""
+        """The elements loaded from parts so far, with the values that are stored there."""
         self.is_whole = False
         """Whether all elements were loaded."""
         self.is_in_haste = False
@@ -133,7 +133,7 @@ class Division:
         return self.parts.names[self.number_at(crc32(element))]
 
     def number_at(self, place: int) -> int:
-        """Return the index of the part that has a place."""
+        """Return the index of the part whose range contains the hash `place`."""
         return bisect_right(self.parts.firsts, place) - 1
 
     def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
@@ -250,7 +250,7 @@ class Elements(dict[bytes, V], Generic[V]):
         return set() if division is None else division.gone | (division.loaded.keys() - self.keys())
 
     def near(self, place: int) -> tuple[dict[bytes, V], int]:
-        """Return one part's elements from `place` on, and the first place of the next part."""
+        """Return one part's elements from the hash `place` on, and the next part's first hash."""
         division = self.division
         found: dict[bytes, V] = {}
         end = PLACES
@@ -280,7 +280,7 @@ class Elements(dict[bytes, V], Generic[V]):
     # Writing -----------------------------------------------------------------------------
 
     def differing(self) -> tuple[dict[bytes, V], list[bytes]]:
-        """Return the differences from the parts: elements that they lack, and deleted ones."""
+        """Return the differences from the parts: (added or changed elements, deleted names)."""
         own = dict(self)
         if self.division is None:
             return own, []
@@ -290,7 +290,7 @@ class Elements(dict[bytes, V], Generic[V]):
         return own, sorted(self.removed())
 
     def rewriting(self, new_name: Callable[[], bytes]) -> Generator[None, None, Rewriting]:
-        """Return new parts in place of those with the most differences, so that few remain.
+        """Build replacements for the parts with the most pending changes, to shrink the value.
 
         Yields after each part.
         """
@@ -339,7 +339,7 @@ class Elements(dict[bytes, V], Generic[V]):
         """Use the new parts, which are stored, unless the list of parts has changed meanwhile."""
         if new.before != self.parts:
             return
-        # Some elements may be as in the former parts again, and so no longer differ.
+        # An element may have been changed back meanwhile, and so differ only from the new parts.
         self.load(new.settled)
         former = self.division or Division(UNDIVIDED, new.contents.get)
         division = Division(new.after, former.find)
@@ -374,9 +374,9 @@ def _most_differing(
 
 
 def _pieces(elements: Mapping[bytes, V], first: int) -> Iterator[tuple[int, dict[bytes, V]]]:
-    """Yield `elements` in pieces of about the same size, each with its first place.
+    """Split `elements` by hash into pieces of similar size; yield (start of hash range, piece).
 
-    The first place of the first piece is `first`.
+    The first piece's range starts at `first`.
     """
     sizes = {name: _size_bytes(name, value) for name, value in elements.items()}
     total = sum(sizes.values())

@@ -92,7 +92,7 @@ class StaleError(CommandError):
 
 
 class _TooMuchError(MeshlbError):
-    """A change takes more than a moment: its key has to be read first."""
+    """A change is too large or slow for `change_at_once`; it needs a full transaction."""
 
 
 class Keyspace:
@@ -140,7 +140,7 @@ class Keyspace:
 
     @property
     def chunks(self) -> Keyspace:
-        """The database of the parts of values that are too large for one; clients cannot see it."""
+        """The hidden database that holds the chunks of this database's streams."""
         return self.database(self.number | CHUNKS)
 
     async def run(self) -> None:
@@ -384,9 +384,8 @@ class Keyspace:
     ) -> None:
         """Execute a step like `change`, but without a task.
 
-        `take` has to `announce` the events of the outcome. It may be called before this returns,
-        but only with an error. It gets a `NeedsTask` if nothing was changed; then `change` has to
-        do it.
+        The callback `take` gets the outcome, and must `announce` its events. Only an error can
+        reach it before this returns. After `NeedsTask`, nothing was changed: call `change` instead.
         """
         try:
             attempt = self._begin(*step)

@@ -43,9 +43,9 @@ class ItemMove(NamedTuple):
     contents: Mapping[bytes, Content]
     """Contents of the new parts, by their names: items by their numbers."""
     left: Sequence[bytes]
-    """The items that move out of the value from before the parts."""
+    """The items that move from `Items.left` into new parts."""
     right: Sequence[bytes]
-    """The items that move out of the value from behind the parts."""
+    """The items that move from `Items.right` into new parts."""
 
 
 class Items:

@@ -47,8 +47,8 @@ CACHED_PART_BYTES: Final = 16 << 10
 """About what a part takes in the cache."""
 
 RANKED_S: Final = 3_600.0
-"""How long the order of a sorted set stays at least without being used. Making it again reads the
-whole set, so it does not give way to other caches."""
+"""The minimum time for which a sorted set's unused order stays cached. Rebuilding it reads the
+whole set, so it is not evicted in favour of other caches."""
 
 RANKED_MAX: Final = 1_000_000
 """Elements of sorted sets whose order is cached: some 100 MiB.
@@ -226,7 +226,7 @@ class Parts:
                 unused = await self.sweep(unused)
 
     async def sweep(self, unused: Collection[bytes]) -> set[bytes]:
-        """Remove unreferenced parts that are in `unused`; return the other unreferenced ones."""
+        """Delete orphaned parts that the last sweep also found (`unused`); return new orphans."""
         by_owner: dict[bytes, set[bytes]] = {}
         last = PREFIX
         while page := self._values.keys(last, KEYS_AT_A_TIME):
@@ -267,7 +267,6 @@ def _content_of(name: bytes, value: Value) -> Content:
 
 
 def _entries(value: Value) -> Sequence[Entry]:
-    """Return the stored entries of a chunk."""
     content = decode(value).content
     return content.tail if isinstance(content, EntryStream) else ()
 

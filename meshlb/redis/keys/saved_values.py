@@ -44,7 +44,7 @@ _SAVED_STRING: Final = pack_content("string", b"").removesuffix(msgpack.packb(b"
 
 
 async def keys_from(keyspace: Keyspace, start: bytes) -> list[bytes]:
-    """Return the next keys from `start` on, each after the number of its database."""
+    """Return a page of keys from `start` on, each prefixed with its database number as one byte."""
     for number in range(start[0], DATABASES):
         first = start[1:] if number == start[0] else b""
         if keys := await keyspace.database(number).keys(first, limit=PAGE_KEYS):

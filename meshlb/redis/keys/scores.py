@@ -76,11 +76,11 @@ class Ranking:
     def __init__(self) -> None:
         self._items = SortedList()
         self._asker: Scores | None = None
-        """The latest command's elements, which are in order except for those it has `moved`."""
+        """The set as the latest command saw it; `_items` matches it, except for its `moved`."""
         self._work: tuple[object, Generator[None, None, None]] | None = None
-        """Work that is done in turns, with its purpose: all commands that need it continue it."""
+        """An unfinished sort or comparison, as (part names, generator); commands share it."""
         self._compared: tuple[Sequence[bytes], Sequence[bytes], set[bytes]] | None = None
-        """Two lists of parts, and the elements whose scores differ between them."""
+        """The last comparison: (old part names, new part names, elements whose scores differ)."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -111,7 +111,7 @@ class Ranking:
         self._items.update(new)
 
     def _turn_to(self, scores: Scores, division: Division) -> None:
-        """Put the elements of another command in order, most of which are unchanged."""
+        """Update the cached order from the previous command's view of the set to `scores`."""
         names = self._differing(scores, division)
         if names is None:
             contents = division.contents(division.parts.names)
@@ -167,7 +167,6 @@ class Ranking:
     def _sorting(
         self, division: Division, contents: Mapping[bytes, Content]
     ) -> Generator[None, None, None]:
-        """Sort the contents of all parts."""
         runs: list[Sequence[Item]] = []
         for content in contents.values():
             runs.append(sorted(zip(content.values(), content.keys(), strict=True)))

@@ -48,7 +48,7 @@ LAST_ID: Final = EntryId(NUMBER_MAX, NUMBER_MAX)
 
 
 class Entry(NamedTuple):
-    """One entry; `fields` has names and texts in turn, as they were added."""
+    """One entry; `fields` alternates names and values, such as `[b"user", b"ada"]`."""
 
     id: EntryId
     fields: Sequence[bytes]
@@ -161,7 +161,7 @@ class EntryStream:
         return copy
 
     def undivided(self, uid: bytes) -> "EntryStream":
-        """Return the same entries without chunks, for another key: these belong to this one."""
+        """Return a copy with all entries in its tail, for RENAME: chunks belong to the old key."""
         copy = EntryStream(uid, self.last, tail=self.between(FIRST_ID, LAST_ID))
         copy._now_s = self._now_s
         return copy

@@ -1,8 +1,7 @@
 """The patterns of PSUBSCRIBE, as Redis reads them: `*`, `?`, `[a-c]`, `[^a]`, and a backslash.
 
 A pattern becomes a regular expression that does not backtrack before the last `*`: the text between
-two `*` has a fixed length, so the first match is as good as any. This module must not know who
-subscribes.
+two `*` has a fixed length, so the first match is as good as any.
 """
 
 import re

@@ -40,19 +40,19 @@ class SetReply(tuple["Reply", ...]):
 
 
 class MapReply(tuple[tuple[bytes, "Reply"], ...]):
-    """Names in an order, each with its reply: a flat list in the second version of the protocol."""
+    """Ordered pairs, such as members with scores: a flat list in RESP2, nested pairs in RESP3."""
 
     __slots__ = ()
 
 
 class ByKey(tuple[tuple[bytes, "Reply"], ...]):
-    """Keys, each with its reply: a list of pairs in the second version of the protocol."""
+    """A reply for each key, as from XREAD: a list of pairs in RESP2, a map in RESP3."""
 
     __slots__ = ()
 
 
 class _NoArray:
-    """Type of the null that replaces a list."""
+    """The type of RESP2's null array, `*-1`."""
 
 
 Reply: TypeAlias = (
@@ -75,11 +75,11 @@ NO_ARRAY: Final = _NoArray()
 
 
 PARTS_AT_ONCE_MAX: Final = 64
-"""Parts of a reply that are encoded without a turn for others: some thousand short texts."""
+"""The most pieces of a reply that are encoded without yielding: some thousand short strings."""
 
 
 def written(reply: Reply, dialect: ReplyDialect) -> bytes | None:
-    """Return `reply` encoded, or None if it is so long that `write` has to take turns."""
+    """Encode `reply` at once; return None if it is so long that the async `write` is needed."""
     if type(reply) is bytes:
         return resp.bulk(reply)
     if type(reply) is int:

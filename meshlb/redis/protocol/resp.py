@@ -1,15 +1,13 @@
 """The protocol of Redis clients: parses their requests, and encodes replies in RESP2 and RESP3.
 
-This module owns the format of both. A request is an array of byte strings, arrives in pieces of any
-size, and has limits that are checked as soon as it announces a size. Empty lines before it are
-skipped.
+A request is an array of byte strings, arrives in pieces of any size, and has limits that are
+checked as soon as it announces a size. Empty lines before it are skipped.
 
 A request may also be a plain line, as health checks and people with `nc` send it. The first line of
 an HTTP request is refused: otherwise a web page could make a browser send commands in the lines
 after it.
 
-Each function that encodes returns a complete reply; `array` combines replies into one. This module
-must not know what requests mean, nor what replies answer.
+Each function that encodes returns a complete reply; `array` combines replies into one.
 """
 
 import re
@@ -95,7 +93,7 @@ class RequestReader:
         return not self._unread and not self._missing
 
     def begun(self, size_bytes_max: int) -> bytes | None:
-        """Return the bytes with which another reader continues; None if they are too many."""
+        """Return the pending input, re-encoded for another process; None if it is too large."""
         if self._size_bytes + len(self._arguments) + len(self._unread) - self._at > size_bytes_max:
             return None
         parsed = []

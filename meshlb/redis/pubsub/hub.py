@@ -1,10 +1,9 @@
 """Delivers publications to the subscribers of this node, and through the mesh to all others.
 
-This module owns the subscriptions of this node's clients, and the counts that other members report
-for theirs. Every change is sent immediately, on the same streams as publications: a member that
+The hub keeps the subscriptions of this node's clients, and the counts that other members report for
+theirs. Every change is sent immediately, on the same streams as publications: a member that
 receives a client's publication already knows that client's subscriptions. Work that may concern
-thousands of subscribers or names is done in turns. This module must not know sockets, nor commands
-of clients.
+thousands of subscribers or names is done in time slices (`redis.turns`).
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

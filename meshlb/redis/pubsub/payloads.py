@@ -1,8 +1,7 @@
 """The messages with which nodes exchange publications and subscriber counts.
 
-This module owns how these are split to fit into broadcasts. The parts from one sender arrive in
-order; if a part is missing, the whole publication is lost. It must not know who subscribes, nor how
-payloads are carried.
+Both are split into parts to fit into broadcasts. The parts from one sender arrive in order; if a
+part is missing, the whole publication is lost.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """

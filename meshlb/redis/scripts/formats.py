@@ -1,7 +1,6 @@
 """Implements `cjson` and `cmsgpack` for scripts: converts Lua values to text or bytes, and back.
 
-This module owns both formats, as Redis' libraries write and read them. Every value from a script is
-either converted or causes a `ScriptError`. This module must not know how scripts run.
+Both formats follow Redis' libraries. A value that cannot be converted raises `ScriptError`.
 """
 
 import json
@@ -22,10 +21,10 @@ JSON_DIGITS: Final = 14
 
 SPARSE_RATIO: Final = 2
 SPARSE_MAX: Final = 10
-"""Highest last index of a list with gaps, unless `SPARSE_RATIO` times its items is more."""
+"""A sparse array is refused if its last index exceeds both this and `SPARSE_RATIO` × its items."""
 
 _SLASHES: Final = str.maketrans({"/": "\\/", "\x7f": "\\u007f"})
-"""Both characters occur only within strings."""
+"""The extra escapes of `cjson`. They are safe on whole JSON, as both occur only within strings."""
 
 _BYTES: Final = "surrogateescape"
 """How Python keeps bytes that are not valid text."""
@@ -133,7 +132,6 @@ class Formats:
 
 
 def _is_key(value: Any) -> bool:
-    """Return whether a Lua table may have this value as a key."""
     return type(value) in (bytes, bool) or (type(value) is float and not math.isnan(value))
 
 
@@ -175,7 +173,6 @@ def _plain(value: Any, depth: int = 0) -> Any:
 
 
 def _packed(value: Any, depth: int = 0) -> bytes:
-    """Return a Lua value in MessagePack."""
     packer: Any = _packer
     if isinstance(value, bytes):
         value = value.decode(errors=_BYTES)

@@ -1,8 +1,7 @@
 """Runs scripts in Lua, within limits of instructions and memory.
 
-This module owns a Lua state, and the conversion between replies and Lua values, which follows
-Redis. `sandbox.lua` defines what a script may use. The interpreter runs in a process of its own:
-see `process`. It must not know what commands do: the caller supplies `redis.call`.
+Replies are converted to and from Lua values as in Redis. `sandbox.lua` defines what a script may
+use, and the caller supplies `redis.call`. This code runs in a separate `process`.
 """
 
 import math
@@ -170,7 +169,7 @@ class Interpreter:
     # Functions that scripts call ---------------------------------------------------------
 
     def _safe(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap `function` to return its errors. `sandbox.lua` lifts the limit while it runs."""
+        """Make `function` return errors as tables; `sandbox.lua` lifts the memory limit for it."""
 
         def safe(*arguments: Any) -> Any:
             try:
@@ -202,7 +201,7 @@ class Interpreter:
         return request
 
     def _as_value(self, answer: Answer) -> Any:
-        """Return an answer in the form that `redis.call` has for it."""
+        """Convert a command's reply into the Lua value that `redis.call` returns."""
         match answer:
             case bytes() | int():
                 return answer

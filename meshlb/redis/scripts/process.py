@@ -1,6 +1,5 @@
 """The process that runs scripts; a bug in Lua or a script that fills the memory ends only this one.
 
-This module owns the protocol between this process and the node, and the limits of time and memory.
 The node sends one script at a time, by its hash, and answers its commands. The module imports
 little, so that the process starts quickly. Both sides send values in MessagePack, over a pair of
 sockets, and never at the same time:

@@ -1,9 +1,7 @@
 """Runs scripts in separate processes, and executes the commands that they call.
 
-This module owns these processes: how many there are, what happens to a script whose process ends,
-and how the node waits for them. At first the node blocks for a moment, as most scripts take less;
-after that, its other tasks get their turn. All scripts together have a limit, too.
-`process` describes the protocol between the two.
+The node first blocks for up to `TURN_S`, as most scripts finish sooner; then it lets other tasks
+run while it waits. `BUSY_S_MAX` limits all scripts together. `process` describes the protocol.
 """
 
 import math
@@ -119,7 +117,6 @@ class _EndedError(Exception):
 
 
 def _timeval(duration_s: float) -> bytes:
-    """Return a duration as the kernel's `struct timeval`."""
     return struct.pack("@ll", int(duration_s), int(duration_s % 1 * 1_000_000))
 
 

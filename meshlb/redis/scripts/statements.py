@@ -1,8 +1,7 @@
 """Finds the commands of a script whose replies it does not use, so that it need not wait for them.
 
-In Lua, a call that is a statement of its own discards its result. This module owns how such calls
-of `redis.call` are recognised and marked. It must not know what happens to them; a call that it
-misses is merely slower.
+A `redis.call(…)` that is a statement of its own discards its result, and is rewritten to
+`__without_reply(redis.call)(…)`. A call that this module misses is merely slower.
 """
 
 import re
@@ -33,7 +32,7 @@ _BEFORE_EXPRESSION: Final = frozenset(
 
 
 def marked(text: bytes) -> bytes:
-    """Return valid Lua with `MARK` in each statement that calls `redis.call`; lines stay."""
+    """Wrap `MARK` around each `redis.call` with an unused result; line numbers do not change."""
     matches = [each for each in _TOKEN.finditer(text) if not each[0].startswith(b"--")]
     words = [b";", *(each[0] for each in matches), b";"]
     callees = _CALLS | {

@@ -39,7 +39,7 @@ PAUSE_S: Final = 0.001
 """The longest pause after the first try; after each further one it may be twice as long."""
 
 TOGETHER_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Limit of what the keys of combined requests hold, counted once for each request.
+"""The most bytes in the values of combined requests; a value counts once for each request on it.
 
 The reply to each request may contain all of it. Beyond the limit, each request waits until its
 client has read the replies before.
@@ -49,7 +49,7 @@ TRANSACTIONS_MAX: Final = 32
 """The most transactions of a client that are combined; others on the same keys wait for all."""
 
 READ_AT_ONCE_MAX: Final = 64
-"""Keys that are read before it is known how much they hold."""
+"""How many keys are read between two checks of `TOGETHER_BYTES_MAX`."""
 
 Tell: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
 
@@ -123,7 +123,7 @@ async def carry_out_in_order(keyspace: Keyspace, plans: Sequence[CommandPlan], t
 
 
 async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
-    """Execute `plans` atomically, or else each as a transaction; they may use several keys."""
+    """Run `plans` as one transaction; if that fails, run each as a transaction of its own."""
     named = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
     async def work(copy: Keyspace) -> list[Reply]:

@@ -6,8 +6,7 @@ one more value, its *verdict*. After that, the new values are in force. A node t
 asks for the verdict. If there is none for some time, because the node of the commit has failed, it
 decides that nothing was changed.
 
-This module owns claims and verdicts: all commands see the values through `Commits`, and never see a
-claim. It must not know what values mean.
+Commands read values through `Commits`, which resolves claims, so they never see one.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -56,7 +55,7 @@ CLAIM_S_MAX: Final = 3.0
 CALLED_OFF_S: Final = 3600
 """How long the verdict on a commit that was called off is kept.
 
-The node of that commit may have stood still meanwhile, and must not complete it.
+The committing node may only be stalled, and must find the verdict when it resumes.
 """
 
 AT_A_TIME: Final = 512
@@ -66,7 +65,7 @@ Other requests wait for some hundredths of a second meanwhile.
 """
 
 ASKED_MAX: Final = 8_192
-"""Values that all commits of a node change at the same time, except for one each.
+"""The most values that a node's commits change at once; each commit may always change one.
 
 A later commit changes fewer at a time. The limit is below that of consensus, so that no other
 request is refused.
@@ -110,7 +109,7 @@ class _Waiting:
 
 
 _NO: Final = (ChangedError, _UndecidedError)
-"""Answers which mean, as False does, that others change the key."""
+"""Errors that mean a write conflict, as does the answer False."""
 
 _Take: TypeAlias = Callable[[Any], None]
 
@@ -249,13 +248,12 @@ class Commits(ValueLayer[SharedValues]):
     async def claim(
         self, commit: bytes, keys: Iterable[bytes]
     ) -> dict[bytes, VersionedAnswer[Value | None]]:
-        """Keep others from changing `keys` until `commit`, once their present changes are done.
+        """Lock and read `keys` for the commit named `commit`, after any changes in progress.
 
-        This gives a transaction its turn that would otherwise fail again and again, because others
-        are quicker.
+        This keeps a transaction from starving when quicker writers keep changing its keys.
 
         Raises:
-            ValuesError: some of the keys are claimed, for a moment.
+            ValuesError: locking has failed; some of the keys may stay locked for a moment.
         """
 
         def claim(present: Value | None) -> tuple[Value | None, Value | None]:
@@ -270,7 +268,7 @@ class Commits(ValueLayer[SharedValues]):
         seen: Mapping[bytes, VersionedAnswer[Value | None]],
         after: Mapping[bytes, Value | None],
     ) -> bool:
-        """Give the keys of `after` these values, if no key of `seen` has changed.
+        """Write the values in `after` atomically, unless a key in `seen` has changed.
 
         Args:
             commit: its name, 16 random bytes.
@@ -385,7 +383,7 @@ class Commits(ValueLayer[SharedValues]):
         return await self._put(commit, seen, {key: seen[key].answer for key in keys})
 
     async def _ask_all(self, asks: Sequence[Callable[[_Take], None]]) -> list[Any] | None:
-        """Return all answers, or None if one is negative; no further batch is submitted then.
+        """Submit `asks` in batches and return the answers; at a conflict, stop and return None.
 
         Raises:
             MeshlbError: one of them has failed.

@@ -57,7 +57,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self._later: list[tuple[bytes, Change[Any]]] = []
         """Changes without a waiting caller, to keys that the transaction had not read yet."""
         self._deleted: list[bytes] = []
-        """Keys that were deleted by name."""
+        """The keys named in a DEL, for `delete_hidden` after the commit."""
         self.seen: dict[bytes, VersionedAnswer[Value | None]] = {}
         self.after: dict[bytes, Value | None] = {}
         self.publications: list[Publication] = []

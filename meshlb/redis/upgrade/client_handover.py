@@ -1,9 +1,8 @@
 """Passes clients from one process of a node to the next, each once it has all its replies.
 
-This module owns the state that is passed along with a connection. The new process repeats the
-request of a client that is in a blocking command, and completes one that has arrived in part. A
-client whose state cannot be passed on in full is disconnected, as Redis would do it in a restart.
-This module must not know how connections are passed.
+The new process repeats the request of a client that is in a blocking command, and completes one
+that has arrived in part. A client whose state cannot be passed on in full is disconnected, as Redis
+would do it in a restart.
 """
 
 from socket import socket

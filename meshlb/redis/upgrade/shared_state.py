@@ -1,7 +1,7 @@
 """Passes what all Redis clients of a node share to its next process: scripts and counters.
 
-Redis keeps both until it restarts, and a client whose connection stays open relies on that. This
-module must not know how the state is sent. `client_handover` has the state of each client.
+Redis keeps both until it restarts, and a client whose connection stays open relies on that.
+`client_handover` has the state of each client.
 """
 
 from typing import Any

@@ -81,7 +81,7 @@ class EarlierLine:
 
     @property
     def has_room(self) -> bool:
-        """Whether a message that would be repeated anyway may join the queue."""
+        """Whether the queue is short enough for optional messages, which are repeated anyway."""
         return self._waiting < UNSENT_MAX // 8
 
     def put(self, what: str, *sockets: socket.socket, **facts: Any) -> None:

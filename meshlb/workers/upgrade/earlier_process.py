@@ -44,8 +44,9 @@ SESSIONS_AT_A_TIME_MAX: Final = 4_096
 """The most keys in one message, so that no message comes near the size limit of a parcel."""
 
 ORPHAN_S: Final = 1.0
-"""How long clients get once the node is gone: no change of access rules would reach them any more,
-and a supervisor may be waiting for this process before it starts the node again."""
+"""The drain time once the node has exited. It is short, as no change of access rules would reach
+clients any more, and a supervisor may be waiting for this process before it starts the node
+again."""
 
 FLUSH_S_MAX: Final = 1.0
 """How long the last report may take."""
@@ -68,7 +69,7 @@ def pause(
 
     Args:
         plane: the data plane of this process.
-        line: leads to that process; None if it is of a release up to 0.2.0.dev0 without lines.
+        line: the socket to the next process; None if that runs a release up to 0.2.0.dev0.
         counters: returns what this process has counted since its start.
         nursery: runs the reports.
     """
@@ -82,7 +83,7 @@ def pause(
 
 
 class EarlierProcess:
-    """Serves the rest of a paused data plane."""
+    """Serves and reports the connections that remain in a data plane paused for an upgrade."""
 
     def __init__(
         self, plane: DataPlane, line: socket.socket, counters: Callable[[], WorkerCounters]
@@ -105,7 +106,7 @@ class EarlierProcess:
         self._stop_s = 0.0
 
     def stop(self, within_s: float) -> None:
-        """End all connections in good order, as a node does that stops."""
+        """Drain all connections within `within_s`, as in a graceful shutdown."""
         if self._stops.is_set():
             self._scope.deadline = min(self._scope.deadline, trio.current_time() + within_s)
         self._stop_s = within_s
@@ -188,9 +189,9 @@ class EarlierProcess:
         await self._plane.drain(timeout_s=self._stop_s)
 
     async def _listen(self) -> None:
-        """Obey the current process, and after each upgrade the next one."""
+        """Handle messages from the node's current process, switching sockets at each upgrade."""
         while True:
-            # A node that stops waits for the line. After that, systemd kills whatever is left.
+            # A stopping node waits for this socket to close; then systemd kills whatever is left.
             await self._line.run(self._handle, until_exit=True)
             await self._is_replaced.wait()
             if self._next is None:

@@ -119,7 +119,7 @@ class _Reading:
         return are_all_large and self._found[key] == min(sizes)
 
     def _possible(self, key: bytes) -> _Found | None:
-        """Return the only elements of a large key that may matter, or None while any may."""
+        """Return the candidates to look up in a large key; None if no other key limits them yet."""
         others = self._keys if self._algebra is _intersection else self._keys[:1]
         read = [found for other in others if isinstance(found := self._found[other], dict)]
         return min(read, key=len) if read else None

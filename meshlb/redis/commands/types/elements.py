@@ -34,7 +34,7 @@ kB takes seconds, in which no client is served.
 """
 
 DRAWN_MAX: Final = 65_536
-"""Elements that are drawn with repetition."""
+"""The most elements that a negative count may request, as in `SRANDMEMBER key -5`."""
 
 ELEMENTS_PER_DRAW: Final = 32
 """If a draw asks for more than one in this many elements, all are loaded.
@@ -51,7 +51,7 @@ C = TypeVar("C", Fields, Members, Scores)
 
 
 def asking(empty: C, answer: Callable[..., Reply]) -> Planner:
-    """Return the planner of a command whose `answer` uses everything that its key holds."""
+    """Return a planner for a read of the whole key, such as HGETALL; a missing key is `empty`."""
 
     def plan(arguments: Request) -> CommandPlan:
         (key,) = arguments
@@ -61,7 +61,7 @@ def asking(empty: C, answer: Callable[..., Reply]) -> Planner:
 
 
 def asking_about(empty: C, answer: Callable[..., Reply]) -> Planner:
-    """Return the planner of a command whose `answer` uses the elements that its arguments name."""
+    """Return a planner for a read of only the named elements, such as `HMGET key a b`."""
 
     def plan(arguments: Request) -> CommandPlan:
         key, *names = arguments
@@ -107,14 +107,15 @@ class Draw:
         self.begin_anew()
 
     def begin_anew(self) -> None:
-        """Draw other elements from now on.
+        """Choose a new random seed.
 
-        Until then the same ones are drawn, because their parts may have to be loaded first.
+        Until then `of` repeats its choice, so that it can be retried after missing parts are
+        loaded.
         """
         self._seed = random.getrandbits(64)
 
     def of(self, elements: C) -> list[bytes]:
-        """Return the drawn ones of `elements`."""
+        """Return the names of the randomly chosen elements."""
         count = self._count
         if not elements:
             return []

@@ -125,7 +125,7 @@ async def until_done(
     give_back: GiveBack,
     take_from: Callable[[bytes], Awaitable[Reply]],
 ) -> Reply:
-    """Repeat `call` until one of `keys` has something for it.
+    """Retry the non-blocking `call`, such as LMOVE, until it pops from `keys` or times out.
 
     `take_from` does the same for a single key, and raises an error if that has another type.
     """
@@ -143,7 +143,7 @@ async def until_done(
 def blocking_pop_of_first(command: Command, put_back: Mapping[bytes, PutBack]) -> Task:
     """Return the blocking form of `command`, which has to be made with `popping_first`.
 
-    `put_back` has the same words as the `pops` of that function.
+    `put_back` maps each direction, such as `LEFT` or `MIN`, to the function that undoes the pop.
     """
 
     async def take(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:

@@ -195,7 +195,7 @@ class _Limit(NamedTuple):
 
 
 _Part: TypeAlias = Callable[[Sequence[Item]], range]
-"""Finds a range of a sorted set: the ranks of its items in the order of all."""
+"""Takes all items of a sorted set in order, and returns the ranks that a range selects."""
 
 
 def _by_rank(first: bytes, last: bytes, *, is_reversed: bool = False) -> _Part:
@@ -210,7 +210,7 @@ def _by_rank(first: bytes, last: bytes, *, is_reversed: bool = False) -> _Part:
 
 
 _Finder: TypeAlias = Callable[[bytes, bytes], _Part]
-"""Returns a range from its two ends, as clients write them."""
+"""Parses the two bounds of a range, such as `(1` and `+inf`."""
 
 
 def _reversed(find: _Finder) -> _Finder:

@@ -40,7 +40,7 @@ _BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
 
 
 def _id(text: bytes, missing_number: int) -> EntryId:
-    """Parse an id from a client, possibly without its number."""
+    """Parse an id such as `1700-3`; a bare `1700` gets `missing_number` as its sequence number."""
     match = _ID.fullmatch(text)
     if match is None or max(int(part or 0) for part in match.groups()) > NUMBER_MAX:
         raise CommandError(_BAD_ID)
