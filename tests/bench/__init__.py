@@ -40,7 +40,7 @@ backends, and in some runs compression and `ingress`; in `options`, mapped URLs 
 requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; in `sessions`, most
 goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
 under half of the load, the waits in `slow_clients`, and the rate with two workers.
-On a busy machine, so is the CPU of a write in `scale`.
+In the first minutes after a start, so is the CPU of reads and writes in `scale`.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
@@ -57,6 +57,6 @@ The figures are those of these commands, on a quiet machine, with Debian's Pytho
     make bench BENCH=crowds BENCH_ARGS="--rounds 6"
     make bench BENCH=slow_clients BENCH_ARGS="--rounds 5"
     make bench BENCH=start BENCH_ARGS="--beside release=/path/to/its/python"
-    make bench BENCH=storm BENCH_ARGS="--rounds 2"
+    make bench BENCH=scale BENCH_ARGS="--count 10000"
     make bench BENCH=express BENCH_ARGS="--rounds 5 --seconds 4"            # and --rate 100
 """
