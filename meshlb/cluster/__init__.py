@@ -7,5 +7,5 @@ them. `addresses` and `backends` are further subjects that members talk about.
 
 A *stream* or *link* is the TCP connection to a peer. To *seal* is to encrypt and authenticate.
 *Values* are the keys of Redis clients, and the cluster's own records such as certificates. *Table
-time* is the clock by which pins expire.
+time* is the clock by which pins expire. For *lockdown*, see `secrets`.
 """

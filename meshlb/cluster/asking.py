@@ -24,7 +24,7 @@ ANSWER_S_MAX: Final = 1.0
 
 FAULTS_BYTES_MAX: Final = 12_000
 FAULT_CHARACTERS_MAX: Final = 1_000
-"""Limits for the reported faults of a file, so that they fit a payload."""
+"""Limits for the error messages about a configuration file, so that they fit a payload."""
 
 SILENT: Final = "it does not answer"
 
@@ -61,7 +61,7 @@ def shortened(
 
 
 class Survey(Generic[A]):
-    """The `open` questions of one kind, each under a key that its answers repeat."""
+    """Collects answers: `open` maps the id of each pending question to its answers by node."""
 
     def __init__(self) -> None:
         self.open: dict[Hashable, dict[NodeName, A]] = {}
@@ -127,7 +127,7 @@ def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
 
 
 class InquiryResult(NamedTuple, Generic[A]):
-    """The result of an `Inquiry`: each node that may have clients is in one of the three."""
+    """The nodes that answered, the `missing` ones with the reasons, and those too old to ask."""
 
     answers: dict[NodeName, A]
     missing: dict[NodeName, str]
@@ -152,8 +152,8 @@ class Inquiry(Generic[Q, A]):
     ) -> None:
         """Collect the questions of other members; `run` answers them with `check`.
 
-        Only members with `feature` are asked. Without `in_lockdown`, a node that is locked down
-        after a theft asks nobody, and answers with `refusal`.
+        Only members with `feature` are asked. While stolen secrets are being replaced (lockdown),
+        this node asks nobody and answers with `refusal()`, unless `in_lockdown` is set.
         """
         assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
         self._refusal = refusal

@@ -71,7 +71,7 @@ UPKEEP_OVERDUE_S: Final = 1.0
 
 
 class MembershipTimers(Machine[swim.Effect]):
-    """The membership as a machine of the loop: only its timers get rounds."""
+    """Runs the timers of the membership in the member's loop; its events bypass the loop."""
 
     def __init__(
         self,
@@ -166,8 +166,8 @@ class Dispatcher:
         self._renewal = LinkRekeying(me.name, keys)
         self.ended = EndedMembers()
         self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
-        """Returns the cluster of this member, and those from which it descends; empty if it would
-        join any."""
+        """Returns the ids of this member's cluster and its predecessors; empty if it may join any.
+        """
         self._is_leaving = False
 
     def _new_fitness(self, now: Callable[[], float]) -> Fitness:
@@ -190,7 +190,7 @@ class Dispatcher:
     # Calls of the tasks, or of the simulator ---------------------------------------------
 
     def begin(self, links: Links, loop: MemberLoop) -> None:
-        """Take part from now on."""
+        """Start the timers of the membership, and talk to peers over `links` from now on."""
         self._links = links
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
@@ -250,7 +250,7 @@ class Dispatcher:
     # Membership --------------------------------------------------------------------------
 
     def _follow_fitness(self) -> None:
-        """Resign for as long as this node has given up its slots."""
+        """Resign as a primary and backup of session keys while this node is too sick for that."""
         self.set_resigned(has_resigned=Duty.SLOTS in self.fitness.given_up(self._me.name))
 
     def set_resigned(self, *, has_resigned: bool) -> None:
@@ -440,7 +440,7 @@ class Dispatcher:
     # Synchronisation ---------------------------------------------------------------------
 
     def _check_sync(self) -> None:
-        """Take the next step of the initial sync, unless a suspension has yet to be deducted."""
+        """Advance the initial sync; after a suspension, wait until its time-outs are extended."""
         if self._syncing.is_complete:
             return
         if (now := self._now()) < self._upkept_at + UPKEEP_OVERDUE_S:
@@ -467,7 +467,6 @@ class Dispatcher:
         self._keys.review_links({link.name: link.key_id for link in self.links.all()})
 
     def _keys_changed(self) -> None:
-        """Use the changed keyring for datagrams and handshakes."""
         self._port.set_keyring(self._keys.keyring)
         self.links.set_keyring(self._keys.keyring)
 
@@ -492,7 +491,7 @@ class Dispatcher:
 
 
 SIGN_OF_LIFE_S: Final = 0.1
-"""A tenth of the time that the fastest profile waits for an answer to a probe."""
+"""How often `SignsOfLife` reports a peer: a tenth of the fastest profile's probe time-out."""
 
 
 class SignsOfLife:

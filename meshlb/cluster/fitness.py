@@ -43,16 +43,17 @@ _log = structlog.get_logger("meshlb.cluster")
 
 ROUND_S: Final = 0.4
 REVIEW_S: Final = 0.85
-"""The least time between two rounds of line tests, and between two reviews: one tick, and two."""
+"""The minimum intervals of line tests (one tick) and of calls of `review` (two ticks)."""
 
 DRIFT_S: Final = 3.0
 """The least time between two reports that differ only in their numbers."""
 
 RELAYS_MAX: Final = 3
-"""The number of members that pass a report around a cut line."""
+"""The number of members that relay a report between two nodes that cannot reach each other."""
 
 SHORT_BYTES_MAX: Final = 160
-"""The size of a report's readings, and of its reasons, by UDP: a link may drop large packets."""
+"""The size limit for a report's readings, and for its reasons, by UDP: large packets may be lost.
+"""
 
 INHERITED_S: Final = 12.0
 """How long the previous process's readings stay in the report, until the sensors have their own."""
@@ -111,7 +112,7 @@ class Fitness:
         self._sensors.append(sensor)
 
     def offer(self, duty: Duty, is_able: Callable[[], bool]) -> None:
-        """Let other nodes leave `duty` to this one while it `is_able`, apart from its fitness."""
+        """Tell the other nodes that this node can take over `duty` whenever `is_able()` is true."""
         self._offers[duty] = is_able
 
     def watch(self, on_change: Callable[[], object]) -> None:
@@ -131,7 +132,7 @@ class Fitness:
         return self._judge.diagnoses
 
     def strained(self) -> set[NodeName]:
-        """Return the members that are slow, take no more clients, or lack what most have."""
+        """Return the members that are slow, out of descriptors, or failing where most work."""
         return {
             each.members[0]
             for each in self._judge.diagnoses
@@ -400,7 +401,7 @@ class ReportExchange:
             self._transport.stream(member.name, _posted(self.own))
 
     def bypass(self, live: Collection[NodeName], doubted: Collection[NodeName], now: float) -> None:
-        """Repeat this node's report by datagram where streams may fail, and relay around cuts."""
+        """Repeat this node's report by UDP where TCP may fail; relay reports of cut-off peers."""
         me, short = self.own.author, _posted(self.own.shortened(SHORT_BYTES_MAX))
         peers = [name for name in self._authors if name in live]
         is_for_all = bool(doubted and self.own.given_up) and now < self._sent_at + DRIFT_S

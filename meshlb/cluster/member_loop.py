@@ -55,7 +55,7 @@ class Machine(ABC, Generic[E]):
     """The longest time for which a busy node collects further events before a round."""
 
     withdraws_deadlines: ClassVar = False
-    """Whether each `next_deadline` replaces earlier ones, so that these wake nobody."""
+    """Whether each `next_deadline` cancels the previous one, which saves needless wake-ups."""
 
     @abstractmethod
     def decide(self, now: float, late_s: float) -> tuple[Sequence[E], Sequence[E]] | None:
@@ -89,7 +89,7 @@ class Machine(ABC, Generic[E]):
 
 
 class Lane(Generic[E]):
-    """The place of one machine in the loop: when its next round is, and its waiting effects.
+    """The loop's state for one machine: when its next round is, and its waiting effects.
 
     Attributes:
         is_woken: whether the machine has heard something since its last round.
@@ -131,13 +131,13 @@ class Lane(Generic[E]):
             self._loop.plan()
 
     def postpone(self) -> None:
-        """Move the round that was woken to the end of `gathers_until`."""
+        """Delay the pending round until `gathers_until`, to collect more events."""
         self.is_woken = False
         self.due_at = min(self.due_at, self.gathers_until)
         self._loop.hasten(self.due_at)
 
     def may_gather(self, now: float) -> bool:
-        """Return whether a busy node may put off the round that was woken once more."""
+        """Return whether a busy node may delay the pending round again, to collect more events."""
         if self._busy_until is None:
             self._busy_until = now + self.machine.busy_gather_s
         return now < self._busy_until
@@ -184,7 +184,7 @@ class Lane(Generic[E]):
         return withdrawn
 
     def flushed(self, now: float, *, is_written: bool) -> None:
-        """Tell what has waited for the flush; if that failed, it waits for the next commit."""
+        """Send the effects that waited for the flush; if it failed, they await the next commit."""
         assert self._unflushed is not None, "no flush is under way"
         effects, self._unflushed = self._unflushed, None
         self.gathers_until = -math.inf
@@ -231,7 +231,7 @@ class MemberLoop(ABC):
             self._call_soon(self.run_woken)
 
     def hasten(self, due_at: float) -> None:
-        """Look for rounds that are due at `due_at`, if not earlier."""
+        """Move the alarm forward to `due_at`, unless it is set for an earlier time."""
         if due_at < self._alarm_at:
             self._alarm_at = due_at
             self._set_alarm(due_at)
@@ -277,7 +277,7 @@ class MemberLoop(ABC):
 
 
 BUSY_EVENTS_MIN: Final = 2
-"""The number of events in a batch from which more are likely to have arrived."""
+"""A reactor batch with this many events means that the node is busy: more are likely waiting."""
 
 
 class RealTimeLoop(MemberLoop):

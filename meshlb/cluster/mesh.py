@@ -280,7 +280,7 @@ class Mesh:
         return self._slots.holders(key)
 
     def prolong(self, key: SessionKey, tombstone: Pin) -> bool:
-        """Extend an expiring `tombstone` if a member is away; return whether it lives on."""
+        """Extend an expiring `tombstone` if a member is away; return whether it was extended."""
         return not self.membership.is_whole and self.pins.prolong(key, tombstone)
 
     # Commands of the node ----------------------------------------------------------------
@@ -416,8 +416,8 @@ class Mesh:
 
 
 ALONE_S: Final = 60.0
-"""How long a node expects other members if the names to join by lead only to itself: resolvers
-usually cache an answer for a minute."""
+"""How long a node expects other members if the DNS names in `join` resolve only to itself:
+resolvers usually cache an answer for a minute."""
 
 ALONE_STRICT_S: Final = 300.0
 """The same limit in strict mode, in which no two nodes may each consider themselves the whole
@@ -429,7 +429,7 @@ LAG_TICK_S: Final = 0.1
 times the timers of the membership notice a lag themselves."""
 
 UPKEEP_S: Final = 0.25
-"""How often missing links are looked for, at the next tick."""
+"""The minimum interval between two calls of `Dispatcher.upkeep`."""
 
 FLUSH_S_MAX: Final = 1.0
 """How long a leaving node waits until its peers have read its log, and its announcement."""
@@ -613,7 +613,6 @@ def wall_ms() -> int:
 
 
 async def _until(is_so: Callable[[], bool]) -> None:
-    """Wait until `is_so` returns True, or for `FLUSH_S_MAX`."""
     for _ in range(round(FLUSH_S_MAX / FLUSH_POLL_S)):
         if is_so():
             return

@@ -30,7 +30,7 @@ class ClusterOptions:
     secrets: tuple[bytes, ...] = field(repr=False)
     secrets_file: Path | None = None
     theft: Theft | None = None
-    """The note in that file that its secrets are stolen."""
+    """The note that `meshlb keys rotate --stolen` has left in `secrets_file`, if any."""
     timings: Timings = PROFILES["lan"]
     is_strict: bool = False
     """Whether a minority starts no new sessions."""

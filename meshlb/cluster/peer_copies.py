@@ -44,8 +44,8 @@ class PeerCopy(NamedTuple):
 def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: bool) -> str:
     """Return why these peers may lack something that `me` has lost; empty if they have it all.
 
-    With `needs_votes`, each majority of the voters has to include one of them, as any majority may
-    have confirmed a value.
+    With `needs_votes`, every possible majority of the voters must include a peer with a complete
+    copy, as any majority may have confirmed a value.
     """
     if not copies:
         return "no other node answers, or all refuse this one"

@@ -161,7 +161,7 @@ class ClusterLoad(NamedTuple):
         return {name: load.connections for name, load in self.ready.items()}
 
     def check(self, *, is_forced: bool) -> None:
-        """Raise `RebalanceError` unless clients may be sent to look for another node."""
+        """Raise `RebalanceError` if a node is not ready (unless forced), or fewer than two are."""
         if self.not_ready and not is_forced:
             name, reason = min(self.not_ready.items())
             raise RebalanceError(
@@ -377,7 +377,7 @@ class Rebalancer:
         ):
             raise ValueError("the state or a number of a rebalance is out of range")
         if self._is_running and self.leader is not None and sender != self.leader:
-            # Two have begun at the same moment, and that of the lower name goes on.
+            # Two rebalances have begun at once; the leader with the lower name continues.
             if sender > self.leader or progress.state != "running":
                 return
             if self._leading is not None:
@@ -439,7 +439,7 @@ class Rebalancer:
     def _interruption(
         self, plan: RebalanceProgress, first: ClusterLoad, load: ClusterLoad
     ) -> Ending | None:
-        """Return the ending of a rebalance if something that it began with has changed."""
+        """Return why the rebalance must end, if its nodes or the `auto` option have changed."""
         if plan.is_automatic and not self._settings().auto:
             return Ending("stopped", "by a reload that has switched `auto` off")
         if unready := load.not_ready.keys() - first.not_ready.keys():

@@ -5,9 +5,9 @@ A secret is rotated without downtime in three steps: `install` it on all members
 they would cut a member off, unless forced. So once a change is on disk, a node reports its keyring
 on every stream, and on each new one.
 
-The configured `secrets_file` can add secrets to the keyring. The node writes each change back to it
-from the first whole rotation on: in releases up to 0.4.1 only operators write it, and clusters may
-share it.
+The configured `secrets_file` can add secrets to the keyring. The node writes changes back to that
+file, but only from the first whole rotation on: in releases up to 0.4.1 only operators write it,
+and clusters may share it.
 
 After `meshlb keys rotate --stolen` (a *theft*), a node `is_locked_down` for three stages:
 
@@ -133,7 +133,7 @@ class ClusterKeys:
         self.reencrypt: Callable[..., None] = lambda keyring, keeps_others: None
 
     def begin(self, on_change: Callable[[], None], on_saved: Callable[[], None]) -> None:
-        """Also call `on_change` after each change, and `on_saved` when `state` has followed it."""
+        """Also call `on_change` after each change, and `on_saved` once `state` reflects it."""
         self._on_saved = on_saved
         self._listeners.append(on_change)
 
@@ -187,7 +187,7 @@ class ClusterKeys:
         self._adopt(self._book.serve(wall_ms=self._wall_ms()), "in sync")
 
     def cookie_keys(self) -> tuple[CookieKey, ...]:
-        """Return what opens all cookies that the cluster has made so far."""
+        """Return the keys that decrypt every cookie that the cluster has issued so far."""
         return self._book.all_cookie_keys(self.clock_ms() // 1_000 + 1)
 
     def replace_hash_key(self, hash_key: HashKey) -> None:
@@ -196,7 +196,7 @@ class ClusterKeys:
         self._adopt(book, "command at this node")
 
     def restore_cookie_keys(self, cookie_keys: Collection[CookieKey]) -> None:
-        """Make all members open the cookies of a backup."""
+        """Make all members accept the cookies that were encrypted with a backup's `cookie_keys`."""
         self._adopt(self._book.with_restored_cookies(cookie_keys), "command at this node")
 
     def _adopt(self, book: KeyBook, reason: str) -> None:
@@ -263,7 +263,7 @@ class ClusterKeys:
             return self._file.try_to_save(each, _log.error, "cannot save the keyring; retrying")
 
         is_readable = self._try_to_reencrypt(keyring, keeps_others=True)
-        if self._on_disk.isdisjoint(state.held):  # The file notes removals before all else.
+        if self._on_disk.isdisjoint(state.held):  # `save` records removals first.
             if not (is_readable and save(replace(state, removed=()))):
                 return False
             self._on_disk = set(state.held)
@@ -339,7 +339,7 @@ class ClusterKeys:
 
     @property
     def lacks_new_secret(self) -> bool:
-        """Whether the note of a theft names a secret that is not configured, so it cannot end."""
+        """Whether a lockdown cannot end because its replacement secret is not configured here."""
         return self.theft is not None and not self._end_mark(self._book, self.theft)
 
     def refuse_in_lockdown(self) -> None:
@@ -348,7 +348,7 @@ class ClusterKeys:
             raise AdminError(409, "stolen", LOCKED_DOWN)
 
     def note_for(self, secrets: tuple[bytes, ...]) -> Theft | None:
-        """Return the note for a file of `secrets`; none if it would call the first one stolen."""
+        """Return the theft note to save with `secrets`; None unless its new secret comes first."""
         note = self.note
         return note if note and note.new_id == key_id_of(secrets[0]) else None
 
@@ -368,9 +368,10 @@ class ClusterKeys:
         return book.has_removed(self._end_mark(book, theft))
 
     def _end_mark(self, book: KeyBook, theft: Theft) -> KeyId:
-        """Return the id whose removal records the end of `theft` here; empty without its secret.
+        """Return a dummy key id whose removal records that this node has ended `theft`.
 
-        A removal survives a damaged keyring and a downgrade, and a thief cannot know this id.
+        A removal survives a damaged keyring and a downgrade. The id derives from the new secret, so
+        a thief cannot know it; it is empty if this node lacks that secret.
         """
         new = Keyring(book.configured).secret(theft.new_id)
         return KeyId(b"") if new is None else key_id_of(new + self._me.encode())
@@ -383,7 +384,7 @@ class ClusterKeys:
         return tuple(sorted(name for name in awaited if not self._holds(name, theft.new_id)))
 
     def end_theft(self, *, needed_by: Iterable[NodeName]) -> None:
-        """Drop all secrets but the new one, if this node and `needed_by` hold that."""
+        """Drop the stolen secrets once this node and all of `needed_by` have the new one."""
         theft, by, wall_ms = self.theft, self._me, self._wall_ms()
         mark = theft and self._end_mark(self._book, theft)
         if theft is None or not mark or self.waiting_for(needed_by):
@@ -471,13 +472,13 @@ class ClusterKeys:
         self._adopt(book, "command at this node")
 
     def retire(self, secrets: Iterable[bytes]) -> None:
-        """Make all members forget secrets with which none seals, but still open their cookies."""
+        """Remove unused `secrets` cluster-wide, but keep accepting the cookies made with them."""
         now_s = self.clock_ms() // 1_000 + 1
         book = self._book.retire(secrets, by=self._me, wall_ms=self._wall_ms(), now_s=now_s)
         self._adopt(book, "command at this node")
 
     def replacement_of(self, key_id: KeyId) -> KeyOverride | None:
-        """Return the command until which members may have sealed with a secret.
+        """Return the `use` command that chose another secret in place of `key_id`.
 
         Returns None if no operator has chosen another one since it was installed.
         """

@@ -49,8 +49,8 @@ if TYPE_CHECKING:
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
 HELD_BACK = {signal.SIGHUP, signal.SIGUSR2}
-"""Signals that would kill a process that does not handle them yet; `meshlb.__main__` blocks them
-until then."""
+"""Signals that `meshlb.__main__` blocks until they have a handler, as they would kill the process.
+"""
 
 log = structlog.get_logger()
 
@@ -212,8 +212,8 @@ def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Setting
 async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProcess | None, bool]:
     """Run memberships until the node has stopped, or continues in another process.
 
-    Returns that process if it needs this one to stand in for it, and whether it lets this one
-    keep connections.
+    Returns the new process, if this one has to stand in for it towards the supervisor, and whether
+    this one may keep the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
         parts.nursery.start_soon(watch_unusable, parts.directory)
@@ -254,7 +254,6 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
 
 
 async def _wind_down(parts: ProcessParts, heir: SuccessorProcess | None, *, lingers: bool) -> None:
-    """Do what remains once this process is no longer the node."""
     if lingers:
         await _linger(parts, heir)
     if heir is not None:

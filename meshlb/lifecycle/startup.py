@@ -32,8 +32,7 @@ MONITORING: Final = ("meshlb.lifecycle.monitoring_wiring",)
 ADMIN_API: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
 LOADING_TURN_S: Final = 0.0005
-"""The longest time that clients wait for the thread that imports modules to release the interpreter
-lock."""
+"""The longest time for which the thread that imports modules holds the interpreter lock."""
 
 LOAD_AGAIN_S: Final = 1.0
 """The pause after the admin API could not be imported."""
@@ -51,8 +50,8 @@ log = structlog.get_logger()
 async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | None") -> None:
     """Watch the node and serve its admin API until cancelled; call `ready` once all is served.
 
-    A witness should stay small, so at first it imports only the rules. Its monitoring follows when
-    it has a finding, and that and the API at the first request.
+    A witness should stay small, so at first it imports only the rules. It loads the monitoring when
+    it has a finding, and both the monitoring and the API at the first request.
     """
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
     with trio.move_on_after(WAIT_S):

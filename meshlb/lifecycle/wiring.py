@@ -143,13 +143,11 @@ class ProcessParts:
     config: ConfigFile
     kubernetes: NodeKubernetes
     serving: Serving | None = None
-    """The part that serves clients: created in the first membership, and paused when the next one
-    starts."""
+    """The part that serves clients; the first membership creates it, later ones find it paused."""
     redis_clients: "Sequence[ParkedClient]" = ()
     """Redis clients that wait for the next membership, or for another process."""
     started_at: float = field(default_factory=time.monotonic)
-    """When the process started, in seconds of the monotonic clock; `uptime_s` is counted from
-    here."""
+    """When the process started, in monotonic seconds; `uptime_s` is counted from here."""
     loaded_at: float = field(default_factory=time.time)
     """When the settings were applied, in seconds of the wall clock."""
     reload_failure: ReloadFailure | None = None
@@ -178,7 +176,8 @@ class Node:
         self.settings, self.parts, self.store = settings, parts, store
         cluster = settings.cluster
         advise(settings)
-        last_contact = store.last_contact()  # It uses the clock of its pins' stamps.
+        # Read before `start_at` shifts it, to match pin stamps.
+        last_contact = store.last_contact()
         store.start_at(time.time())
         self.mesh = Mesh(
             settings.node.name,
@@ -227,7 +226,7 @@ class Node:
         self.pushing, self.upgrades_on_request = self._new_pushing(values), self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
         self.serves, self._has_all = trio.Event(), trio.Event()
-        """Set once the previous process, if there was one, has handed everything over."""
+        """`_has_all` is set once the previous process, if any, has handed everything over."""
         self._has_all.set()
         self._reloads_due = 0
         """The signals to reload that have not had their effect yet."""
@@ -263,7 +262,7 @@ class Node:
         return reloader
 
     def _watch_sessions(self) -> None:
-        """Use the secrets, count and explain moves, and keep the known faults of sticky rules."""
+        """Connect the stick table to the data plane: secrets, balancing, and checks of moves."""
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.pins.on_moved = self.serving.plane.count_move
@@ -286,7 +285,7 @@ class Node:
         self.parts.monitoring.restore_faults(self.parts.state)
 
     def _watch_fitness(self) -> None:
-        """Follow `on_sickness`, and leave given-up duties where they are."""
+        """Apply `on_sickness`, and restore which duties the previous process had given up."""
 
         def only_reports() -> bool:
             cluster = self.reloader.settings.cluster
@@ -326,7 +325,6 @@ class Node:
         own.elsewhere, own.on_change = shared.elsewhere, shared.send_changes
 
     def _listed_at(self, pool: PoolName, backend: BackendName) -> Address | None:
-        """Return the address of a backend in this node's configuration, or None."""
         settings = self.reloader.settings.pools.get(pool)
         listed = () if settings is None else settings.backends
         return next((each.address for each in listed if each.name == backend), None)
@@ -387,7 +385,6 @@ class Node:
         return CredentialRotator(self.mesh, common, values=values.shared, reloader=self.reloader)
 
     def _follow_settings(self, settings: Settings) -> None:
-        """Apply the settings that a reload has brought to the other parts."""
         self.certificates.use(settings)
         self.certificate_watch.follow_reload()
         self._update_environment(settings)
@@ -431,7 +428,7 @@ class Node:
         return addresses
 
     def _watch_networks(self) -> None:
-        """Follow the clients at floating addresses, and the ways to clients and backends."""
+        """Track the clients at floating addresses, and the paths to clients and backends."""
         pinged = self.parts.state.pinged
         ports = partial(client_ports, self.serving, self.redis)
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
@@ -516,7 +513,6 @@ class Node:
         return NodeLoad(counters.websockets, counters.proxy.websockets_rebalanced, reason)
 
     def _keyring(self) -> Keyring:
-        """Return the cluster's keyring, or that of a node without a cluster."""
         keys = self.mesh.keys
         return Keyring((own_secret(self.parts.directory.path),)) if keys is None else keys.keyring
 
@@ -636,7 +632,7 @@ class Node:
             nursery.start_soon(self.rotator.run)
 
     def _is_first_member(self) -> bool:
-        """Return whether this node has the first name of all live ones that serve clients."""
+        """Return whether this node's name sorts first among the alive nodes that serve clients."""
         members = self.mesh.members()
         names = [m.name for m in members if m.state is MemberState.ALIVE and not m.is_witness]
         return min(names, default=None) == self.mesh.name
@@ -700,7 +696,7 @@ class Node:
             await self._reload()
 
     def _inherit_times(self) -> None:
-        """Date findings, and unchanged states of backends, as the previous process did."""
+        """Restore since when findings and unchanged backend states have lasted."""
         self.parts.monitoring.restore_incidents(self.parts.state)
         for pool, name, state, since in self.parts.state.backends_since:
             backend = self.serving.backend(pool, name)
@@ -779,7 +775,7 @@ class Node:
     async def _replace_if_restored(self, memory_restored: trio.Event) -> None:
         """Continue in a new process if this one was restored from a snapshot with memory.
 
-        It would use the numbers of its datagrams and broadcasts again, which the others refuse.
+        This process would reuse sequence numbers of datagrams and broadcasts, which peers refuse.
         """
         await memory_restored.wait()
         await self.serves.wait()

@@ -1,8 +1,8 @@
 """The secrets that authenticate operators and Redis clients.
 
 Their files are read together with the configuration, so that a new token or password takes effect
-with a reload, a push or a rotation, and at no other moment. Each of these, and a start, reads them
-here, so this is also where revoked credentials are refused.
+only with a start, a reload, a push or a rotation. All four go through `NodeSecrets.read`, so that
+is also where revoked credentials are refused.
 """
 
 import os
@@ -44,7 +44,7 @@ class NodeSecrets:
     redis_tls: "RedisTls | None" = field(default=None, repr=False)
     """The TLS settings of the Redis port, if it has any."""
     earlier_password: bytes | None = field(default=None, repr=False)
-    """The SHA-256 of a password for Redis clients whose rotation is not finished."""
+    """The SHA-256 of the previous Redis password, which works until its rotation is finished."""
     files: tuple[CredentialFile, ...] = ()
     """The files of the tokens, the password and the CA."""
     refused: tuple[CredentialFile, ...] = ()

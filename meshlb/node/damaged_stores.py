@@ -42,8 +42,8 @@ WAIT_S_MAX: Final = 600.0
 that `systemctl start` returns; its supervisor starts it again."""
 
 ALL_PEERS_S: Final = 20.0
-"""How long a node with sound values waits for further peers once one could give it the pins. The
-others may be waiting too, and whatever pins they have in addition are merged later."""
+"""How long a node that has lost only its pins waits for more peers after the first has answered.
+The others may be waiting too, and any further pins that they have are merged later."""
 
 ASK_EVERY_S: Final = 2.0
 

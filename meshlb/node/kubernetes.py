@@ -29,7 +29,7 @@ PREPARE_S_MAX: Final = 40.0
 """How long a new process prepares before an upgrade; the old one waits for a minute."""
 
 BIND_AGAIN_S: Final = 5.0
-"""How often a node tries a Gateway's port that another program has."""
+"""How often a node retries to bind a Gateway's port that another program is using."""
 
 log = structlog.get_logger()
 

@@ -43,7 +43,7 @@ from meshlb.net.sockets.tcp import (
 from meshlb.node.supervision import sd_notify
 
 FRESH_S: Final = 1.0
-"""How long the kernel's answer is used, because each DNS query needs it."""
+"""How long the list of absent addresses is cached, because each DNS query needs it."""
 
 log = structlog.get_logger()
 
@@ -93,7 +93,7 @@ class AbsentAddresses:
     """Finds the `bind` addresses that the machine lacks; reports changes to log and supervisor."""
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
-        """Look for the first time; `settings` returns those in force."""
+        """Check the addresses for the first time; `settings` returns the settings in force."""
         self._settings, self._stale_at = settings, -math.inf
         self._hosts: tuple[str, ...] = ()
         self._never_seen = frozenset[str]()
@@ -112,7 +112,7 @@ class AbsentAddresses:
     def why_unreachable(self) -> str:
         """Return why no listener can get clients; empty if one can.
 
-        A lost address does not count, since keepalived may bring it back only to a ready node.
+        An address that it once had is ignored: keepalived may bring it back only to a ready node.
         """
         if self._never_seen and self.hosts():
             hosts = {each.bind.host for each in self._settings().listeners}
@@ -240,7 +240,7 @@ class _InheritedSockets:
     def bind(self, bind: Address, kind: SocketKind) -> socket:
         """Bind a new socket; if it shares its port with an inherited one, listen at once.
 
-        Listening would fail later.
+        `listen` would fail once the port is no longer shared.
 
         Raises:
             ListenError: the address cannot be bound.

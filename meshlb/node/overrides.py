@@ -51,7 +51,7 @@ class AppliedOverrides:
             if self._split_names is None:  # Listing them visits every route.
                 self._split_names = frozenset(plane.settings.splits)
             is_here = override.scope in self._split_names
-        else:  # Mutes use their slots again, and the record of a rollout belongs to its pool.
+        else:  # Mute slots are reused, so they always exist; a rollout exists while its pool does.
             is_here = override.setting == MUTE.name or (
                 override.setting == "rollout" and override.scope in plane.pools
             )
@@ -172,7 +172,7 @@ class AppliedOverrides:
 
 
 def _log_mute(override: SettingOverride) -> None:
-    """Log an unmute, or a mute that has not ended; the verdict reads them from the overrides."""
+    """Log an unmute, or a mute that has not ended; the monitoring applies them itself."""
     if (mute := MUTE.value_of(override)) is None:
         return
     if mute.until_s == 0:

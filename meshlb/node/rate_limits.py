@@ -32,7 +32,7 @@ ADMITTED: Final = Topic("admitted", Payload, in_lockdown=True)
 TOTALS: Final = Topic("admitted-totals", Payload, in_lockdown=True)
 
 NEWCOMER_S: Final = 10.0
-"""How long a member that has started may lack the counts, so that no other one relies on it."""
+"""For this long after its start, a member is not relied on to pass the counts to newcomers."""
 
 AWAY_S: Final = 60.0
 """How long the majority reserves a silent member's share of each limit. Most partitions are
@@ -140,7 +140,7 @@ class ClusterLimits:
         return max((each for each in times_s if each < TELLING_S), default=0.0)
 
     def inherit(self, totals: Iterable[bytes]) -> None:
-        """Count what the previous process knew, unless a member up to 0.4.1 may add it again."""
+        """Add the previous process's counts, unless a member up to 0.4.1 may send them again."""
         if not self._mesh.lacking(Feature.TOTALS):
             for payload in totals:
                 self._serving.receive_admitted(Payload(payload), is_total=True)

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
 ABILITIES: Final = ("redis", "subscribers", "redis_state")
-"""What this program can take over in an upgrade: connections; their subscriptions; transactions and
-scripts."""
+"""What this program can take over in an upgrade: connections (`redis`), their subscriptions
+(`subscribers`), and transactions and scripts (`redis_state`)."""
 
 
 class RedisService:
@@ -216,7 +216,7 @@ class RedisService:
 
     @property
     def subscriptions(self) -> int:
-        """The number of channels and patterns that they subscribe to."""
+        """The number of channels and patterns to which this node's Redis clients subscribe."""
         return 0 if self._server is None else self._hub.subscriptions_here()
 
     def view(self) -> PubsubView | None:

@@ -51,7 +51,7 @@ class RoomProcess(Protocol):
     """This process, a worker or an earlier process."""
 
     def close_rooms(self, places: Sequence[RoomPlace]) -> None:
-        """End its connections at these places; an order that is lost is repeated."""
+        """Close its connections of these rooms and backends; a lost command is repeated."""
 
 
 _Room: TypeAlias = dict[tuple[RoomProcess, RoomPlace], int]

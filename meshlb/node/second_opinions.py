@@ -1,7 +1,7 @@
 """Asks the other members before a session leaves a backend that this node cannot reach.
 
 If one of them reaches it, the fault is here, and the pin stays: the fault may pass, or this node's
-clients may be led to another node. This only holds claims back, and has no part in the agreement.
+clients may fail over to another node. This only delays claims, and has no part in the agreement.
 
 A *room*, which is all clients of a shared key, is held back for longer: for as long as another
 member reaches its backend, and for `STALL_S_MAX` at a backend that keeps its connections. A *roll
@@ -39,14 +39,14 @@ ASKED_MAX: Final = 3
 """How many members are asked; for rooms, all are."""
 
 ANSWER_S_MAX: Final = 0.5
-"""How long sessions wait for them; then they move."""
+"""How long sessions wait for the members' answers; then they move."""
 
 VALID_S: Final = 1.0
 """How long an answer is used for further sessions."""
 
 KEPT_S_MAX: Final = 60.0
-"""How long pins are held back. Clients that come here after that cannot be led elsewhere, so they
-need a backend that all nodes reach."""
+"""How long pins stay at a backend that only other members reach. Clients that still come here then
+cannot fail over, so they need a backend that all nodes reach."""
 
 FORGET_S: Final = 600.0
 """After this long without a session that wants to leave a backend, `KEPT_S_MAX` begins again."""
@@ -57,7 +57,7 @@ connections. That outlasts a stall of some seconds and the probes after it; the 
 that has lost power wait as long."""
 
 MISSED_S_MAX: Final = 600.0
-"""How long a dead member may be serving rooms behind a partition; then balancing goes on."""
+"""How long a dead member is assumed to serve rooms behind a partition; then balancing resumes."""
 
 PRESENT_S_PER_MEMBER: Final = 0.02
 """How long a complete roll call is valid, for each member that was asked. So a node sends and
@@ -127,7 +127,7 @@ class SecondOpinions:
                 self._nursery = None
 
     def _find(self, pool: PoolName, name: BackendName, *, is_room: bool) -> Backend | None:
-        """Return what a pin names, unless it is out of service on purpose."""
+        """Return the backend or endpoint `name`; None if its pins may move without asking."""
         backends = self._pools()[pool].backends if pool in self._pools() else {}
         found = backends.get(name)
         if is_endpoint(name):
@@ -274,7 +274,7 @@ class SecondOpinions:
             then(self._is_complete)
 
     async def _passes(self, question: ReachQuestion) -> bool:
-        """Return whether a backend passes a probe; unless it has rooms, the recent ones too."""
+        """Return whether a backend passes a probe and, unless it has rooms, has not just failed."""
         has_rooms = self._has_rooms(question.pool)
         backend = self._find(question.pool, question.backend, is_room=has_rooms)
         if backend is None or describe_address(backend.address) != question.address:

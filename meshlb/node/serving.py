@@ -124,7 +124,6 @@ class Serving:
         plane.backend_watch.discoverer.on_found = self._found
 
     def _found(self, pool: Pool, new: Sequence[Backend]) -> None:
-        """Pass on that the name of `pool` resolves to other backends."""
         self.on_found(pool, new)
         self._workers.update_backends(pool)
 
@@ -352,7 +351,7 @@ class Serving:
         self.rooms.note_key_secret(key_secret)
 
     def date_cookies(self, ahead_s: float) -> None:
-        """Date cookies by a clock that is so far ahead of table time."""
+        """Date cookies by a clock that is `ahead_s` seconds ahead of table time."""
         self._order(DateCookies(ahead_s))
 
     def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
@@ -364,7 +363,7 @@ class Serving:
         self._order(Certificates(issued))
 
     def close_surplus(self, count: int, kind: ConnectionKind) -> None:
-        """Close this many tunnels for a rebalance, in each process by how many it has."""
+        """Close `count` tunnels for a rebalance, spread over the processes by their share."""
 
         def held(websockets: int, others: Counter[str]) -> int:
             return websockets if kind is ConnectionKind.WEBSOCKETS else others[kind]
@@ -529,7 +528,7 @@ class Serving:
         return [fault] if fault else []
 
     async def linger(self) -> EarlierProcess | None:
-        """Turn each process that serves clients into an earlier process; `pause` had lines.
+        """Keep the old processes for connections that could not move; `pause` must have had lines.
 
         Returns:
             This process as such, which the caller has to let `linger`; None if workers have the

@@ -25,8 +25,8 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 WAVE_PART: Final = 0.25
-"""The part of the waiting claims in one wave. Even if all nodes make the same choice, a backend
-gets at most this part of a burst too much; a claim of the burst waits four waves on average."""
+"""The fraction of the waiting claims in one wave. Even if all nodes make the same choice, a
+backend's excess is at most this fraction of a burst. A claim waits four waves on average."""
 
 WAITING_MAX: Final = 4_096
 """How many claims of a pool wait for a wave. Further ones keep the backend that they propose."""
@@ -73,7 +73,7 @@ class SessionBalancer:
             self._mesh.table.claim_as_proposed(proposal, on_done)
 
     def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Claim a pin. A minority hashes only while missing members may still be serving."""
+        """Claim a pin. A minority chooses by hash only while missing members may be serving."""
         if proposal.by_hash == ANY_BACKEND and not (self._mesh.is_quorate or self._misses_member()):
             proposal = replace(proposal, by_hash=NO_BACKEND)
         self._mesh.table.claim_as_proposed(proposal, on_done)

@@ -78,8 +78,8 @@ class SharedKeys:
     def _on_every_side(self, proposal: Proposal) -> Proposal:
         """Return the proposal that both sides of a partition make.
 
-        A pin that has expired here may be in use there, so the room keeps its backend or its pool.
-        If that backend is unusable, the next claim is a move like any other.
+        A pin that has expired on this side may be in use on the other, so the room keeps its
+        backend or pool. If that backend is unusable, the next claim is a move like any other.
         """
         pool, last = self._pools().get(proposal.pool), self._stored(proposal.key)
         is_first = proposal.by_hash == ANY_BACKEND and not proposal.moved_from

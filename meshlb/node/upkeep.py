@@ -27,23 +27,23 @@ SWEEP_ROUND_S: Final = 60.0
 """The target duration for sweeping the whole store, as far as the limits of a step allow."""
 
 SWEEP_STEP_S_MIN, SWEEP_STEP_S_MAX = 0.05, 0.5
-"""The shortest and longest pause between two steps of a sweep; each step checks a limited number of
-pins."""
+"""The shortest and longest pause between two steps of a sweep, each of which checks some pins."""
 
 CONTACT_EVERY_S: Final = 10.0
 """How often a node tells its store that it is in contact with the majority."""
 
 PAUSE_CONFIRMED_S: Final = 60.0
 PAUSE_DOUBTED_S_MAX: Final = 86_400.0
-"""How long a member keeps the pins that expired while it was off: after it has met the majority,
-and at most. Its clock may be fast, and members that return drop the pins that it lacks."""
+"""A member keeps pins that expired while it was off for `PAUSE_CONFIRMED_S` after it meets the
+majority, and at most for `PAUSE_DOUBTED_S_MAX`. Its clock may be fast, and members that return
+would drop the pins that it lacks."""
 
 UNWRITTEN_EVERY_S: Final = 10.0
-"""How often to retry writing overrides and secrets, and to measure a disk without new pins."""
+"""How often failed writes of overrides and secrets are retried, and free space is measured."""
 
 REVIEW_EVERY_S: Final = 10
 AGES_EVERY_S: Final = 600
-"""How often a node looks for the subjects of overrides, and saves for how long they are missing."""
+"""How often a node looks for the subjects of overrides, and saves how long they were missing."""
 
 SYNC_EVERY_S: Final = 1.0
 """How often pins are flushed, and thus how many seconds of them a power failure can cost; a crash
@@ -133,7 +133,7 @@ async def _flush_pins(store: LmdbPins, measure: Callable[[], None], *, was_flush
 
 
 async def forget_expired_pins(mesh: Mesh) -> None:
-    """Free what the replication log and the history have of pins that have expired."""
+    """Remove expired pins from the replication log, and compact their history."""
 
     def step() -> float:
         if mesh.pins.replication.trim(mesh.clock.now()):
@@ -145,7 +145,7 @@ async def forget_expired_pins(mesh: Mesh) -> None:
 
 
 async def keep_overrides(mesh: Mesh) -> None:
-    """Let overrides age. It counts steps, so that no jump of a clock and no pause ends one."""
+    """Age overrides by counting steps, so that no clock jump or suspension expires one."""
     running_s = 0
 
     def step() -> float:

@@ -249,7 +249,7 @@ class NodeValues:
         )
 
     def settle(self) -> None:
-        """Open the journal, as no earlier process may have to resume with the store any more."""
+        """Open the journal, now that the previous process can no longer resume with this store."""
         self._mesh.disk.submit("journal", self._open_journal)
 
     def _open_journal(self) -> None:

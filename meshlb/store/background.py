@@ -14,7 +14,7 @@ from meshlb.store.environment import Environment
 
 
 class BackgroundWriter:
-    """The job that is under way for an environment. Nothing else may write to that meanwhile."""
+    """Runs one write job at a time. Nothing else may write to the LMDB environment meanwhile."""
 
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
@@ -49,7 +49,7 @@ class BackgroundWriter:
             take(error)
 
     def _start(self, begin: Callable[[], Callable[[], Any]], take: Callable[[Any], None]) -> None:
-        """Wait for `begin`, and start the job that it returns: LMDB's lock needs one thread."""
+        """Run `begin`, then start the job that it returns in the same thread, as LMDB requires."""
         assert self._job is None
         thread = ThreadPoolExecutor(1)
         try:

@@ -75,9 +75,9 @@ class DiskQueue:
             self._last.waiters.append(callback)
 
     async def wait(self, *, spent_s: float = 0.0) -> bool:
-        """Wait for all jobs so far, for `COMMAND_WAIT_S_MAX`; return False if the disk is slow.
+        """Wait for all jobs so far; return False if they outlast `COMMAND_WAIT_S_MAX`.
 
-        Like `after`, it does not wait for a disk that hangs. `spent_s` of the time have passed.
+        `spent_s` is deducted from that limit. Like `after`, this does not wait for a hung disk.
         """
         ended = trio.Event()
         self.after(ended.set)

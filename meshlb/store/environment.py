@@ -3,13 +3,13 @@
 `Environment` locks the directory, grows the memory map, and turns LMDB's errors into `StoreError`.
 
 Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
-writes the page that refers to them, and flushes that page too: a commit is on the disk once it
-ends, and no power cut can harm an earlier one. Such a commit may take as long as the disk does, so
-`begin` leaves it to a thread. Programs that fill a store from outside do without: their store is
-safe only after `sync` or `close`.
+writes the meta page that refers to them, and flushes that page too. So a commit is on the disk once
+it ends, and no power cut can harm an earlier one. Such a commit waits for the disk, so `begin`
+leaves it to a thread. Programs that fill a store from outside do not set `is_durable`: their store
+is safe only after `sync` or `close`.
 
 The memory map is read-only, so that a full disk causes an error and not a SIGBUS. The only map to
-which LMDB writes is that of the readers; see `lock_file`.
+which LMDB writes is its reader table; see `lock_file`.
 """
 
 import contextlib
@@ -208,13 +208,12 @@ class Environment:
         except BaseException:
             transaction.abort()
             raise
-        # Begin to read now: no reader may begin while a commit writes the page that refers to all
-        # others.
+        # Begin to read now: no reader may begin while a commit writes the meta page.
         self.read()
         return partial(_commit, transaction)
 
     def end(self, failure: Exception | None) -> bool:
-        """Finish a commit; return whether it succeeded, or has to be started again at once.
+        """Finish a commit; return True if it succeeded, False if it has to be repeated at once.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written.
@@ -373,7 +372,7 @@ def _open(
             metasync=is_durable,
             lock=is_shared,
             readahead=False,
-            meminit=True,  # Or unused parts of pages would take freed memory to the disk.
+            meminit=True,  # Otherwise unused parts of pages would leak freed memory to the disk.
         )
     except (lmdb.InvalidError, lmdb.CorruptedError) as error:
         raise integrity.damaged(directory, str(error), contents=contents) from error

@@ -51,7 +51,7 @@ def _draft_of(path: Path) -> Path:
 
 
 def flush_names(directory: Path) -> None:
-    """Flush the names of the files in `directory` to the disk."""
+    """Fsync `directory`, so that new and renamed files in it survive a power cut."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -207,10 +207,11 @@ KEYRING_FILE: Final = "keyring"
 
 
 class KeyringFile(ClusterFile[KeyringState]):
-    """The keyring, whose removals are also noted by `retired_secrets`.
+    """The keyring file. `retired_secrets` keeps a second record (*notes*) of removed secrets.
 
-    Releases up to 0.3.1 save it without notes. Every release saves it by renaming a draft, so an
-    empty draft is left in place: while that exists, the notes are complete.
+    Releases up to 0.3.1 save the keyring without notes. To detect that, an empty `keyring.new` is
+    left in place: every release renames that file when it saves, so while it exists, the notes are
+    complete.
     """
 
     @property

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 LEFT_BYTES_MAX: Final = 1 << 20
-"""The most bytes that are read; a longer file is not one of ours."""
+"""The limit for reading the file; meshlb never writes more."""
 
 
 class HandoffFile:

@@ -49,7 +49,7 @@ _log = structlog.get_logger(__name__)
 
 
 def check_pages(directory: Path, *, contents: str = PINS) -> bool:
-    """Read the whole store of `contents` once, unless it is as a node has left it.
+    """Check every page of the store, unless it is unchanged since a clean shutdown.
 
     After that, the store is marked as in use until `mark_clean`.
 
@@ -87,7 +87,7 @@ def check_pages(directory: Path, *, contents: str = PINS) -> bool:
 def set_aside_if_empty(directory: Path) -> None:
     """Log an empty store, and move it away.
 
-    It stops no node: there is nothing to rescue, and a power cut after the first start leaves one.
+    This is no error: there is nothing to rescue, and a power cut after the first start causes it.
     """
     with suppress(OSError, StoreError):
         if (directory / OWNER).exists() and not (directory / DATA).stat().st_size:

@@ -1,17 +1,19 @@
 """The write-ahead log of a store: recent commits that its LMDB tables do not have yet.
 
-A commit of LMDB writes pages all over its file, and flushes the disk twice: first these pages, then
-the one that refers to them. A journal appends everything that has to be committed as one group, and
-flushes once, or for pins later. So a small change costs few bytes, and a whole commit is rare.
+An LMDB commit writes pages all over its file, and flushes the disk twice. The journal makes such
+commits rare: it appends each batch of changes as one checksummed record, a *group*. The store of
+values flushes each group at once, unless `flush = "second"`; the store of pins flushes later.
 
-Groups belong to a *generation*, a random id that is stored in the tables. A commit of the tables
-includes everything in the journal, and names a new generation: the next group is written at the
-beginning of the file again, and the old ones after it are ignored. A group that is cut short or
-damaged is the last one, and nobody was told that it was saved. A mark after the room for groups
-shows that the file as a whole has not been emptied, cut or filled with zeros.
+Groups belong to a *generation*, a random id that is stored in the tables. An LMDB commit includes
+everything in the journal, and names a new generation: the next group is written at the beginning of
+the file again, and older groups are ignored. A mark at the end of the file shows that it has not
+been emptied, truncated or filled with zeros.
 
-Pins cannot wait for that commit, so their next generation begins in a second file, the *bridge*,
-while the first one is still needed. The one after it is in the first file again.
+If each group is flushed at once, a power cut can damage only the last, which was not acknowledged.
+Otherwise it may lose any unflushed group, so reading stops at the first gap.
+
+New pins must be written while an LMDB commit is still under way and needs the old groups. So their
+next generation begins in a second file, the *bridge*; the one after it is in the first file again.
 """
 
 import errno
@@ -34,11 +36,11 @@ BRIDGE: Final = "journal.bridge"
 JOURNALS: Final = JOURNAL, BRIDGE
 
 _IN_BRIDGE: Final = b"brdg"
-"""How the generations in the bridge begin."""
+"""The prefix of the ids of generations that are in the bridge file."""
 
 JOURNAL_BYTES_MAX: Final = 2 * 1024 * 1024
-"""The journal of values; further groups go to the tables. It has room for some thousand changes,
-which the tables can commit in some milliseconds."""
+"""The size of the journal of values; when it is full, the tables are committed. It has room for
+some thousand changes, which takes LMDB some milliseconds."""
 
 GENERATION_BYTES: Final = 8
 
@@ -58,7 +60,7 @@ def file_of(generation: bytes) -> str:
 
 
 def new_generation(name: str = JOURNAL) -> bytes:
-    """Draw a generation for the file `name`."""
+    """Return a random generation id for the journal file `name`."""
     prefix = _IN_BRIDGE if name == BRIDGE else b"j"
     return prefix + os.urandom(GENERATION_BYTES - len(prefix))
 
@@ -72,7 +74,7 @@ class Journal:
     """
 
     def __init__(self, directory: Path, name: str = JOURNAL, *, flushes_name: bool = True) -> None:
-        """Open or create the journal in `directory`; `resize` flushes its name too.
+        """Open or create the journal. Without `flushes_name`, only `resize` fsyncs the directory.
 
         Raises:
             StoreError: it cannot be opened.
@@ -91,7 +93,7 @@ class Journal:
             raise StoreError(f"{self._path}: {error.strerror}") from error
 
     def resize(self, room_bytes: int) -> bool:
-        """Change the room of a journal that the flushed tables do not name; see `mark_end`."""
+        """Resize a journal that the tables on disk no longer need; see `mark_end`."""
         self._room_bytes = room_bytes
         try:
             os.ftruncate(self._descriptor, room_bytes)
@@ -101,7 +103,7 @@ class Journal:
             return False
 
     def clear(self) -> None:
-        """Free the space of a journal that the flushed tables do not name."""
+        """Free the space of a journal that the tables on disk no longer need."""
         with suppress(OSError):
             os.ftruncate(self._descriptor, 0)
 
@@ -138,7 +140,7 @@ class Journal:
 
     @property
     def filled(self) -> float:
-        """The part of the room that is taken."""
+        """The fraction of the journal that is in use, from 0 to 1."""
         return self._end / max(1, self._room_bytes)
 
     def append(self, group: bytes) -> OSError | None:
@@ -249,8 +251,8 @@ def groups_in(
 ) -> Iterator[bytes]:
     """Yield the groups of `generation` in the journal of a store, in their order.
 
-    `contents` says what the store holds, for messages. `ends_at_gap` is for groups that were not
-    flushed one by one, of which a power cut may keep any.
+    `contents` says what the store holds, for messages. With `ends_at_gap`, a missing group ends the
+    reading without an error: a power cut may lose any of the groups that were not flushed yet.
 
     Raises:
         UnusableStoreError: a group is damaged that is not the last one.

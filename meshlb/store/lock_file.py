@@ -21,7 +21,7 @@ from meshlb.files.memory_files import SHARED_MEMORY
 from meshlb.store.integrity import LOCK
 
 SETTLED_S: Final = 60.0
-"""If a table of this age is in use, its process has locked it by now."""
+"""The age from which an unlocked reader table is abandoned: its process would have locked it."""
 
 _NAMES: Final = "meshlb-readers-"
 
@@ -76,7 +76,7 @@ def discard(directory: Path) -> None:
 
 
 def _prefix(directory: Path) -> str:
-    """Return how the names of this directory's tables begin; a copy of it has other names."""
+    """Return the name prefix of this directory's reader tables; a copied directory has another."""
     about = directory.stat()
     return f"{_NAMES}{about.st_dev:x}-{about.st_ino:x}-"
 
@@ -96,8 +96,9 @@ def _make(link: Path, prefix: str) -> Path:
 def _sweep() -> None:
     """Remove the tables of nodes that were killed.
 
-    A process that uses a table has locked it in the way of LMDB. Trying the lock of a new table
-    could make its store look damaged, so ages go by the folder's time, not by this process's clock.
+    A table in use has LMDB's lock. Testing the lock of a new table could make its store look
+    damaged, so only old ones are tested. Age is measured against the folder's ctime, not this
+    process's clock.
     """
     for place in set(SHARED_MEMORY.glob(f"{_NAMES}*")) - _own:
         with contextlib.suppress(OSError), place.open("r+b") as file:
@@ -120,7 +121,6 @@ def _allocate(place: Path, flags: int) -> Path:
 
 
 def _link(link: Path, place: Path) -> None:
-    """Make `link` lead to `place`."""
     if link.is_symlink() and os.readlink(link) == str(place):
         return
     draft = link.with_name(f"{LOCK}.new")

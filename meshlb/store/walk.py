@@ -32,8 +32,7 @@ SYSTEM_ERRORS = (
     lmdb.ReadonlyError,
     lmdb.VersionMismatchError,
 )
-"""Errors of the system, which do not mean that the store is damaged. Neither does an error
-that has no class of its own."""
+"""System errors, which do not mean that the store is damaged; nor does a plain `lmdb.Error`."""
 
 
 def walk(directory: str | os.PathLike[str]) -> None:

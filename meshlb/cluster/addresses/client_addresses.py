@@ -23,7 +23,7 @@ ADDRESSES_MAX: Final = 16
 """The number of addresses of one member; a payload with more is malformed."""
 
 POLL_S: Final = 0.1
-"""How often this member checks how well it can serve clients; that depends on many things."""
+"""How often this member checks how well it can serve clients; no single event signals a change."""
 
 
 class MemberAddresses(NamedTuple):

@@ -59,7 +59,7 @@ class LeaseReply(NamedTuple):
 ADDRESSES: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
 LEASED: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
 TAKEN: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
-"""How long the sender has held each of its addresses, and why."""
+"""Maps each address that the sender holds to (seconds since it took the address, reason)."""
 
 HISTORY_EVERY_S: Final = 10.0
 """How often a member repeats since when it has held its addresses, as other members may have
@@ -83,7 +83,7 @@ ANNOUNCED_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0, 8.0, 20.0)
 learn late."""
 
 ALONE_ANNOUNCED_S: Final = 1.0
-"""How often the announcements start again while the other one of two voters is silent."""
+"""How often the series of announcements restarts while the other one of two voters is silent."""
 
 NAMED_MAX: Final = 1_024
 """The number of addresses in one request; a longer one is malformed."""
@@ -114,8 +114,8 @@ class AddressCleanup:
     ) -> None:
         """Prepare the clean-up for the case that this process is killed.
 
-        Interfaces then lose the addresses in `held`, and after that all members receive `farewell`.
-        The next process finds `left`.
+        The clean-up removes each (address, interface index) in `held`, sends `farewell` to all
+        members, and saves `left`, a snapshot of the granted leases, for the next process.
         """
         others = [member.address for member in self._mesh.members()[1:]]
         members = [(int(family_of(place.host)), (place.host, place.port)) for place in others]
@@ -136,7 +136,7 @@ class AddressCleanup:
         self._last_will.revoke()
 
     def leave(self, left: bytes) -> None:
-        """Leave `left` for the next process, as this one ends normally."""
+        """Save the snapshot of granted leases for the next process, as this one ends normally."""
         self._file.leave(left)
 
 
@@ -192,7 +192,7 @@ class FloatingAddresses:
         self._question: LeaseRequest | None = None
         """The latest request of this member; None while no clean-up is prepared."""
         self._places: dict[str, int] = {}
-        """The interface that each address belongs to, by its network."""
+        """Maps each floating address to the index of the interface in whose network it lies."""
         self._interfaces_at = -INTERFACES_POLL_S
         self._refusal, self._refused_until = "", 0.0
         """The kernel's latest error when interfaces were read or changed."""
@@ -252,9 +252,9 @@ class FloatingAddresses:
         return "" if is_had else self._warnings.reasons.get(address, "")
 
     def is_held_unheard(self, address: str) -> bool:
-        """Return whether a member that is alive, but cut off from this one, must hold an address.
+        """Return whether the address must be held by a live member whose requests do not arrive.
 
-        If none did, the other voters would lease it to this member.
+        That follows if this member could hold it and reaches a majority, yet gets no lease.
         """
         alive = [m for m in self._mesh.members()[1:] if m.state is MemberState.ALIVE]
         unheard = self._holder.unheard((m.name for m in alive if not m.is_witness), self._now())
@@ -263,7 +263,7 @@ class FloatingAddresses:
         return bool(unheard) and is_enough and address in self._able(may_serve=self._may_serve())
 
     def others_at(self, own: InterfaceAddress, *, only_gateway: bool = False) -> list[str]:
-        """Return the gateway on one of the `networks`; if it has none, machines heard there."""
+        """Return the gateways in the network of `own`; without any, the neighbours seen there."""
         index, network = own.interface, own.address.network
         with contextlib.suppress(OSError):
             heard = *self._neighbours.heard(index), *self._interfaces.neighbours(index)
@@ -278,7 +278,7 @@ class FloatingAddresses:
         return {**self._holder.history}
 
     def recall(self, kept: Mapping[str, tuple[float, str]], *, is_away: bool = False) -> None:
-        """Restore the results of `kept` and `is_away` in the previous process."""
+        """Restore the values that `kept` and `is_away` had in the previous process."""
         self._is_away = is_away
         self._holder.recall({address: Acquired(*taken) for address, taken in kept.items()})
 
@@ -324,7 +324,7 @@ class FloatingAddresses:
             self._renew(address, leased.number)
 
     async def _look_around(self) -> None:
-        """Record which machines answer on the network while the other one of two voters does."""
+        """Record which neighbours answer while the other one of two voters is still reachable."""
         now = self._now()
         self._looked_around_at = now
         for index in {*self._places.values()}:
@@ -332,7 +332,7 @@ class FloatingAddresses:
                 await self._probes.look_around(index, self._other_voter(), now)
 
     def _is_calm(self) -> bool:
-        """Return whether to record now which machines answer."""
+        """Return whether `_look_around` is due: there are two voters, and a peer is reachable."""
         now = self._now()
         return (
             now >= self._looked_around_at + LOOK_AROUND_EVERY_S
@@ -465,7 +465,7 @@ class FloatingAddresses:
                 await trio.sleep(READY_POLL_S)
 
     def rest(self) -> None:
-        """Leave the addresses in place for another process on this machine."""
+        """Stop renewing the addresses, but leave them on the interfaces for the next process."""
         self._is_resting = True
         self._revoke_cleanup()
 
@@ -592,7 +592,6 @@ class FloatingAddresses:
             self._announce_again(now, (address,))
 
     def _announce_again(self, now: float, addresses: Iterable[str]) -> None:
-        """Announce those of these addresses that are due."""
         for address in addresses:
             since, times = self._announcing[address]
             if times < len(ANNOUNCED_AFTER_S) and now >= since + ANNOUNCED_AFTER_S[times]:

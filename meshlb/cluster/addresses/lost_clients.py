@@ -87,7 +87,7 @@ class LostClients:
         self._connections, self._ports, self._tickler = connections, ports, tickler
         self._own, self._others = OwnClients(), OthersClients(addresses.addresses)
         self._informed: dict[str, set[NodeName]] = {}
-        """The members that know the clients of each address of this member, except the latest
+        """Maps each address held here to the members that have its client list and need only
         changes."""
         self._nursery: trio.Nursery | None = None
         self._telling: dict[str, trio.CancelScope] = {}

@@ -26,13 +26,13 @@ CANDIDATES_S: Final = 2.0
 """How long the list of neighbours to ask is used: the kernel may know many."""
 
 HOLDERS_MAX: Final = 2
-"""The number of floating addresses of others to ask about while the other voter is reachable: each
-shows at which port of a bridge its machine is."""
+"""How many floating addresses of other members are probed while the other voter is reachable. Each
+answer shows behind which port of a bridge the holder is."""
 
 
 UNPROVEN_S: Final = 2.0
-"""How long an address is left alone, as no answer could have arrived, before that is logged; a node
-that starts hears the others sooner."""
+"""How long the silence about an address may stay unproven before a warning is logged. A starting
+node hears the other members sooner than that."""
 
 _log = structlog.get_logger("meshlb.addresses")
 
@@ -51,7 +51,7 @@ class ProbeReply(NamedTuple):
 class _Interface:
     def __init__(self, own: IPv4Address | None, now: float) -> None:
         self.own = own
-        """An address that no other machine has."""
+        """This machine's own IPv4 address on the interface; never a floating one."""
         self.neighbourhood = Neighbourhood(now)
         self.gateways: tuple[str, ...] = ()
         self.heard: tuple[str, ...] = ()

@@ -48,7 +48,7 @@ REPEAT_EVERY_S: Final = 10.0
 """How often all numbers are sent again, for members that have missed some."""
 
 CONNECTIONS_MAX: Final = 2**31 - 1 >> 8
-"""More than any node has; the sum over all members fits 32 bits."""
+"""The largest count that a node reports: high enough, and the sum over all members fits 32 bits."""
 
 
 class BackendLoads:
@@ -146,7 +146,8 @@ class BackendLoads:
     def knows(self, member: NodeName, *, reports_none: bool) -> bool:
         """Return whether the numbers of `member` are known.
 
-        Unless it `reports_none`, its silence means no load once it has had time to repeat them.
+        `reports_none` says that the member also reports a load of zero. If it does not, its silence
+        is taken as zero once `REPEAT_EVERY_S` has passed.
         """
         has_waited = trio.current_time() > self._began_at + REPEAT_EVERY_S + 2 * BROADCAST_EVERY_S
         return member in self._reports.latest() or (has_waited and not reports_none)

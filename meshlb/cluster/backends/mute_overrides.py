@@ -11,19 +11,19 @@ _TIME_S_MAX: Final = 2**36
 
 
 class Mute(NamedTuple):
-    """An operator's order to raise no alarm; times are seconds since 1970."""
+    """An override that silences a finding; times are seconds since 1970."""
 
     target: str
-    """A kind, or the id of a finding."""
+    """The kind of findings to mute, or the id of one finding."""
     from_s: int
     until_s: int
     covers_errors: bool
     """False if one warning was muted: it is reported again if it becomes an error."""
     backends: int = 0
-    """The `extent` of the muted finding, which returns if that grows; 0 covers any."""
+    """The finding's `extent` when muted; it is reported again if that grows. 0 means no limit."""
 
 
 MUTE: Final = Setting(
     "mute", Mute, lambda mute: mute.until_s <= min(mute.from_s + MUTE_S_MAX, _TIME_S_MAX)
 )
-"""Its scope is the number of a slot."""
+"""Mutes are stored in numbered slots; the scope of the override is the slot's number."""

@@ -21,7 +21,7 @@ from meshlb.wire.topics import Topic
 
 
 class ServingBackend(NamedTuple):
-    """The `Observation.ages` of a backend; no `steady_ms` if it takes no new sessions any more."""
+    """The `Observation.ages` of a backend; `steady_ms` is None once it takes no new sessions."""
 
     pool: PoolName
     backend: BackendName
@@ -67,7 +67,7 @@ class SharedObservations:
         )
 
     def elsewhere(self, backend: BackendId) -> list[Observation]:
-        """Return the observations of the members whose new sessions `backend` takes."""
+        """Return the observations of the other members that send new sessions to `backend`."""
         return self._reports.of(backend)
 
     def send_changes(self) -> None:

@@ -31,11 +31,15 @@ IN_USE: Final = Topic("overrides-in-use", Payload, in_lockdown=True)
 REFUSED: Final = Topic("override-refused", Payload, in_lockdown=True)
 
 SAVING_S: Final = 3.0
-"""The extra time for a member that answers probes, and so may only be waiting for its disk."""
+"""The extra wait for the acknowledgement of a live member, which may only be waiting for its disk.
+"""
 
 
 class _OlderTable:
-    """The table of a member up to 0.4, which never forgets, and acknowledges what it ignores."""
+    """Estimates whether the override table of a member that runs a release up to 0.4 is full.
+
+    Such a member never expires overrides, and also acknowledges those for which it has no room.
+    """
 
     def __init__(self) -> None:
         self._held: set[Subject] = set()
@@ -154,5 +158,5 @@ class OverrideGossip:
         finally:
             self._refused_by.pop(payload, None)
         full.update(name for name, table in self._older.items() if table.may_lack(override))
-        # A member without an entry has nothing that a reset would undo.
+        # A member that has no room for a reset has no override for it to undo, so that is no error.
         return receipt, set() if is_reset(override) else full

@@ -39,8 +39,10 @@ VOUCH_EVERY_S: Final = 600
 """How often one of the members that have a subject says so."""
 
 BRIEF_ABSENCE_S: Final = 3_600
-"""For this long after its subject has gone, a full table prefers an override to unvouched ones.
-It is also the time that a member or a name server gets to show the subject when it returns."""
+"""For this long after its subject has gone, an override is evicted only after unvouched ones.
+
+A member or name server that returns also gets this long to report the subject before it expires.
+"""
 
 VALUE_BYTES_MAX: Final = 2_048
 """The size of a setting's packed value, so that all overrides fit the outbox of a new stream.
@@ -126,7 +128,7 @@ class Sighting(NamedTuple):
     address: str = ""
     """The address of a backend; empty for other subjects."""
     is_discovered: bool = False
-    """Whether another machine may get this name and address without an operator's doing."""
+    """Whether service discovery found the backend, so that its name and address may be reused."""
 
 
 @dataclass(slots=True)
@@ -135,7 +137,7 @@ class _Entry:
     is_vouched: bool = False
     """Whether a member is known to have had the subject."""
     absent_s: int = 0
-    """This node's running time since then, or else since the override arrived."""
+    """Seconds of this node's uptime since a member last had the subject, or since arrival."""
     address: str = ""
     """Where this node first saw the backend under this override."""
     is_inherited: bool = False
@@ -330,9 +332,9 @@ class Overrides:
             self.on_ended(ended)
 
     def review(self, elapsed_s: int, *, hears_all: bool = True) -> list[Override]:
-        """Look for all subjects, and end old overrides; return those to vouch for now.
+        """Expire overrides whose subjects are long gone; return the overrides to vouch for now.
 
-        None ends unless this node `hears_all` members vouch for what they have.
+        If `hears_all` is false, a member that cannot vouch may have a subject, so nothing expires.
         """
         due, last_hour_s = [], ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._latest.values():
@@ -418,11 +420,11 @@ class Overrides:
         ]
 
     def all(self) -> tuple[Override, ...]:
-        """Return the latest override of each state and setting, ordered by their first ones."""
+        """Return the latest override of each subject, in the order in which subjects were added."""
         return tuple([entry.override for entry in self._latest.values()])
 
     def vouched(self) -> list[Override]:
-        """Return the overrides for new streams; passing on the others would keep them alive."""
+        """Return the overrides for a new stream; unvouched ones would never expire if sent."""
         return [
             entry.override
             for entry in self._latest.values()

@@ -25,7 +25,7 @@ class BackendQuestion(NamedTuple):
 
 
 class BackendUse(NamedTuple):
-    """What all processes of one node have of a backend."""
+    """The state and load of a backend at one node, summed over the node's processes."""
 
     state: str = ""
     """The state that the node shows; empty if it does not have the backend."""
@@ -47,7 +47,7 @@ class BackendReport(NamedTuple):
 
 
 class TunnelOrder(NamedTuple):
-    """An order to close the tunnels of a backend whose sessions have a position below `upto`."""
+    """A command to close a backend's tunnels whose session's `position_of` is below `upto`."""
 
     pool: PoolName
     backend: BackendName

@@ -220,7 +220,6 @@ def cost_of_leaving(membership: Membership) -> str:
 
 
 def _called(membership: Membership, names: Iterable[NodeName]) -> list[str]:
-    """Return the members' names as operators know them."""
     return [f"the witness {n}" if membership.is_witness(n) else n for n in sorted(names)]
 
 

@@ -124,7 +124,7 @@ class SeedResolver:
 
 
 class JoinAttempts:
-    """Tracks which addresses to join by were tried since this node started.
+    """Tracks which seed addresses have been dialled since this node started.
 
     Attributes:
         latest: the addresses at which to look now.

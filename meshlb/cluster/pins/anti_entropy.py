@@ -1,8 +1,9 @@
 """Anti-entropy: finds and repairs what replication has missed.
 
-`RepairSchedule` owns when to send digests, with which peer to compare tables, and what this node
-knows of each peer: when the two were last in sync, and how many keys differed. A comparison has two
-sides, `ComparisonClient` at the node that started it and `ComparisonServer` at its peer:
+A *digest* has the checksum of a node's table, and how far the node has read each replication log. A
+*bucket* is a range of keys. `RepairSchedule` sends digests, chooses the peer with which to compare
+tables, and records when that was last done and how many keys differed. `ComparisonClient` runs at
+the node that starts a comparison, and `ComparisonServer` at its peer:
 
     client ──▶ server  BucketHashes: the sums of all 4,096 buckets
     client ◀── server  BucketsDiffering: those that differ, with the hashes of their live records
@@ -13,8 +14,7 @@ The merge decides which of two pins wins. Pins that the server lacks go into the
 replication log, and so reach every member. Each step is bounded: a round of the member's loop reads
 about `SCAN_PINS` records, and a peer without room in its stream waits.
 
-All methods are called within a round of the member's loop; all times are table time. Must not know
-sockets or members.
+All methods are called within a round of the member's loop; all times are table time.
 
 Spec: protocol/spec/replication.md, "Digests", "Comparisons" and "Coming back".
 """
@@ -73,7 +73,7 @@ EQUAL_DIGESTS_MAX: Final = 3
 """After this many equal digests, a peer with an equal table gets only every third one."""
 
 FEW_PEERS_MAX: Final = 9
-"""With more peers no digest is left out: each waits for its turn, and alerts watch that time."""
+"""With more peers no digest is skipped: peers take turns, and longer pauses would raise alerts."""
 
 COMPARE_EVERY_S: Final = 30.0
 """How often this node compares its table with the peer whose last comparison is the oldest."""
@@ -85,7 +85,7 @@ HASTE_EVERY_S: Final = 0.2
 """How often a peer gets a digest while new pins wait until its table has been compared."""
 
 HASTE_S_MAX: Final = 10.0
-"""How long new pins wait for that, as the peer may never answer."""
+"""How long new pins wait for the comparison with a peer, which may never answer."""
 
 SCAN_PINS: Final = 512
 """The number of records that one round reads for repair, which takes one or two milliseconds."""
@@ -112,8 +112,7 @@ class OwnComparison:
     peer: NodeName
     request: int
     claimed: tuple[BootId, int] | None
-    """Where the peer's log ended at the start. After the comparison, this node has everything up to
-    there."""
+    """The end of the peer's log at the start; the comparison fetches everything up to there."""
     vector: Positions
     """How much of the other logs the peer had merged at the start; after the comparison, this node
     has that too."""
@@ -145,17 +144,15 @@ class RepairSchedule:
         self._peers: dict[NodeName, dict[NodeName, Position]] = {}
         """The linked peers in the order of their next digests, with the positions last sent."""
         self._repeated: dict[NodeName, tuple[object, int]] = {}
-        """The contents of the latest digest for each peer, and how often they have come again."""
+        """The contents of the latest digest for each peer, and how often they were unchanged."""
         self._claimed: dict[NodeName, tuple[BootId, int]] = {}
         """The end of each peer's log, by its latest digest."""
         self._missed_from: set[NodeName] = set()
         """Peers with log entries that this node has missed."""
         self._unknown: set[NodeName] = set()
-        """Peers whose table has neither been proved equal nor compared since the present stream
-        opened."""
+        """Peers whose table was neither proved equal nor compared since their stream opened."""
         self._awaited: dict[NodeName, float] = {}
-        """Peers whose table must be compared before new pins can be made, and how long that may
-        take."""
+        """Peers whose table must be compared before new pins are made, each with its deadline."""
         self._alike: set[NodeName] = set()
         """Peers whose latest digest has proved that the tables are equal."""
         self._sync: dict[NodeName, LastComparison] = {}
@@ -166,8 +163,7 @@ class RepairSchedule:
         self.on_compared: Callable[[NodeName], None] = lambda peer: None
         """Called with a peer after each complete comparison that this node has started."""
         self.on_met: Callable[[NodeName], None] = lambda peer: None
-        """Called with a peer once it holds, or is being sent, everything that was in this node's
-        table."""
+        """Called with a peer once it has, or is being sent, everything in this node's table."""
         self._digest_at = math.inf
         self._compare_at = math.inf
         self._work_at = math.inf
@@ -206,7 +202,7 @@ class RepairSchedule:
         return peer in self._peers
 
     def has_just_compared(self, peer: NodeName, *, since: float) -> bool:
-        """Return whether the last comparison has fetched all that `peer` had at that time."""
+        """Return whether this node's last comparison was with `peer`, and not before `since`."""
         return self._last_own[0] == peer and self._last_own[1] >= since
 
     # Time --------------------------------------------------------------------------------
@@ -237,14 +233,13 @@ class RepairSchedule:
             self._compare_with_the_least_known(now)
 
     def postpone(self, lag_s: float, now: float) -> None:
-        """Give peers `lag_s` more time for comparisons, by which this process is late."""
+        """Extend the time-outs of comparisons by `lag_s`, the delay of this process."""
         for peer, until in self._awaited.items():
             self._awaited[peer] = min(until + lag_s, now + HASTE_S_MAX)
         self._client.postpone(lag_s, now)
         self._server.postpone(lag_s, now)
 
     def _work(self, now: float) -> None:
-        """Continue comparisons for a limited time."""
         self._work_at = math.inf
         if not self._replication.is_receiving:
             for peer, message in self._postponed.items():
@@ -283,7 +278,7 @@ class RepairSchedule:
         self.on_met(peer)
 
     def compare(self, peer: NodeName, now: float) -> bool:
-        """Start a comparison with `peer`; return False if a table or a comparison is under way."""
+        """Start a comparison with `peer`; return False during a table transfer or comparison."""
         if self._replication.is_receiving:
             return False
         has_begun = self._client.begin(peer, self._claimed.get(peer), self._vector.of(peer), now)
@@ -403,8 +398,7 @@ KEEPALIVE_S: Final = 2.0
 comparison for a stalled one."""
 
 RECEIVING_S_MAX: Final = 60.0
-"""The time limit while the peer reports that it is still receiving its own table, which takes a
-while if it is large."""
+"""How long a comparison waits for a peer that is still receiving its own, perhaps large, table."""
 
 SERVED_MAX: Final = 8
 """The number of comparisons that peers may have under way here; a further one is not answered, and
@@ -426,10 +420,7 @@ class ComparisonClient:
         replication: Replication,
         on_done: Callable[[OwnComparison, float], None],
     ) -> None:
-        """Store the dependencies.
-
-        `on_done` is called with each complete comparison, and the time at which it ended.
-        """
+        """Call `on_done` with each complete comparison, and the time at which it ended."""
         self._store = table.store
         self._streams = table.streams
         self._counters = table.counters
@@ -467,7 +458,7 @@ class ComparisonClient:
             self._current = None
 
     def wait_longer(self, peer: NodeName, now: float) -> bool:
-        """Extend the wait for `peer`, which cannot answer yet; return False if there is none."""
+        """Extend the time-out of a comparison with `peer`; return whether it was extended."""
         asked = self._current
         if asked is None or asked.peer != peer or now > asked.began_at + RECEIVING_S_MAX:
             return False
@@ -572,10 +563,7 @@ class ComparisonServer:
     """The comparisons that peers have started with this node."""
 
     def __init__(self, table: LocalTable, on_done: Callable[[NodeName, int, float], None]) -> None:
-        """Store the dependencies.
-
-        `on_done` is called with a peer, the number of differing keys, and the time.
-        """
+        """After each comparison, call `on_done(peer, number of differing keys, time)`."""
         self._store = table.store
         self._streams = table.streams
         self._on_done = on_done

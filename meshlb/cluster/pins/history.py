@@ -107,7 +107,7 @@ class History:
             if changes or whys:
                 self._packed.append((now + PACKED_S, pickle.dumps((changes, whys))))
                 self._packed_bytes += len(self._packed[-1][1])
-            if len(changes) > len(self._latest):  # Only a copy of a dict is smaller.
+            if len(changes) > len(self._latest):  # A dict shrinks only when it is copied.
                 self._latest, self._whys = self._latest.copy(), self._whys.copy()
                 self._earlier = dict(self._earlier)
             self._pack_at = min((seen[7] for seen in self._latest.values()), default=math.inf)

@@ -56,10 +56,10 @@ from meshlb.wire.refusal import Refusal
 _log = structlog.get_logger("meshlb.cluster")
 
 DISCOVERY_S_MAX: Final = 3.5
-"""Longer than a dial may take."""
+"""How long a starting node waits for untried seed addresses: longer than a dial may take."""
 
 LINKS_S_MAX: Final = 10.0
-"""Longer than a dial and a handshake may take."""
+"""How long a starting node waits for streams to members: longer than a dial and a handshake."""
 
 OTHER_CLUSTERS: Final = frozenset({Refusal.OTHER_CLUSTER, Refusal.SEPARATE})
 """Refusals by members of other clusters, which have no data that this node's cluster lacks."""
@@ -85,12 +85,11 @@ class SyncSituation:
     age_s: float
     """The time since the start of the node, without periods in which its process was suspended."""
     untried: int
-    """The number of addresses to join by that may still lead to a member, and of names that have
-    not resolved yet."""
+    """The number of seed addresses not tried yet, plus the names that have not resolved yet."""
     is_accepted: bool
     """Whether one of these addresses accepts connections."""
     may_be_sought_s: float = 0.0
-    """See `Membership.may_be_sought_s`."""
+    """How long to wait for members to dial this node; see `Membership.may_be_sought_s`."""
     exclusions: Collection[RefusalByPeer]
     """Recent refusals by nodes that have not admitted this one since."""
     me: NodeName
@@ -156,7 +155,7 @@ def judge(now: SyncSituation) -> SyncDecision:
 
 
 def gap_filler(gaps: Collection[NodeName], linked: Collection[Member]) -> Member | None:
-    """Return the member from which a node in sync fills `gaps`: one of them, or another in sync."""
+    """Choose whose table to pull: a peer in `gaps` if one is linked, or else a member in sync."""
     linked = sorted(linked, key=lambda member: member.has_resigned)
     return next(
         (member for member in linked if member.name in gaps),
@@ -207,10 +206,7 @@ class TableSync:
         started_at: float,
         on_synced: Callable[[float], None],
     ) -> None:
-        """Store the dependencies.
-
-        `on_synced` is called once, with the current time, when this node is in sync.
-        """
+        """Call `on_synced` once, with the current time, when this node is in sync."""
         self._membership = membership
         self._pins = pins
         self._join_attempts = join_attempts

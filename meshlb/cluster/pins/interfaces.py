@@ -51,7 +51,7 @@ class IncomingCopy(Protocol):
         ...
 
     def abandon(self) -> None:
-        """Drop all runs that have arrived."""
+        """Discard the incomplete copy."""
         ...
 
 
@@ -91,7 +91,7 @@ class TableStore(PinStore, Protocol):
 
     @property
     def has_replaced(self) -> bool:
-        """Whether there is a replaced table, perhaps from before this start."""
+        """Whether a table that a copy has replaced still exists, even from before this start."""
         ...
 
     def replaced(

@@ -164,7 +164,7 @@ class ReplicatedPins(Machine[Effect]):
         """The callers that wait for their claims, by token."""
         self._moving: set[SessionKey] = set()
         self.on_moved: Callable[[Proposal], None] = lambda proposal: None
-        """Gets each claim of this node that has moved a live pin."""
+        """Called with each claim of this node that has moved a live pin."""
         self.choose_by_hash: Callable[[Proposal], BackendName] = lambda proposal: proposal.backend
         """Returns the backend that `ANY_BACKEND` stands for."""
         self._token = 0
@@ -199,9 +199,9 @@ class ReplicatedPins(Machine[Effect]):
         self.wake()
 
     def hashed(self, proposal: Proposal) -> Proposal:
-        """Return the proposal that other nodes make as well if they have to decide alone.
+        """Return the proposal with its backend chosen by hash, so that isolated nodes agree.
 
-        At the time-out it would be too late: a slow primary may still agree on what was claimed.
+        This cannot wait for the claim's time-out: a slow primary may still accept the first choice.
         """
         name = proposal.by_hash
         if name == ANY_BACKEND:
@@ -363,7 +363,7 @@ class ReplicatedPins(Machine[Effect]):
                 self._pass_to_claims(peer, (message,), now)
 
     def _repairs(self, record: PinRecord, now: float) -> bool:
-        """Return whether to merge a record of a comparison: it lives, and displaces no other."""
+        """Return whether to merge a record of a comparison: it is unexpired, and evicts no pin."""
         if not record.expires_in_ms:
             return False
         if record.backend and self._store.room.would_displace(

@@ -59,7 +59,8 @@ STALLS_MAX: Final = 3
 of a pull, but the only one that every peer can serve."""
 
 FEW_PINS: Final = 1_024
-"""The chunks of a smaller table arrive sooner than a stalled comparison can be repeated."""
+"""Below this many pins, pulling the table in chunks is faster than repeating a stalled comparison.
+"""
 
 REPLAY_PINS: Final = 512
 """The number of records of the replaced table that one round merges, which takes a millisecond, or
@@ -85,10 +86,9 @@ class _Pull:
     copy: IncomingCopy | None = None
     """Set while runs of a copy arrive, until the copy is in use."""
     is_replaying: bool = False
-    """True while the copy is in use, and the table that it has replaced is being merged into it."""
+    """True while the copy is in use, and the replaced table is being merged into it."""
     is_comparison: bool = False
-    """True if `RepairSchedule` compares the tables instead, so that the peer sends neither runs nor
-    chunks."""
+    """True if `RepairSchedule` compares the tables, so the peer sends neither runs nor chunks."""
     is_telling: bool = False
     """True if this node's table held pins when the pull started, which other members may lack."""
 
@@ -99,16 +99,16 @@ class Replication:
     def __init__(self, table: LocalTable, log: ReplicationLog, stamps: StampClock) -> None:
         self._log = log
         self.append, self.trim = log.append, log.trim
-        """Queues a pin for every peer, to be sent with the next `flush`."""
+        """`append` queues a pin for every peer, to be sent with the next `flush`."""
         self._stamps = stamps
         self._positions = LogPositions()
         self._store = table.store
         self._streams = table.streams
         self._counters = table.counters
         self._unplaced: set[NodeName] = set()
-        """Peers that have not said yet where this node's log continues for them."""
+        """Peers that have not reported yet how far they have read this node's log."""
         self.newly_placed: list[NodeName] = []
-        """Peers whose new stream gets everything that they lack with the next `flush`."""
+        """Peers that have just reported their position; the next `flush` sends them the rest."""
         self._acks = Acks()
         self._coalescing = Coalescing()
         self._flushed_seq = 0
@@ -124,18 +124,16 @@ class Replication:
         self.back_since_ms = 0
         """The earliest stamp of a pin that was made since the end of a long absence."""
         self.away_since_ms: int | None = None
-        """When this node was last here, if it was away for longer than tombstones are kept. A pin
-        from before that which a member in sync lacks was deleted meanwhile: it is dropped here, and
-        not sent to peers."""
+        """When this node was last in the majority, if it was away for longer than tombstones are
+        kept. An older pin that a member in sync lacks was deleted: it is dropped, and not sent."""
         self.on_stale: Callable[[SessionKey, Pin], None] = lambda key, pin: None
-        """Called with each pin that must be dropped for that reason."""
+        """Called to drop each pin that the cluster deleted while this node was away."""
         self.on_replaced: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         """Merges a record of a table that a copy has replaced; returns True if it wins."""
         self.stuck: set[NodeName] = set()
         """Peers from which a pull has stalled."""
         self._plain: set[NodeName] = set()
-        """Peers with which a copy or a comparison has failed, and which are asked for chunks
-        instead."""
+        """Peers that are asked for chunks, as a copy or a comparison with them has failed."""
         self._stalls: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled on the stream to each peer."""
 
@@ -150,7 +148,7 @@ class Replication:
     # Streams -----------------------------------------------------------------------------
 
     def opened(self, peer: NodeName) -> None:
-        """Tell `peer` on its new stream where its log continues."""
+        """Tell `peer`, on its new stream, how far this node has read the peer's log."""
         self.closed(peer)
         self._plain.discard(peer)
         self._unplaced.add(peer)
@@ -309,8 +307,8 @@ class Replication:
     def _is_stale(self, pin: Pin, now: float) -> bool:
         """Return whether `pin` is from before a long absence, so that others may have deleted it.
 
-        A fast clock may have stamped it. But this node has got no pin from a majority while it was
-        away, nor one from the future.
+        A fast clock may have given an old pin a later stamp. So an agreed pin is also old if its
+        stamp lies in the absence, when this node had no majority, or in the future.
         """
         assert self._pull is not None
         if self.away_since_ms is None or not self._pull.from_synced:
@@ -395,7 +393,7 @@ class Replication:
             self._pull.heard_at = now
 
     def postpone(self, lag_s: float, now: float) -> None:
-        """Give the peer of a pull `lag_s` more time, by which this process is late."""
+        """Extend the time-out of the pull by `lag_s`, the delay of this process."""
         if self._pull is not None:
             self._pull.heard_at = min(self._pull.heard_at + lag_s, now)
 

@@ -56,9 +56,9 @@ class MemberTable:
         )
         """Calls back with whether keys may leave a backend: perhaps only this node is at fault."""
         self.claim_balanced: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
-        """Gets each claim on its way to `claim_as_proposed`, and may choose another backend."""
+        """A hook that may choose another backend, and then calls `claim_as_proposed`."""
         self.claim_shared: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
-        """Gets each claim of a shared key on its way to `claim_balanced`, and may hold it back."""
+        """A hook that may delay the claim of a shared key, and then calls `claim_balanced`."""
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` in the local replica that is live at `now`."""

@@ -10,7 +10,8 @@
   caught up, it is announced like a member with a new stream, so that the sender can first bring it
   up to date.
 
-In the lockdown after a theft, both drop the messages of topics that are not declared for it.
+After `meshlb keys rotate --stolen`, a thief may be a member until the secrets are replaced. In that
+*lockdown*, both classes drop the messages of topics that do not set `in_lockdown`.
 
 Topics and their encoding are defined by `meshlb.wire.topics`.
 
@@ -243,7 +244,7 @@ class Broadcasts:
         stream = self._streams.setdefault(peer, object())
 
         def acknowledge() -> None:
-            # A restarted peer uses the number again; any other repeats the broadcast.
+            # Skip it on a new stream: the peer repeats the broadcast, or has restarted its numbers.
             if self._streams.get(peer) is stream:
                 self._send(peer, BroadcastAck(message.number))
 
@@ -265,7 +266,7 @@ class Broadcasts:
 
 WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for messages queued for a member, in addition to the outbox of its link. Beyond it the
-member misses messages, and is announced again when it has caught up."""
+member misses messages; when it has caught up, the `opened` callbacks of `watch` are called."""
 
 
 @dataclass(slots=True)
@@ -273,8 +274,7 @@ class _Waiting:
     encoded: deque[bytes] = field(default_factory=deque)
     size_bytes: int = 0
     is_late: bool = False
-    """True if the member has missed something; it gets nothing more until its stream has room
-    again."""
+    """True if the member has missed a message; it gets no more until its stream has room."""
 
 
 class BestEffortBroadcasts:
@@ -333,7 +333,8 @@ class BestEffortBroadcasts:
                     if not self._is_to_flush:
                         self._is_to_flush = True
                         defer(self._flush_batch)
-                    if not link.is_low:  # Others that wait for room are woken only by a socket.
+                    # Senders that wait for room are woken only by socket events.
+                    if not link.is_low:
                         link.flush()
                     continue
                 waiting.encoded += encoded
@@ -350,7 +351,7 @@ class BestEffortBroadcasts:
             link.flush()
 
     def opened(self, peer: NodeName) -> None:
-        """Announce `peer`, which has a new stream and may have missed what the last one lost."""
+        """Notify the watchers that `peer` has a new stream, and may have missed messages."""
         self._waiting.pop(peer, None)
         self._greet(peer)
 
@@ -376,7 +377,6 @@ class BestEffortBroadcasts:
 
 
 def _flush(link: Link, waiting: _Waiting) -> None:
-    """Send as many of the queued messages as the link has room for."""
     while waiting.encoded and link.is_low:
         while waiting.encoded and link.is_low:
             encoded = waiting.encoded.popleft()

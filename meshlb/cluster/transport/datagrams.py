@@ -127,7 +127,7 @@ class DatagramPort:
         errors: list[Exception] = []
 
         def on_event(_: int) -> None:
-            # An idle reactor reports further datagrams at once, so a read that fails is saved.
+            # If idle, read only once: the reactor reports further datagrams, which saves an EAGAIN.
             try:
                 for _ in range(BURST_MAX if reactor.events > 1 else 1):
                     if not self._receive(arrived):
@@ -201,7 +201,7 @@ class DatagramPort:
         self._send_plain(source, encode([Challenge(self._nonces[who])]))
 
     def _repeat(self, to: Address) -> None:
-        """Send the latest datagram to `to` again, as the peer has dropped it without proof."""
+        """Resend the latest datagram, which the peer dropped before its challenge was answered."""
         if (plain := self._latest.pop(to, None)) is not None:
             self._send_plain(to, plain)
 
@@ -265,8 +265,7 @@ def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:
 
 
 PROBES_MIN: Final = 5
-"""The number of consecutive probes over the stream that is logged; single datagrams may always get
-lost."""
+"""A warning is logged after this many probes in a row needed TCP; single datagrams may be lost."""
 
 PROBE_GAP_S_MIN: Final = 0.1
 """Probes closer together than this were delayed here, and their datagrams may still be unread."""

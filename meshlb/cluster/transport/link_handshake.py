@@ -30,7 +30,7 @@ from meshlb.wire.handshake import (
 from meshlb.wire.refusal import Refusal
 
 READ_BYTES: Final = 1_024
-"""Larger than any message of the handshake."""
+"""The size of a read, which is larger than any message of the handshake."""
 
 Greeting = SecureStream | RefusePeer | PeerRefusal
 

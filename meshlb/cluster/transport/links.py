@@ -212,7 +212,7 @@ class Links:
     def set_keyring(self, keyring: Keyring) -> None:
         """Use `keyring` in handshakes from now on; close links whose id now names a new secret.
 
-        Ids are short, so a thief can make a secret with the id of the one that is to lock it out.
+        Key ids are short, so a thief can craft a secret that has the id of the replacement secret.
         """
         for link in self.all():
             before = self._credentials.keyring.secret(link.key_id)
@@ -280,7 +280,6 @@ class Links:
                 self._events.dial_failed(address, failure)
 
     async def _reach(self, address: Address) -> Greeted | DialFailure:
-        """Connect, and run the handshake."""
         outcome: Greeted | DialFailure = DialFailure.BROKEN
         with self._failures_counted():
             try:
@@ -298,7 +297,7 @@ class Links:
 
     async def _connect(self, address: Address) -> trio.SocketStream:
         if self._awaited is not None and not can_bind(self._awaited):
-            # By another route, a copy of a member's machine would pass for that member.
+            # Dialling from another address, a clone of a member's machine would pass for it.
             raise OSError(errno.EADDRNOTAVAIL, NO_SUCH_ADDRESS)
         with own_time.fail_after(CONNECT_S):
             stream = await trio.open_tcp_stream(address.host, address.port)
@@ -463,7 +462,6 @@ def losing_link(current: Link, new: Link, *, me: NodeName) -> Link:
 
 
 def _is_refused(error: OSError) -> bool:
-    """Return whether the machine has answered that nothing listens at the address."""
     attempts = error.__cause__
     return isinstance(attempts, ExceptionGroup) and isinstance(
         attempts.exceptions[0], ConnectionRefusedError
@@ -471,7 +469,6 @@ def _is_refused(error: OSError) -> bool:
 
 
 def _source(stream: trio.SocketStream) -> Address:
-    """Return the peer's address, or a placeholder if the connection is already gone."""
     try:
         host, port = stream.socket.getpeername()[:2]
     except OSError:

@@ -17,11 +17,11 @@ HUNG_S: Final = 2.0
 
 SLOW_S: Final = 0.075
 QUICK_S: Final = 0.025
-"""A disk is slow if `SLOW_FLUSHES` of its recent flushes took `SLOW_S`, and a better one if fewer
-took `QUICK_S`. The gap keeps disks that are about equal from being told apart."""
+"""A disk is slow if `SLOW_FLUSHES` of its recent flushes took `SLOW_S` or more. It is quick if
+fewer than that took `QUICK_S` or more. The gap keeps similar disks from being rated differently."""
 
 SLOW_FLUSHES: Final = 5
-"""Far less than half, because a throttled disk lets most flushes through quickly."""
+"""The number of slow flushes that make a disk slow: few, as a throttled disk is mostly quick."""
 
 RECENT_FLUSHES: Final = 30
 RECENT_S: Final = 30.0
@@ -58,7 +58,7 @@ class DiskSensor:
         return run
 
     def readings(self, me: NodeName, failure: str | None, *, needs_proof: bool) -> list[Reading]:
-        """Return what is wrong with the disk; with `needs_proof`, also that it is quick."""
+        """Return the disk's fault, if any. With `needs_proof`, a quick disk gets a reading too."""
         now, began_at, took_s = self._clock(), self._began_at, sorted(self._took_s.copy())
         waited_s = 0.0 if began_at is None else now - began_at
         if waited_s > HUNG_S + 2 * took_s[0]:  # A disk that is always this slow is not hung.

@@ -105,8 +105,7 @@ ASK_AGAIN_S: Final = 1.0
 """When to ask the others again for their keys: their streams may have been replaced."""
 
 LACKS_POLL_S: Final = 0.05
-"""How often a caller that lists keys checks whether this member has received those that it
-lacked."""
+"""How often `sync_keys` checks whether this member has received the keys that it lacked."""
 
 RANGE_KEYS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX
 RANGE_BYTES_MAX: Final = 1024 * 1024
@@ -119,8 +118,7 @@ WALL_CLOCK_S: Final = 1.0
 """How often the agreement is told the time of the wall clock."""
 
 STOOD_STILL_S: Final = 1.5
-"""There is a round at least every second: if there was none for this long, this process was
-suspended."""
+"""After this long without a round, the process was suspended: rounds come at least every second."""
 
 LAG_STEP_S: Final = 0.1
 """How often there is a round while commands wait, so that this process notices when it lags."""
@@ -134,13 +132,13 @@ connected (see `meshlb.redis.clients.liveness`): commands of clients that are go
 carried out."""
 
 LASTING_AFTER_S: Final = 2.0
-"""How long a majority must have been reachable until no answer given without one can still be in
-effect."""
+"""How long after the majority returns an answer that was given without it may still be in effect.
+"""
 
 UNTOLD_MAX: Final = 65_536
 UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Limits for effects that wait for the disk, including the keys in them, and for values. Beyond
-them the node acts as if the disk were full."""
+"""Limits for what waits for the disk: the number of effects plus their changed keys, and the bytes
+of values. Beyond them the node acts as if the disk were full."""
 
 DELETIONS_BYTES_MAX: Final = 256 * 1024 * 1024
 """The room for deletions at a node without Redis clients, such as a witness. Other nodes have
@@ -162,8 +160,8 @@ class ValuesRoom:
     """The limits on the size of values."""
 
     total_bytes: int
-    """The limit for all values together, with their keys. As much again is kept of deletions for
-    absent voters."""
+    """The limit for all values with their keys. Deletion records that are kept for absent voters
+    may take the same amount again."""
     value_bytes: int
     """The limit for one value."""
 
@@ -269,7 +267,7 @@ class ReplicatedValues(Machine[Effect]):
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
-        """The last token for each key that `_events` will change: later reads must see that."""
+        """Maps each key that a queued command may change to the last such command's token."""
         self._untold = 0
         """The number of effects that wait for the next commit, and of the changed keys in them."""
         self._flushing_since: float | None = None
@@ -281,7 +279,7 @@ class ReplicatedValues(Machine[Effect]):
         self.now = self.clock()
         """When the latest round started."""
         self.stood_still_s = 0.0
-        """For how long this process had been suspended or late by then, in total."""
+        """The total time for which this process was suspended or late, as of the latest round."""
         self._goes_on_at = -math.inf
         """When the next round may start after a suspension."""
         self._retry_at = -math.inf
@@ -318,7 +316,7 @@ class ReplicatedValues(Machine[Effect]):
         self.receive(command)
 
     def known(self, key: bytes) -> Value | None:
-        """Return the value of `key` if it is certain now; None proves nothing."""
+        """Return the value of `key` if a lease allows a local read; None means "ask the voters"."""
         if key in self._untaken or self.degraded is not None:
             return None
         value = self.machine.leased(key, self.clock())
@@ -331,7 +329,7 @@ class ReplicatedValues(Machine[Effect]):
         return value
 
     def delete_hidden(self, key: bytes) -> None:
-        """Keep a value that has expired only by a guess from coming back; see `SharedValues`."""
+        """Delete a value that has expired by an unconfirmed clock, so that it cannot reappear."""
         if self.frame.is_guess and self._is_running:
             self.machine.delete_hidden(key, self.clock())
             self.receive(self._time())  # The round commits it.
@@ -462,7 +460,7 @@ class ReplicatedValues(Machine[Effect]):
 
     @property
     def room_bytes(self) -> int:
-        """The limit for that size."""
+        """The limit for `size_bytes`."""
         return self.room.total_bytes
 
     @property
@@ -481,7 +479,6 @@ class ReplicatedValues(Machine[Effect]):
         return self.clock() >= self._alone_at + LASTING_AFTER_S and not self.frame.is_guess
 
     def _refusal(self, key: bytes) -> ValuesError | None:
-        """Return why nothing can be done now, or None."""
         if not 1 <= len(key) <= KEY_BYTES_MAX:
             return ValuesError("ERR", f"a key must have 1 to {KEY_BYTES_MAX} bytes")
         if len(self._waiting) >= CHANGES_WAITING_MAX:
@@ -499,7 +496,7 @@ class ReplicatedValues(Machine[Effect]):
     # Start and end -----------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Take part from now on; the caller runs the thread, and calls `stop` in the end."""
+        """Start to handle events; the caller runs the disk's thread, and finally calls `stop`."""
         self._is_running, self.now = True, self.clock()
         self.machine.limit_deletions(self.room.total_bytes or DELETIONS_BYTES_MAX)
         self._lane.wake()
@@ -648,7 +645,7 @@ class ReplicatedValues(Machine[Effect]):
     def _without_disk(self, effects: list[Effect], now: float) -> list[Effect]:
         """Report the voters at once, so that pins keep their majority; return the other effects."""
         machine = self.machine
-        if machine.is_alone:  # A delegate may just have said so.
+        if machine.is_alone:  # The member that acts for this one may just have reported it.
             self._alone_at = now
         if machine.voters is not self._told_voters and machine.is_vote_written:
             self._told_voters = machine.voters
@@ -855,7 +852,7 @@ class _Command(ChangeAsked):
         if self.waits_since_ms:
             self.waits_since_ms += self._frame.offset_ms
         self._stood_still_s = values.stood_still_s
-        """For how long this process had been suspended or late by then, in total."""
+        """The total delay of this process when the command began; later delays extend its limit."""
         self._is_waited_for = ASKER.get()
         self._is_write = False
         self._seen: Value | object | None = _NOTHING_SEEN
@@ -881,7 +878,7 @@ class _Command(ChangeAsked):
         return self._made if refusal is None else (stored, refusal)
 
     def _change_by_dates(self, stored: Value | None) -> tuple[Value | None, Any]:
-        """Resolve and change the value while stored expiry times differ from dates."""
+        """Apply the change, converting the stored expiry time to a date and back."""
         offset_ms, resolve = self._values.frame.offset_since(self._frame), self._resolve
         shown = stored and moved(stored, -offset_ms)
         after, answer = self.change(shown if shown is None or resolve is None else resolve(shown))
@@ -907,7 +904,7 @@ class _Command(ChangeAsked):
         return None
 
     def _is_late(self) -> bool:
-        """Return whether nobody waits any more: the command might undo later changes of others."""
+        """Return whether the command timed out or its client left: it might undo later writes."""
         values = self._values
         stood_still_s = values.stood_still_s - self._stood_still_s
         if values.now >= self._began_at + stood_still_s + CHANGE_TIMEOUT_S:

@@ -56,7 +56,7 @@ STEP_MS_MIN: Final = 100
 """A smaller step of the wall clock waits for the next announcement."""
 
 CALM_AFTER_S: Final = CORRECT_AFTER_S + 2 * ANNOUNCE_EVERY_S
-"""How long after a change the clock is reviewed with each reading and each report."""
+"""For this long after a change, every clock reading and report triggers a review."""
 
 SAVE_EVERY_S: Final = 30.0
 IDLE_SAVE_EVERY_S: Final = 120.0
@@ -234,7 +234,7 @@ class SharedClock:
             await in_own_thread(self._save, known)
 
     def _save(self, known: SavedClock) -> None:
-        """Write the file; flush it only if wall clocks alone could not find the time again."""
+        """Write `CLOCK_FILE`; flush it only if the time has an offset from the wall clocks."""
         is_needed = known.offset_ms != 0
         try:
             write_private(self._file, _SAVED.pack(known), is_durable=self._is_durable and is_needed)

@@ -41,7 +41,7 @@ _log = structlog.get_logger("meshlb.certificates")
 
 
 class DnsRecords:
-    """The records of one `acme` table; each `digests` has the responses by certificate name."""
+    """The TXT records of one `acme` table; `digests` maps host names to challenge responses."""
 
     def __init__(self, settings: AcmeDnsSettings, program: Path | None) -> None:
         self._settings, self._program = settings, program
@@ -55,7 +55,7 @@ class DnsRecords:
         if faults := await self._change_all(digests, adds=True):
             raise AuthorityError(
                 "; ".join(dict.fromkeys(faults.values())),
-                was_reached=len(faults) < len(digests),  # Only then are names separated.
+                was_reached=len(faults) < len(digests),  # Only then are failing names split off.
                 ends_order=True,
                 blamed=[*faults],
             )

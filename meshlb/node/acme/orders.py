@@ -83,11 +83,11 @@ START_S: Final = 2.0
 too, and the authority may send its challenge to any of them."""
 
 ARRANGE_EVERY_S: Final = 10.0
-"""How often a node reads the value in any case: it may have missed a change."""
+"""How often a node re-reads a certificate's shared value, in case it has missed a change."""
 
 DEFER_S: Final = 2 * ARRANGE_EVERY_S
-"""How long a node without a `dns_command` leaves an order to those with one. Then it tries, so that
-the failure is reported."""
+"""How long a node without a `dns_command` leaves an order to nodes that have one. Then it tries
+anyway, so that the failure is reported."""
 
 AGAIN_S: Final = 2.0
 """The pause after the value could not be read or changed."""
@@ -223,7 +223,7 @@ class CertificateIssuer:
         """Account thumbprints, by the tables whose names a release up to 0.2.0.dev0 may order."""
         self._news: dict[bytes, trio.Event] = {}
         self._hastened: dict[bytes, bool] = {}
-        """Certificates to try sooner than planned; True means at once."""
+        """Certificates to retry sooner than planned, each mapped to whether to retry at once."""
         self._unsure: set[bytes] = set()
         """Certificates whose authority may not know the current contact address yet."""
         self._under_way: set[str] = set()
@@ -520,7 +520,7 @@ class CertificateIssuer:
             return AGAIN_S
 
     def _leaves_to_others(self, wanted: WantedCertificate) -> bool:
-        """Return whether this node lacks the program, and another node may still step in."""
+        """Return whether this node lacks a `dns_command`, and still waits for a node with one."""
         if wanted.dns is None or wanted.dns.by != "command" or self._node.dns_command is not None:
             return False
         now = trio.current_time()
@@ -732,7 +732,7 @@ class CertificateIssuer:
         return {name: digests[name] for name in wanted.hosts if digests.get(name)}
 
     async def _remove_records(self, wanted: WantedCertificate) -> None:
-        """Remove the order's DNS records, while the value still tells the next node of them."""
+        """Remove the order's DNS records before the shared value forgets which they are."""
         if (records := self._records(wanted)) is not None:
             await records.remove(self._published(wanted))
 

@@ -34,8 +34,7 @@ it still answers then: switches that answer for others learn late, and a machine
 keeps its addresses for another moment."""
 
 UNHELD_S: Final = 10.0
-"""How long an address must be without a holder before it is logged; one that is moving is back
-earlier."""
+"""How long an address may lack a holder before that is logged; a normal move is quicker."""
 
 log = structlog.get_logger("meshlb.addresses")
 
@@ -69,8 +68,7 @@ class AddressWatch:
         self._warned_of: set[str] = set()
         self._asked_at: dict[str, float] = {}
         self.others: Mapping[str, str] = {}
-        """The hardware address of another machine that also uses an address of this node, by
-        address."""
+        """Maps each address of this node that another machine also uses to that machine's MAC."""
 
     def view(self) -> dict[str, FloatingAddressView]:
         """Return the state of each address, for operators."""

@@ -1,7 +1,6 @@
 """Answers DNS queries for names that are delegated to the cluster, so clients avoid dead nodes.
 
-A name resolves to the floating addresses that some node holds, and if there are none, those of the
-nodes themselves.
+A name resolves to the floating addresses that have a holder, or else to the nodes' own addresses.
 """
 
 import random
@@ -93,7 +92,6 @@ class DelegatedNames:
         return dns
 
     def _zones(self) -> "Zones":
-        """Return the names configured by the settings in force."""
         if self._made_of is not self._dns or self._known_texts != self._texts():
             self._made_of = dns = self._dns
             self._known_texts = self._texts()

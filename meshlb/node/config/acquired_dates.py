@@ -27,7 +27,7 @@ class AcquiredDates:
         self._of_secrets: dict[ExpiringFile, list[Fact]] = {}
 
     def facts(self) -> list[Fact]:
-        """Return the dates of all that is in use now."""
+        """Return the expiry dates of the certificates, CAs and revocation lists now in use."""
         plane, known = self._plane, self._of_secrets
         found = [*self._of_sites(), *self._of_acme()]
         self._of_secrets = {}

@@ -23,7 +23,7 @@ from meshlb.errors import ConfigError
 from meshlb.node.config.reloading import Reloader
 
 LOOK_EVERY_S: Final = 2.0
-"""The time between two looks at the files. A file is read once two looks find it unchanged."""
+"""How often the files are polled. A changed file is read once two polls find it the same."""
 
 RETRY_EVERY_S: Final = 30.0
 """How often a refused file is tried again: its validity may have begun since."""
@@ -34,7 +34,7 @@ _in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
 
 
 class _FileVersion(NamedTuple):
-    """What a look at a file has found."""
+    """The parts of a file's `stat` that show a change, or the `fault` if it is unusable."""
 
     inode: tuple[int, ...] = ()
     written: tuple[int, ...] = ()
@@ -88,7 +88,7 @@ class CertificateWatch:
                 await self._reloaded.wait()
 
     async def _look(self) -> bool:
-        """Try the files that have changed and come to rest; return whether any are watched."""
+        """Apply files that changed but are stable again; return whether any file is watched."""
         if (settings := self._reloader.settings) is not self._settings:
             self._in_use = await _in_thread(_watched, settings)
             self._settings = settings
@@ -155,7 +155,7 @@ class CertificateWatch:
         return replacements.accepted, replacements.refused | unreadable
 
     def _report(self, tried: set[Path], refused: Mapping[Path, str]) -> None:
-        """Report files that are refused twice; the first time, a key may await its certificate."""
+        """Report files refused twice; the first time, a key may only await its certificate."""
         for path in tried - refused.keys():
             self._refused.pop(path, None)
             self._reported.pop(path, None)
@@ -175,7 +175,7 @@ class CertificateWatch:
 
 
 def _watched(settings: Settings) -> dict[Path, bytes | None]:
-    """Return the contents in use, by the paths that lead to the disk; None if one is unknown."""
+    """Map the path of each TLS file to its content in use; None if that is unknown."""
     return {
         Path(str(path)): path.content if isinstance(path, KeptPath) else None
         for table in tables_of(settings)

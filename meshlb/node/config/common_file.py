@@ -50,7 +50,7 @@ KEY: Final = OWN_KEYS + b"configuration"
 """The key of the shared value."""
 
 CHECK_EVERY_S: Final = 60.0
-"""How often a node reads the value in any case: it may have missed a change."""
+"""How often a node re-reads the shared value, in case it has missed a change."""
 
 DECISION_EVERY_S: Final = 1.0
 """How often a node reads the value while it holds a prepared file."""
@@ -79,8 +79,8 @@ ANSWERS_MAX: Final = 16
 """The number of proposals whose outcome at this node is remembered."""
 
 RUNNING_MAX: Final = 1_024
-"""The number of members remembered as taking part. Beyond it all are forgotten, and one that is
-silent from then on is taken for a release up to 0.1.0."""
+"""The limit for `CommonFile.heard`. Beyond it all members are forgotten, and one that is silent
+from then on is taken for a release up to 0.1.0."""
 
 TO_UPGRADE: Final = "the file is saved, and takes effect after `meshlb upgrade` on that node"
 """The message of a node about a file that only an upgrade can apply.
@@ -144,7 +144,7 @@ TRIED: Final = Topic("configuration-tried", ProposalReply, in_lockdown=True)
 _TAKEN: Final = PayloadCodec(tuple[int, bytes])
 
 _DOUBTED: Final = b"doubted "
-"""Precedes the saved digest from a theft until this node has withdrawn the last push."""
+"""A prefix of the saved digest: secrets were stolen, and the last push is not withdrawn yet."""
 
 
 def taken_file(folder: Path, label: ClusterLabel) -> "ClusterFile[tuple[int, bytes]]":
@@ -215,7 +215,7 @@ class CommonFile:
         self._update_doubt()
         self._faults: tuple[str, ...] = ()
         self._undone = 0
-        """The latest push from which all reporting members went back to this node's file."""
+        """The number of the last push that all reporting members reverted to this node's file."""
         self._answers: dict[bytes, ProposalReply] = {}
         self._effects, self._drafting = PushEffects(), trio.Lock()
         self._on_trial: set[bytes] = set()
@@ -327,8 +327,9 @@ class CommonFile:
     async def change(self, step: Callable[[AgreedFile], AgreedFile | None]) -> AgreedFile | None:
         """Change what the nodes agree on, and return the result; None if `step` returned None.
 
-        A minority can neither read nor change anything. After a theft, each change first withdraws
-        a push that may be the thief's, until one has succeeded that began after the thief had gone.
+        A minority can neither read nor change anything. After `keys rotate --stolen`, each change
+        first withdraws a push that may be the thief's, until one that began after the lockdown
+        succeeds.
 
         Raises:
             ValuesError: the change is impossible now, but may still take effect later.
@@ -609,7 +610,7 @@ class CommonFile:
     async def _skip_if_outdated(self, agreed: AgreedFile, file: PushedFile) -> bool:
         """Return whether this node keeps its file, as reloads have replaced the pushed one.
 
-        The members that once applied the push know that. If none is live, the file's age decides.
+        The reports of members that once applied the push decide; if none is live, the file's age.
         """
         is_edited = await _in_thread(is_edited_after, self.file.path, file, agreed.at_ms)
         if not self._is_behind(agreed):
@@ -633,7 +634,8 @@ class CommonFile:
         is_majority = 2 * others.count(own) > sum(it.name != self.name for it in proxies)
         have_all_reported = all(it.is_live for it in proxies) and not self._lacks_reports
         if is_majority or (is_edited and own in others and have_all_reported):
-            # This node now counts as one of them, as it may outlive them all.
+            # Record the push as handled: the members that know it is outdated may all be gone
+            # later.
             self._taken, self._faults = (agreed.number, file.digest), ()
         if self.running != before:
             _log.info("pushed configuration skipped: too few members run it", number=agreed.number)

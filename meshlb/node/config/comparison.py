@@ -18,8 +18,7 @@ from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
 SETTLE_S: Final = 20.0
-"""How long no member must have changed a table; until then, a tool may be going from node to
-node."""
+"""How long a difference must stay unchanged to be reported: a tool may be updating node by node."""
 
 TABLES_MAX: Final = 10_000
 """The most tables of a configuration that is compared."""

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConfigParts:
-    """These last for a membership. Do not keep `reloader.settings`, which a reload replaces."""
+    """The parts of one membership. Do not cache `reloader.settings`, which a reload replaces."""
 
     file: ConfigFile
     reloader: Reloader

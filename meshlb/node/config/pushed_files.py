@@ -39,9 +39,9 @@ class _DifferingFile(NamedTuple):
 
 
 def with_present_credentials(config: Path, beside: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the files of a push, with the successor in place of each rotated credential.
+    """Return the files of a push, with each rotated credential replaced by the current one.
 
-    If the successor has been edited on this node, the file is left out.
+    If the current one has been edited on this node, the file is left out.
     """
     files = dict(beside)
     for name, content in beside.items():
@@ -62,7 +62,7 @@ def brought(
     former: Mapping[str, AttachedFile],
     is_forced: bool,
 ) -> dict[Path, NewFile]:
-    """Return the files to write so that this node can apply `file`, with copies of lost content.
+    """Return the files to write for the push `file`, plus backups of content that would be lost.
 
     Args:
         config: the configuration file of this node.
@@ -80,7 +80,7 @@ def brought(
         known = former.get(each.name)
         before = None if known is None else known.content
         if each.content != before != each.here and _is_from_rotation(each.path, each.here):
-            before = None  # This is not an edit, but no push knows the content.
+            before = None  # A rotation wrote the file, so it is not a manual edit.
         if not is_forced and each.content != before and (copy := _replaced_copy(each)):
             faults.append(
                 f"{each.name} is outdated: a push has replaced this content, see {copy}. Update"
@@ -112,7 +112,7 @@ def _is_from_rotation(path: Path, content: bytes | None) -> bool:
 
 
 def _replaced_copy(each: _DifferingFile) -> Path | None:
-    """Return a backup with the pushed content: the only record of what was never pushed."""
+    """Return a backup that has the pushed content, which proves that content outdated."""
     for copy in each.path.parent.glob(f"{glob.escape(each.path.name)}{COPY}*"):
         with suppress(ValueError):
             if read_content(copy) == each.content:

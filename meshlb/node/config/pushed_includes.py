@@ -1,7 +1,7 @@
 """Makes the included files of a node the same as those of a push.
 
-They are parts of one configuration, so unlike certificates they never stay as a node has them. A
-file that the push lacks is set aside, as it would otherwise still be included.
+Unlike certificates, they are part of the configuration, so a node never keeps its own version. A
+file that the push lacks is set aside (renamed), as it would otherwise still be included.
 """
 
 import os
@@ -29,7 +29,7 @@ def included_in(file: PushedFile | None) -> dict[str, bytes]:
 def changes_for(
     config: Path, file: PushedFile, number: int, *, former: PushedFile | None, is_forced: bool
 ) -> dict[Path, FileChange]:
-    """Return the changes on this node's disk for push `number`, with copies of lost content.
+    """Return the changes on this node's disk for push `number`, with backups of lost content.
 
     Raises:
         ConfigError: a file cannot be read, or must not be replaced or removed.

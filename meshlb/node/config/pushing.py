@@ -65,8 +65,7 @@ REFUSED_S: Final = 3.0
 too."""
 
 FOLLOW_S_MAX: Final = 15.0
-"""How long to wait for members to apply the file; after that, the response lists those that have
-not."""
+"""How long to wait for members to apply the file; then the response lists those that have not."""
 
 IDENT_BYTES: Final = 16
 
@@ -208,7 +207,7 @@ class ConfigPusher:
 
     @contextlib.contextmanager
     def _turn(self, **options: bool) -> Iterator[None]:
-        """Be the only push at this node, and ask the members with these `options`."""
+        """Refuse other pushes at this node meanwhile; `options` go into the proposal."""
         if self.waiting_for is not None:
             raise _busy(self.common.name)
         self.waiting_for, self._options = (), options
@@ -515,7 +514,7 @@ class ConfigPusher:
         )
 
     def _is_replaced(self, pushed: PushedFile) -> bool:
-        """Return whether all members have left the last push behind, as a tool owns their files."""
+        """Return whether all members have replaced the last push by a reload, or skipped it."""
         number = self.common.agreed.number
         return all(
             each.faults == (NOT_RUN,)
@@ -573,7 +572,6 @@ class ConfigPusher:
         )
 
     def _with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
-        """Return the live members that use another file."""
         assert agreed.file is not None
         known = {**self.common.others, self.common.name: self.common.running}
         alike = {
@@ -598,7 +596,6 @@ def _counts(file: PushedFile, agreed: AgreedFile) -> bool:
 
 
 def _not_done(answers: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeName, ...]:
-    """Return the members that are still trying out the file, or have not started to."""
     return tuple(
         sorted(
             name

@@ -183,7 +183,7 @@ class Reloader:
             await self._reload(load, may_begin, is_for_upgrade=is_for_upgrade)
 
     async def refresh(self) -> None:
-        """Apply the settings in force again, because `complete` now adds others to them.
+        """Apply the settings again, as the routes and pools that `complete` adds have changed.
 
         Raises:
             ConfigError: they cannot be applied; nothing has changed.
@@ -208,7 +208,7 @@ class Reloader:
         """
 
         def load() -> Settings:
-            # The very same listeners would tell the data plane that only sites have changed.
+            # Copy the listeners, or the data plane would assume that only sites have changed.
             listeners = tuple(each.model_copy() for each in basis.listeners)
             return with_contents(basis.model_copy(update={"listeners": listeners}), contents)
 
@@ -229,7 +229,7 @@ class Reloader:
             return True
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
-        """Apply a change; return a line for each override that applies in place of it."""
+        """Apply a change; return a line for each override that takes precedence over it."""
         backends = self._serving.backends(change.among)
         weights = {backend: backend.configured_weight for _, backend in backends}
         splits, overrides = self._serving.plane.settings.splits, self._overrides
@@ -366,7 +366,7 @@ class Reloader:
         """Compare `settings` with those in force."""
         before, keys, cluster = self.settings, self._mesh.keys, settings.cluster
         if cluster and before.cluster and keys and cluster.secrets == keys.keyring.secrets:
-            # The file has only followed the keyring.
+            # The file lists the secrets that the keyring already has, so they are no change.
             followed = before.cluster.model_copy(update={"secrets": cluster.secrets})
             before = before.model_copy(update={"cluster": followed})
         return differences(before, settings)

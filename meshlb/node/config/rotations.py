@@ -1,14 +1,14 @@
 """Replaces an admin token, the Redis password or the CA on all nodes that share it.
 
-A *rotation* works like a configuration push: every live node tries to write the files, a shared
-value decides, and a node that was away follows that value. The value is not that of the
-configuration, so a rotation neither needs nor changes a common file, and pushes through releases up
-to 0.4.1 cannot drop it.
+A *rotation* works like a configuration push: every live node tries to write the files, the decision
+is stored in a replicated value, and a node that was away catches up from it. That value is separate
+from the pushed file, so a rotation needs no push, and pushes through releases up to 0.4.1 cannot
+drop it.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
-keeps it, and neither that node nor a witness learns the token of the others. A thief of the old
-credential who is a member could read the new one. After `credential_changes.after_theft`, no
-rotation of that thief applies to any node, even if the credential that it replaces returns.
+keeps it, and neither that node nor a witness learns the token of the others. A member that has
+stolen the old credential could read the new one. After `credential_changes.after_theft`, no node
+applies the thief's rotations, even if it gets the stolen credential back.
 
 Spec: protocol/spec/broadcast.md, B110 to B112.
 """
@@ -71,8 +71,8 @@ ANSWER_S_MAX: Final = 30.0
 """How long a member may take to try out a rotation, and again to apply it."""
 
 OVERDUE_MS: Final = 7 * 86_400_000
-"""After this time a rotation that is not finished is a finding. No clock finishes one, because that
-would lock out the clients that were forgotten, at a time when nobody watches."""
+"""The age at which an unfinished rotation becomes a finding. It is never finished automatically,
+because that would lock out forgotten clients at a time when nobody watches."""
 
 NONCE_BYTES: Final = 12
 
@@ -125,7 +125,7 @@ class RotationQuestion(NamedTuple):
 
     rotation: Rotation
     is_trial: bool
-    """True if it is not in the value yet."""
+    """True if the rotation is only to be tried out, as it is not in the shared value yet."""
 
 
 class RotationReport(NamedTuple):
@@ -160,7 +160,7 @@ def rotated(file: CredentialFile, rotations: Rotations) -> tuple[CredentialFile,
 def can_restore(file: CredentialFile, rotations: Rotations) -> bool:
     """Return whether `rotations` repeat all replacements since the revoked credential in `file`.
 
-    They lack the one after a theft, and may have a thief's in its place.
+    The replacement after a theft is not among `rotations`, which may have the thief's instead.
     """
     since = [*dropwhile(lambda each: each.old != file.digest, file.history)]
     successors = {each.old: each.new for each in reversed(rotations) if each.label == file.label}
@@ -175,7 +175,7 @@ def with_rotation(new: Rotation, rotations: Rotations) -> Rotations:
 
 
 def repacked(rotations: Rotations, before: bytes) -> bytes:
-    """Return the value, in which each rotation keeps the unknown fields that it had `before`."""
+    """Pack `rotations`, keeping any fields of later releases from the packed value `before`."""
     rows = _ROWS.unpack(before) if before else ()
     unknown = {row[1:3]: row[len(Rotation._fields) :] for row in rows}
     return _ROWS.pack(tuple((*it, *unknown.get((it.old, it.new), ())) for it in rotations))
@@ -294,7 +294,7 @@ class CredentialRotator:
         self, rotation: Rotation, *, is_trial: bool
     ) -> tuple[dict[NodeName, RotationReport], dict[str, str], tuple[NodeName, ...]]:
         """Return the reports, the faults of live members, and the members that are away."""
-        if keys := self._mesh.keys:  # With a new digest, a thief could make any token its old one.
+        if keys := self._mesh.keys:  # A thief who learnt the new digest could forge a predecessor.
             keys.refuse_in_lockdown()
         question = RotationQuestion(rotation, is_trial)
         reports, missing, _ = await self._inquiry.ask(question, timeout_s=ANSWER_S_MAX)
@@ -391,7 +391,7 @@ class CredentialRotator:
 def write_rotated(
     config: Path, settings: Settings, file: CredentialFile, rotations: Rotations, *, is_trial: bool
 ) -> CredentialFile:
-    """Write the files that follow from `file`, which is in force, and return its successor.
+    """Apply `rotations` to the credential `file` on disk, and return the resulting credential.
 
     If the right credentials are in force, this only updates the history and `ca.pem`, if it can:
     a push may have brought another CA.

@@ -34,7 +34,7 @@ TOKENS_EVERY_S: Final = 10.0
 
 
 class CertificateDates:
-    """The dates of all that a node has loaded; see `meshlb.config.certificates.register`."""
+    """The expiry dates of loaded certificates and tokens; see `config.certificates.register`."""
 
     def __init__(
         self,
@@ -79,12 +79,11 @@ class CertificateDates:
         return (*self.of_files, *(each for each in self._acquired() if isinstance(each, Lifetime)))
 
     def _other_facts(self) -> list[TrustFact]:
-        """Return all but the `lifetimes`."""
         current = (*self._acquired(), *self._of_tokens)
         return [*self._trust, *(each for each in current if not isinstance(each, Lifetime))]
 
     def of_trust(self, now: datetime) -> list[TrustWarning]:
-        """Return the warnings about all but the `lifetimes`: CAs, lists, tokens and backends."""
+        """Return the warnings about CAs, revocation lists, tokens and certificates of backends."""
         return list(trust_warnings(self._other_facts(), now))
 
     @property

@@ -21,10 +21,10 @@ from meshlb.node.serving import Serving
 from meshlb.upstream.backend import probe_targets
 
 HOSTS_MAX: Final = 4
-"""How many machines this node chooses, and how many more it pings because others doubt them."""
+"""How many backends this node chooses to ping, and how many more that others reach badly."""
 
 CANDIDATES_MAX: Final = 64
-"""How many backends it chooses from, so that thousands of pools cost nothing."""
+"""How many backends are considered for pings, so that thousands of pools cost nothing."""
 
 CHOOSE_EVERY_S: Final = 60.0
 
@@ -36,7 +36,7 @@ _CHECKS: Final = {
 
 
 class BackendNetwork:
-    """The sensor of the backends' networks."""
+    """Pings a few backends, and reports bad network paths to them."""
 
     def __init__(self, mesh: Mesh, serving: Serving, pings: Pings) -> None:
         self._mesh, self._serving, self._pings = mesh, serving, pings
@@ -56,6 +56,7 @@ class BackendNetwork:
         by_network: dict[object, str] = {}
         targets = probe_targets(backend for _, backend in self._serving.backends())
         for _, each in zip(range(CANDIDATES_MAX), targets, strict=False):
+            # Skip host names, Unix sockets and other zones; `place[1]` is a path or (IP, port).
             if each.place is None or isinstance(each.place[1], str) or each.whole.precedence[1]:
                 continue
             ip = each.place[1][0]
@@ -69,7 +70,7 @@ class BackendNetwork:
         return sorted(filter(is_ip, ips))[:HOSTS_MAX]
 
     def readings(self) -> Iterator[Reading]:
-        """Yield the paths that have become bad, and the good ones that others doubt."""
+        """Yield the paths that have become bad, and good ones that other members report as bad."""
         for ip in {*self._hosts, *self.doubted()}:
             state = self._pings.state(ip)
             if state in _CHECKS and ip in self._hosts and ip in self._pings.worked:

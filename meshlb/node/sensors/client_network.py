@@ -54,7 +54,7 @@ class NetworkEnd(NamedTuple):
     ports: tuple[int, ...]
     """The TCP ports at which it accepts clients there."""
     probed: tuple[tuple[NodeName, int, bool], ...]
-    """The ports of other members that have ever answered it, and whether they do now."""
+    """(member, port, whether it is open now) for each port of a peer that has ever answered."""
 
 
 NETWORKS: Final = Topic("address-networks", dict[str, NetworkEnd], in_lockdown=True)

@@ -37,11 +37,12 @@ with long connections accepts few."""
 
 ROUNDS_MAX: Final = 10
 ROUNDS_MIN: Final = 3
-"""How many rounds are judged, and in how many of them clients must ask: one burst moves nothing."""
+"""`ROUNDS_MAX` rounds are judged, and `ROUNDS_MIN` must have requests, so a burst is ignored."""
 
 MONITORS_MAX: Final = 2
 MONITOR_EVERY_S: Final = 10.0
-"""So few connections, and new ones at such intervals, may be those of monitors."""
+"""Up to `MONITORS_MAX` connections, and a new one every `MONITOR_EVERY_S`, may be mere monitoring.
+"""
 
 _Trouble = tuple[Check, str]
 
@@ -68,23 +69,25 @@ class Demand:
         self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
         self._percent: dict[_Trouble, int] = {}
         self._kept: dict[_Trouble, int] = {}
-        """The lasting troubles for which this node has given up duties, with their weights then."""
+        """The troubles for which this node has given up duties, with their percentages then."""
         self._began_at = trio.current_time()
 
     def weighed(self, reading: Reading) -> Reading:
-        """Return `reading`, with an amount if many clients need its subject."""
+        """Return `reading`, with the percentage of affected clients as `amount` if it is high."""
         percent = self._percent.get((reading.check, reading.subject))
         return reading._replace(amount=percent) if percent and reading.is_failing else reading
 
     def update(self) -> None:
         """Count the clients of another round, and weigh the troubles again."""
+        # `it[1:3]` is the check and the subject of a diagnosis.
         lost = [it[1:3] for it in self._fitness.own_troubles() if RULES[it.check].needs_demand]
         if lost:
             self._rounds.append(self._count())
         else:
             self._rounds.clear()
         self._percent = dict(self._weigh(lost)) if len(self._rounds) > ROUNDS_MIN else {}
-        # Clients that have been led away ask for nothing here, but would if they came back.
+        # Keep the old percentages: clients that have failed over would be affected if they
+        # returned.
         self._kept = {trouble: self._kept[trouble] for trouble in lost if trouble in self._kept}
         for it in self._fitness.own_reasons():
             if RULES[it.check].needs_demand and it.amount and not self._never_had(it[1:3]):
@@ -140,7 +143,7 @@ class Demand:
         return near > max(MONITORS_MAX, missing) and 100 * far < MANY_PERCENT * (near + far)
 
     def _percent_missing(self, trouble: _Trouble) -> int:
-        """Weigh a port or gateway. Its clients cannot be counted, as they no longer arrive."""
+        """Estimate the percentage of clients that a failed port or gateway keeps from arriving."""
         first, last = self._rounds[0], self._rounds[-1]
         if self._never_had(trouble):  # A node that has had clients without it does not need it.
             monitors = MONITORS_MAX + (last.at - self._began_at) / MONITOR_EVERY_S
@@ -184,7 +187,7 @@ class Demand:
                 yield _PARENTS_OF + listener.name
 
     def _most_needed(self, behind: dict[_Trouble, set[str]]) -> tuple[_Trouble, int]:
-        """Return the trouble with most clients, and the share of all; small pools add up."""
+        """Return the trouble with most clients, and the percentage that all of them affect."""
         rounds, pools = [*self._rounds], self._serving.plane.pools
         clients = self._clients()
         worst = max(behind, key=lambda it: sum(clients[each] for each in behind[it]))

@@ -55,7 +55,7 @@ class GatewaySensor:
         return subject in self._pings.worked
 
     def count_clients(self, subject: str, ports: Collection[int]) -> tuple[int, int]:
-        """Return how many of a sample of connections come from own networks, and from others."""
+        """Sample the connections; return the numbers from local networks and from remote ones."""
         try:
             own = [each.address for each in self._interfaces.addresses()]
             ips = [it.ip for it in own if f"IPv{it.version}" == subject and not it.is_loopback]

@@ -11,7 +11,7 @@ from meshlb.core.fitness.echoes import BURST, EchoRecord, PathState
 from meshlb.net.sockets.echo import EchoSocket
 
 ANSWER_S_MIN: Final = 0.5
-"""The shortest round; the tick after a late one comes sooner than that."""
+"""The least time that pings get to be answered; after a late tick, the next may come sooner."""
 
 WORKED_MAX: Final = 256
 """How many machines are remembered to have answered well; the least recent ones are forgotten."""

@@ -25,10 +25,10 @@ SUBJECTS_MAX: Final = 8
 have any number of backends that have long been down for all nodes."""
 
 REPLACE_EVERY_S: Final = 3.0
-"""How often a pool is replaced among them, while ever more pools fail."""
+"""How often a newly failing pool may displace one of the reported ones."""
 
 STEADY_PROBES: Final = {Check.POOL: 3, Check.BACKEND: 10}
-"""For how many probes a backend that has failed here too must have passed since, to be a proof. It
+"""How many probes in a row a backend must pass, after a failure here, to be reported as passing. It
 may be failing at random, or the other node may not have noticed yet that it is back."""
 
 PORTION_MAX: Final = 500
@@ -77,7 +77,7 @@ class PoolSensor:
         self._choose_reported()
 
     def _choose_reported(self) -> None:
-        """Replace the pool that was reported longest by the latest one; a proof takes seconds."""
+        """Rotate newly failing pools into the report, slowly, as peers need seconds to reply."""
         kept = [name for name in self._reported if name in self._ailing]
         latest = islice(reversed(self._ailing), SUBJECTS_MAX)
         now = trio.current_time()

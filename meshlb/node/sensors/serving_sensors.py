@@ -63,7 +63,7 @@ class ServingSensors:
         ]
 
     def _has_room(self, listener: str) -> bool:
-        """Return whether a listener can be probed; anybody can fill one until it is silent."""
+        """Return whether a listener is below its limits; a full one would fail the probes."""
         counters = self._serving.listener_counters(listener)
         return not any(each.full_by_limit or each.full_by_descriptors for each in counters)
 
@@ -90,7 +90,7 @@ class ServingSensors:
         return bool(self._floating.addresses or self._serving.plane.settings.dns)
 
     def _has_no_descriptors(self) -> bool:
-        """Return whether even reserved descriptors are gone; a failover cannot cure mere load."""
+        """Return whether even the reserved descriptors are used up; mere load is no sickness."""
         serving = self._serving
         if descriptors.next_free() is None:
             return True

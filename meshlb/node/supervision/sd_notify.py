@@ -61,7 +61,7 @@ def tell_stopping() -> None:
 
 
 async def tell_main_process(pid: int) -> None:
-    """Report that `pid` is the main process now; return once the supervisor's queue has that.
+    """Report that `pid` is the main process now; return once the message is in systemd's queue.
 
     A supervisor that notices the end of this process first would end the service.
     """

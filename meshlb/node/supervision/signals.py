@@ -46,7 +46,7 @@ _WORD_BYTES: Final = 16
 _PEER: Final = struct.Struct("iII")
 """A `struct ucred`: the ids of a process, its user and its group."""
 _TEXT: Final = package_file(__package__, "stand_in.py").decode()
-"""The program's text as of the start of the node, because an upgrade may replace the file."""
+"""The source of `stand_in.py`, read at the start because an upgrade may replace the file."""
 
 log = structlog.get_logger()
 
@@ -108,14 +108,14 @@ class Supervision:
         self._stops_by: Counter[str] = Counter()
         self._stops = 0
         self._stand_in: socket.socket | None = None
-        """The line to the process that is watched in place of this one; None if this one is
-        watched."""
+        """The socket to the stand-in that the supervisor watches; None if it watches this process.
+        """
         self._listening = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._heir: SuccessorProcess | None = None
-        """The process that gets all signals until this one has become its stand-in."""
+        """The new process, to which signals are forwarded until this one becomes its stand-in."""
         self._main: socket.socket | None = None
-        """The line to the process that is the main one for systemd in place of this one."""
+        """The socket to the stand-in that is systemd's main process for now, if there is one."""
 
     async def run(
         self, *, is_first: bool, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -185,7 +185,7 @@ class Supervision:
     ) -> SuccessorProcess | None:
         """Finish the handover to `program`.
 
-        Returns it if this process has to stand in for it, and None if this process can end.
+        Returns the new process if this one has to stand in for it, and None if this one can end.
         """
         pid, is_named = program.pid, False
         if program.has_launcher and not self.orders.statistics().current_buffer_used:
@@ -206,7 +206,7 @@ class Supervision:
             # After a stop request, systemd no longer accepts another main process.
             return SuccessorProcess(pid, line)
         if not (is_named or _has_word(line)):
-            # A release up to 0.2.0.dev0 cannot do so.
+            # A new process of a release up to 0.2.0.dev0 cannot make itself the main process.
             await _ensure_main_process(pid, before=os.getpid())
         line.close()
         return None
@@ -214,8 +214,8 @@ class Supervision:
     async def linger(self, heir: SuccessorProcess | None, stop: Callable[[], None]) -> None:
         """Handle signals after `finish_handover` has returned `heir`, until cancelled.
 
-        They are meant for the node if this process is watched in its place. Otherwise one that
-        asks to stop calls `stop`, and others are ignored.
+        With an `heir`, the supervisor still watches this process, and signals are forwarded.
+        Otherwise SIGTERM and SIGINT call `stop`, and others are ignored.
         """
         self._heir = heir
         async with trio.open_nursery() as nursery:
@@ -266,7 +266,7 @@ class Supervision:
 
     @property
     def watched_pid(self) -> int:
-        """The process that is watched in place of this one, and has made the line; 0: none."""
+        """The PID of the stand-in that the supervisor watches; 0 if it watches this process."""
         if self._stand_in is None:
             return 0
         peer = self._stand_in.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
@@ -280,7 +280,7 @@ class Supervision:
     async def be_main(self, before: int) -> None:
         """Make this the main process for systemd once the process that started it has ended.
 
-        Until then another process has that role, and forwards its signals. If this process ends,
+        Until then a stand-in has that role, and forwards its signals. If this process ends, the PID
         `before` becomes the main process again, unless it is 0.
         """
         assert self._nursery is not None
@@ -319,7 +319,6 @@ async def _ensure_main_process(node: int, *, before: int) -> socket.socket:
 
 
 def _with_text() -> dict[str, str]:
-    """Return the environment of a stand-in."""
     return {**os.environ, PROGRAM: _TEXT}
 
 

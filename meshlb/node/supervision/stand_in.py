@@ -34,8 +34,8 @@ LATE_S = 1.0
 """How long systemd may take to signal the new main process instead of this one."""
 
 ORPHANED_S_MAX = 5.0
-"""How long to wait for the exit status of a node whose parent is an earlier process, which ends a
-second after it."""
+"""How long to wait for a node's exit status if its parent is an earlier process, which outlives the
+node by a second."""
 
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -43,8 +43,9 @@ STATE, PARENT, EXIT_CODE = 3, 4, 52
 """Fields of /proc/PID/stat."""
 
 SETTLED, HOLD, RESUME, LEAVE, STOPPING = b"settled", b"hold", b"resume", b"leave", b"stopping"
-"""What a node tells the main process of its unit: the previous process can no longer continue; the
-next upgrade has begun; it has failed; it has succeeded; the node stops on purpose."""
+"""Messages from the node to its stand-in. `SETTLED`: the previous process can no longer resume.
+`HOLD`, `RESUME`, `LEAVE`: an upgrade has begun, failed, succeeded. `STOPPING`: a deliberate stop.
+"""
 
 
 def adopt_orphans(*, wanted: bool = True) -> None:
@@ -99,7 +100,7 @@ class StandIn:
     def be_main(self, before: int) -> int:
         """Be the main process of the unit until the node can be, or has ended.
 
-        If the node ends before it has taken over, `before` is the main process again, unless 0.
+        If the node ends before it has taken over, the PID `before` (unless 0) gets that role back.
         """
         starter = os.getpid()
         if os.fork():
@@ -192,7 +193,7 @@ def _may_inspect(pid: int) -> bool:
 
 
 def _name(pid: int) -> None:
-    """Tell systemd which process is the main one; waits until it has room for that."""
+    """Send `MAINPID` to systemd; this blocks while its socket is full."""
     place = os.environ["NOTIFY_SOCKET"]
     address = "\0" + place[1:] if place[0] == "@" else place
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
@@ -200,7 +201,7 @@ def _name(pid: int) -> None:
 
 
 def main(line: str, node: str, before: str = "") -> int:
-    """Stand in for the process `node`; with `before` as the main process of a unit."""
+    """Stand in for the PID `node`; if `before` is given, do so as systemd's main process."""
     stand_in = StandIn(socket.socket(fileno=int(line)), int(node))
     return stand_in.be_main(int(before)) if before else stand_in.wait()
 

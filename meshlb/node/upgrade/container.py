@@ -26,8 +26,7 @@ WAITING: Final = frozenset(
 SHELLS: Final = frozenset({"sh", "ash", "bash", "busybox", "dash", "ksh", "mksh", "zsh"})
 
 PAUSE: Final = "pause"
-"""The first process of a pod whose containers share a PID namespace: each container stops on its
-own."""
+"""PID 1 of a pod whose containers share a PID namespace; each of them still stops on its own."""
 
 PROC: Final = Path("/proc")
 
@@ -55,7 +54,6 @@ def _parent(proc: Path, pid: int) -> int:
 
 
 def _command(proc: Path, pid: int) -> tuple[str, list[str]]:
-    """Return the program and its arguments."""
     words = os.fsdecode((proc / str(pid) / "cmdline").read_bytes()).rstrip("\0").split("\0")
     return os.path.basename(words[0]), words[1:]
 

@@ -47,12 +47,12 @@ PROCESSES_MAX: Final = 512
 ones end their connections."""
 
 CHECK_EVERY_S: Final = 0.25
-"""How often the time limit, and the terms of logins, are checked."""
+"""How often `linger_timeout` is checked, and whether the logins of clients are still valid."""
 
 POLL_S: Final = 0.01
 
 ANSWER_S_MAX: Final = 2.0
-"""How long an earlier process may take to read a message, or to answer beyond the time it got."""
+"""How long an earlier process may take to read a message, or may exceed a question's time-out."""
 
 EXIT_FRACTION: Final = 0.1
 """The part of the time for a stop that is reserved for an earlier process to exit."""
@@ -125,11 +125,11 @@ class EarlierProcessRecord:
         self.logins = [LoginTerms(name, mark, _place(at)) for name, mark, at in facts["logins"]]
 
     def revoke_verdicts(self) -> None:
-        """Have the process ask for all verdicts again soon."""
+        """Make the process have its clients checked against the access rules again soon."""
         self.needs_review = True
 
     def close_rooms(self, places: Sequence[RoomPlace]) -> None:
-        """Tell the process to end its connections at these places, unless it hangs."""
+        """Tell the process to close its connections of these rooms, unless it hangs."""
         if self.line.has_room:
             self.line.put("close_rooms", places=places)
 
@@ -139,7 +139,7 @@ class EarlierProcessRecord:
         self.line.put("stop", within_s=within_s)
 
     async def introduce(self, sock: socket.socket) -> None:
-        """Send its `hello` into `sock`, its end of a new line; one that hangs would send none."""
+        """Write a `hello` on the process's behalf into `sock`, as a hung one would send none."""
         facts = {"pid": self.pid, "version": self.version, "age_s": time.monotonic() - self.since}
         service = ParcelService(sock.dup())
         with contextlib.closing(service), contextlib.suppress(HandOverError):
@@ -293,7 +293,7 @@ class EarlierProcesses:
     # Counting
 
     def _count(self) -> None:
-        """Count their connections at this node's backends and listeners."""
+        """Add the connections of earlier processes to the counts of backends and listeners."""
         wanted: Counter[Backend] = Counter()
         connections: Counter[str] = Counter()
         for process in self.all:
@@ -311,12 +311,12 @@ class EarlierProcesses:
             self.on_connections(self._connections)
 
     def counted(self) -> WorkerCounters:
-        """Return what they have counted at the listeners and backends that the node still has."""
+        """Return the earlier processes' counters for listeners and backends that still exist."""
         self._plane.forget_removed(self._counted.proxy)
         return total([self._counted])
 
     def counters(self) -> WorkerCounters:
-        """Return their open connections, and what all of them have counted."""
+        """Return `counted`, plus the connections that earlier processes have open."""
         counters = self.counted()
         for process in self.all:
             counters.websockets += process.websockets
@@ -331,7 +331,7 @@ class EarlierProcesses:
     # Orders
 
     def follow_settings(self) -> None:
-        """Apply new settings of the data plane to their connections."""
+        """Apply new settings of the data plane to the connections of earlier processes."""
         self._count()
         if self._connections:
             self.on_connections(self._connections)  # There may be new listeners.
@@ -351,13 +351,13 @@ class EarlierProcesses:
             process.line.put("surplus", websockets=count, kind=kind.value, backends=serving)
 
     def close_tunnels(self, backend: BackendPlace, upto: int) -> None:
-        """Make all of them close tunnels to a drained backend; see `BackendClosing.close`."""
+        """Make earlier processes close tunnels to a drained backend; see `BackendClosing`."""
         for process in self.all:
             if process.line.is_flushed:
                 process.line.put("close", backend=backend, upto=upto)
 
     def _cut_off(self, server: CutOffServer, *, is_repeated: bool = False) -> None:
-        """Make all of them reset their connections to `server`."""
+        """Make earlier processes reset their connections to `server`."""
         place = server.pool, server.name, server.address
         for process in self.all:
             if process.line.is_flushed or not is_repeated:
@@ -366,7 +366,7 @@ class EarlierProcesses:
                     process.line.put("close", backend=place, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **facts: Any) -> bool:
-        """Send a question to all, wait for the answers, and return whether any of them is busy."""
+        """Send the question `what` to all earlier processes; return whether any reports busy."""
         number, asked = next(self._numbers), list(self.all)
         for process in asked:
             process.line.put(what, number=number, **facts)
@@ -377,7 +377,7 @@ class EarlierProcesses:
         return any(process.answers.get(number) for process in asked)
 
     async def stop(self, *, timeout_s: float) -> None:
-        """Make all of them end their connections, and kill those that are left on time-out."""
+        """Make earlier processes close their connections, and kill those left on time-out."""
         for process in self.all:
             process.stop(timeout_s * (1 - EXIT_FRACTION))
         await _until(lambda: not self.all, timeout_s=timeout_s + ANSWER_S_MAX)
@@ -385,7 +385,7 @@ class EarlierProcesses:
             self._kill(process)
 
     async def next_lines(self) -> list[socket.socket]:
-        """Return a new line to each, for the next process; they use it after `release`."""
+        """Return a new line to each earlier process, for the successor; used after `release`."""
         lines = []
         for process in list(self.all):
             ours, theirs = socket.socketpair()

@@ -56,7 +56,7 @@ class NodeState(NamedTuple):
     rule_faults: Sequence[Sequence[str]] = ()
     """The sticky rules that do not work; see `RuleChecks.pack`."""
     fitness: Mapping[str, Any] | None = None
-    """The duties that this node has given up, and what is usual for it; see `Fitness.pack`."""
+    """The duties that this node has given up, and its usual round trips; see `Fitness.pack`."""
     revoked: Sequence[Sequence[Any]] = ()
     """The kind and the digest of each revoked credential; a tool may have deleted its history."""
 

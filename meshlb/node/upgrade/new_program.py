@@ -1,9 +1,9 @@
 """The process of the new program in an upgrade: its start, its parent, and its end if it fails.
 
-systemd waits only for the end of its own children, and looks whose child a process is when it is
-told of it. So under systemd the new program is the child of a small *launcher*. Once the upgrade
-has succeeded the launcher is killed, and the program becomes a child of systemd although the old
-one still runs. Until then the launcher passes its exit status on.
+systemd waits only for its own children, and checks the parent when it gets a new `MAINPID`. So
+under systemd the new program is the child of a small *launcher*. Once the upgrade has succeeded the
+launcher is killed, and the program becomes a child of systemd although the old one still runs.
+Until then the launcher passes the program's exit status on.
 
 Decision: docs/adr/0042-a-small-process-stands-in-for-a-node.md.
 """

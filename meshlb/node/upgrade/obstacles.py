@@ -85,7 +85,7 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
 def downgrade_warnings(
     release: str, keys: ClusterKeys | None, cookies: Iterable[KeyRule], unfinished: Iterable[str]
 ) -> Iterator[str]:
-    """Yield what a downgrade to `release` now would cost, with these `unfinished` rotations."""
+    """Yield warnings about a downgrade to `release`; `unfinished` names open rotations."""
     if release != "0.4.1":
         return
     if keys is not None and keys.retired_at_s:

@@ -68,7 +68,7 @@ class RequestedUpgrades:
             nursery.start_soon(self._inquiry.run)
             while True:
                 await self._ordered.wait()
-                # This node already reports its own order, so one of two nodes sees the other's.
+                # This node already reports `UPGRADING`, so of two that begin at once, one notices.
                 self._refusals = tuple(
                     f"{name} is being upgraded too; run only one upgrade at a time"
                     for name, each in (await self.ask(UpgradeQuestion())).items()
@@ -101,7 +101,7 @@ class RequestedUpgrades:
         return UpgradeReport(*state, found.installed, found.has_changes, faults, warnings)
 
     def _state(self) -> tuple[int, str, bool]:
-        """Return the first three fields of a report."""
+        """Return the PID, why the node is not ready, and whether its container ends with it."""
         upgrader = self._upgrader
         is_busy = self._ordered.is_set() or upgrader.is_under_way
         return os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container

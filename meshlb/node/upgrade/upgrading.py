@@ -70,8 +70,7 @@ START_S_MAX: Final = 180.0
 usual. After this or `READY_S_MAX` the upgrade fails, and the old process continues."""
 
 READY_S_MAX: Final = 60.0
-"""The time limit from `sockets` to `ready`, in which the new process joins and fetches what it
-missed."""
+"""The time limit from `sockets` to `ready`, in which the new process joins and catches up."""
 
 GOODBYE_S_MAX: Final = 20.0
 """The time limit from `done` to `goodbye`."""
@@ -236,7 +235,7 @@ class Successor:
         return self.program.pid
 
     def open_lines(self, count: int) -> list[socket.socket]:
-        """Return so many lines to it for `Serving.pause`; none unless it `knows_earlier`."""
+        """Return `count` sockets to the new process; none if `knows_earlier` is false."""
         pairs = [socket.socketpair() for _ in range(count if self.knows_earlier else 0)]
         self._its_lines = [theirs for _, theirs in pairs]
         return [ours for ours, _ in pairs]
@@ -333,7 +332,7 @@ class Successor:
         return parcel
 
     async def _connect(self, here: int, there: int) -> list[socket.socket]:
-        """Create lines between `here` processes of this program and `there` of the new one."""
+        """Create the lines for moving connections; `here` and `there` count the processes."""
         lines: list[socket.socket] = []
         try:
             for number in range(max(here, min(there, LINES_MAX))):

@@ -1,8 +1,8 @@
 """Moves whole tables between nodes, in runs of thousands of packed records.
 
 `cut` makes a run of stored records, and `RunTranslator` turns the runs of a peer into stored
-records. A packed record is a key and a value of `meshlb.store.pins.packing`, without the absolute
-end. Few records have one; these ends are sent next to the run.
+records. A packed record is a key and a value of `meshlb.store.pins.packing`, without the pin's
+*end* (the time beyond which no use extends it). Few pins have an end; those are sent separately.
 
 Everything that a peer sends is checked before it is stored: sizes, flags, numbers of names and
 lifetimes here, and the order of the keys where the records are stored.
@@ -45,8 +45,7 @@ LIFETIME_MS_MAX: Final = round(LIFETIME_S_MAX * MS_PER_S)
 """The longest lifetime of a record from a peer that works correctly."""
 
 _EXPIRY_HIGH_BITS: Final = 32
-"""The low bits of an expiry, which the check of lifetimes ignores: a record may live up to 50 days
-longer."""
+"""How many low bits of an expiry the lifetime check ignores: a record may live 50 days longer."""
 
 _VALUE = struct.Struct("<H6sQ4sHB")
 """The bytes of `packing.VALUE`, split only where a copy changes something."""
@@ -83,7 +82,7 @@ class Run:
     upto: SessionKey | None
     """The last key; None if the table ends here."""
     buckets_upto: int | None
-    """All buckets below this one end in this run or before; None if the last one continues."""
+    """The number of buckets that are complete after this run; None if it ends inside a bucket."""
 
 
 def cut(stored: list[Stored], *, is_end: bool) -> Run:
@@ -160,7 +159,7 @@ class RunTranslator:
         """The sender's names. Only those that records use get numbers here, because releases up to
         0.4.1 send every name that they have ever seen."""
         self._claims: list[bool] = []
-        """For each name of the sender, whether a node can have it."""
+        """For each of the sender's names, whether it is a valid node name."""
         self._shift_ms: int | None = None
         """How far this node's clock is ahead of the sender's."""
         self.counts: Counter[tuple[int, int]] = Counter()
@@ -214,7 +213,7 @@ class RunTranslator:
     def _translated(
         self, run: TableRun, shift_ms: int
     ) -> tuple[list[Stored], Counter[tuple[int, int]]]:
-        """Check and count the records of a run by kind, because there are few kinds."""
+        """Translate a run's records; check and count each distinct `_KIND` once, as few exist."""
         latest = run.now_ms + LIFETIME_MS_MAX >> _EXPIRY_HIGH_BITS
         ours = {TOMBSTONE: TOMBSTONE}
         counts: Counter[tuple[int, int]] = Counter()

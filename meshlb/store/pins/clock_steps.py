@@ -27,7 +27,7 @@ def _contact_ms(notes: Mapping[bytes, bytes]) -> int:
 
 
 def note(notes: Mapping[bytes, bytes], *, now_ms: int, offset_ms: int) -> bytes:
-    """Return the note of how far table time is ahead of the wall clock; each contact needs one."""
+    """Pack the offset of table time from the wall clock; it is valid until the next contact."""
     return _STEP.pack(_contact_ms(notes), now_ms, offset_ms)
 
 

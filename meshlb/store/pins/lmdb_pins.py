@@ -98,14 +98,14 @@ ABSENT_KEYS_MAX: Final = 16_384
 class UnwrittenPins(dict[SessionKey, Pin]):
     """Pins that are only in memory until the next commit: usually few, many while a disk is full.
 
-    They are ordered by age, to forget the oldest, and by key, to be read together with the pins on
-    disk. The order of keys is kept only while somebody reads in it; so pins are added by `put`.
+    They are ordered by age, so that the oldest can be dropped. Scans need the order of keys, which
+    is built on first use and maintained by `put`; so add pins only through `put`.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._keys: list[SessionKey] | None = None
-        """All keys in order; None until somebody reads in it."""
+        """The sorted keys; None until `between` needs them."""
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Keep `pin` until `clear`."""
@@ -164,7 +164,7 @@ SLICE_PINS = 1_024
 and need the room of the table twice."""
 
 UNUSED_NAMES_MAX: Final = 1_024
-"""The unused names for which it is worth ending the journal."""
+"""How many unused names justify writing the journal to the tables early, to free their numbers."""
 
 IDLE_CONTACT_S: Final = 120.0
 """How old the saved `last_contact` may get while no pin changes. After a crash the node seems to
@@ -211,7 +211,7 @@ class LmdbPins:
         self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
         """Called when writing has failed, and when it works again."""
         self._sweep_at = 0.0
-        """When the first record is due that was swept or stored since the sweep last began."""
+        """The earliest table time at which a record needs the sweep, as far as it has got."""
         self.forgotten = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
@@ -237,11 +237,11 @@ class LmdbPins:
         """How far table time is ahead of the wall clock, as saved."""
         self._unsaved_notes: Rows = {}
         self._contact_due = -math.inf
-        """The table time from which a contact is saved."""
+        """The table time from which `note_contact` commits again."""
         self._journals: dict[str, Journal] = {}
         self._writer = BackgroundWriter(self.environment)
         self._next: PinBatch | None = None
-        """The generation that the commit under way names."""
+        """The batch of the next generation, while the commit that switches to it is under way."""
         self._is_spare_ready = False
         self._rows_since_slice = 0
         self._syncing_since = math.inf
@@ -331,7 +331,7 @@ class LmdbPins:
     def note_contact(self, now: float, *, members: int = 0) -> None:
         """Note that this node is in the majority of `members`. Never raises; see `degraded`.
 
-        If nothing else has changed, that waits for `IDLE_CONTACT_S`, another write or `close`.
+        If nothing else has changed, it is saved after `IDLE_CONTACT_S`, the next write or `close`.
         """
         is_due = now >= self._contact_due or members != self.last_count()
         now_ms = round(now * MS_PER_S)
@@ -436,7 +436,7 @@ class LmdbPins:
 
         Also returns the key to continue after; None at the end.
 
-        This looks at ten times as many records as it could unpack in the same time.
+        It filters packed records, which is ten times as fast as unpacking them.
         """
         page, upto = self._page(after, limit)
         of_pool = None if pool is None else packed_number(self.names, pool)
@@ -551,7 +551,7 @@ class LmdbPins:
         return False
 
     def fit_to_disk(self, now: float, available_bytes: int) -> None:
-        """Set the bound from the free space; write or remove some of the pins in memory."""
+        """Set `room.records_max` from the free space; write or drop some of the pins in memory."""
         room = self.room
         room.now, room.records_max = now, records_max(available_bytes)
         self._batch_pins = batch_pins(len(self), room.records_max)
@@ -568,7 +568,7 @@ class LmdbPins:
         self.room.records = on_disk + len(self._batch.pins) + len(self._unwritten)
 
     def _write_from_memory(self) -> None:
-        """Write the latest pins in memory, up to half as many again as the bound allows."""
+        """Write the newest pins that are only in memory, exceeding `records_max` by up to half."""
         room = self.room
         bound = room.records_max
         latest = chain(reversed(room.waiting.items()), reversed(room.trial.items()))
@@ -621,7 +621,7 @@ class LmdbPins:
             raise StoreError(f"the disk of {self.environment.directory} is too slow")
 
     def is_disk_busy(self) -> bool:
-        """Return whether a flush lasts too long, or the last one did; then measure another."""
+        """Return whether the current or the last flush is too slow; if the last, time a new one."""
         is_late = time.monotonic() > self._syncing_since + BUSY_S_MAX
         if is_late or not self._writer.finish(BUSY_S_MAX):
             return True
@@ -695,7 +695,7 @@ class LmdbPins:
         limit = max(8 * SLICE_PINS, len(batch.pins) // 8)
         while len(batch.pins) > SLICE_PINS:
             part = batch.between(None, None, limit)
-            # Workers have these rows. A report would announce moves that are not committed yet.
+            # Workers have these rows already; `on_write` would announce moves not yet committed.
             try:
                 self.environment.write(partial(self._put_slice, part), is_reported=False)
             except StoreError:
@@ -723,7 +723,7 @@ class LmdbPins:
         self._tables.put(transaction, rows)
 
     def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
-        """Put the batch and `rows`, with all that belongs to them, and name the next generation."""
+        """Write the batch and `rows` with counts, sums and notes; record the next generation."""
         batch = self._batch
         if batch.generation:
             transaction.cursor(self._names_table).putmulti(batch.names.items())
@@ -778,7 +778,7 @@ class LmdbPins:
         return self._journals.get(file_of(self._batch.generation))
 
     def allow_journal(self) -> None:
-        """Begin a journal, because no release up to 0.4.1 may have to resume any more."""
+        """Start to use a journal; call it once no release up to 0.4.1 may reopen the store."""
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
@@ -823,7 +823,7 @@ class LmdbPins:
         self._journal.begin(generation)
 
     def _append(self, rows: PinRows) -> bool:
-        """Commit `rows` and all that belongs to them to the journal; return False if it cannot."""
+        """Journal `rows` with their names, counts, sums and notes; return False on failure."""
         names, counts, buckets = self.names, self._tables.counts, self.buckets
         journal, following = self._journal, self._next
         if not self._batch.generation or journal is None or names.has_freed or self.degraded:
@@ -1021,8 +1021,8 @@ class LmdbPins:
     def sweep(self, now: float, limit: int = SWEEP_PINS_MAX) -> int:
         """Examine the next `limit` records, and return how many were removed or retired.
 
-        A copy is left whole until the table that it has replaced is merged. A sender with a fast
-        clock has only expired pins, and a pin that the copy lacks counts as deleted.
+        Nothing is swept until a replaced table has been merged into the peer's copy. A sender with
+        a fast clock has only expired pins, and the merge would take the swept ones for deleted.
         """
         self.commit()
         if self.degraded is None:
@@ -1103,7 +1103,6 @@ class LmdbPins:
 
 
 def _last(page: list[Stored], limit: int) -> SessionKey | None:
-    """Return the key to continue after; None if nothing follows."""
     return SessionKey(page[-1][0]) if len(page) == limit else None
 
 

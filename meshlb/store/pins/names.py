@@ -21,7 +21,7 @@ needs one more is forgotten."""
 GENERATION_KEY: Final = b"generation"
 
 _FREE: Final = "(free)"
-"""The row of a free number. It is not empty, as releases up to 0.4.1 send all rows to peers."""
+"""The placeholder for a free number; not empty, as releases up to 0.4.1 send all rows to peers."""
 
 
 def row_key(number: int) -> bytes:

@@ -30,7 +30,7 @@ VALUE = struct.Struct("<QQIHB")
 VALUE_BYTES = VALUE.size
 END_BYTES = 6
 TOMBSTONE = NAMES_MAX
-"""Stands in a tombstone for the number of the backend."""
+"""The backend number that marks a tombstone."""
 _NUMBERS = struct.Struct("<H6xH10xH")
 """The numbers of the claimer, the pool and the backend."""
 _FLAGS_AT = VALUE_BYTES - 1
@@ -107,7 +107,7 @@ def numbers_in(values: Iterable[bytes]) -> set[int]:
 
 
 def packed_number(names: NameNumbers, name: str) -> bytes:
-    """Return the number of a name as values have it; empty if no value can have it."""
+    """Return the number of `name` as its two stored bytes; empty if it has no number."""
     number = names.find(name)
     return b"" if number is None else number.to_bytes(2, "little")
 

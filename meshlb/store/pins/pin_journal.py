@@ -47,8 +47,8 @@ _packer = msgpack.Packer()
 def batch_pins(live_pins: int, records_max: int) -> int:
     """Return the size of a batch for a table, on a disk with room for `records_max`.
 
-    Keys are hashes, so a batch rewrites nearly all pages. It has to grow with the table. A pin
-    changes about three times in its life; for large tables, memory matters more than that.
+    Keys are hashes, so each batch rewrites nearly all pages, and has to grow with the table. A pin
+    changes about three times in its life, but for large tables saving memory matters more.
     """
     wanted = max(BATCH_PINS_MIN, min(2 * live_pins, BATCH_PINS_MAX // 4), live_pins // 2)
     return min(wanted, BATCH_PINS_MAX, records_max // 8)
@@ -128,7 +128,7 @@ class PinBatch:
         return {key: pins[key] for key in islice(keys, limit)}
 
     def forget(self, rows: PinRows) -> None:
-        """Drop what `between` has returned and the tables have now, unless it has changed."""
+        """Drop `rows`, which the tables now have, except those that have changed since."""
         self.between(None, None, 0)  # This brings the keys up to date.
         for key, value in rows.items():
             if self.pins[key] is value:

@@ -8,8 +8,8 @@ A decoded record is cached together with its bytes. While `changes` returns the 
 even the bytes are read again, so the writer has to count a commit before it tells anybody about it.
 Names are read in the same transaction as their record, because their numbers are reused.
 
-The rows in the journal are kept in memory, and take precedence. The journal is read before the
-transaction begins: if that still names its generation, no group was overwritten meanwhile. The
+Rows from the journal are kept in memory, and take precedence over the tables. The journal is read
+first: if the LMDB transaction then still has the same generation, no group was overwritten. The
 journal is not mapped: the kernel copies it, and each group has a checksum. On a processor that
 reorders reads, `changes` has to be a barrier, because LMDB finds its latest commit without one.
 

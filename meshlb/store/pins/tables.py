@@ -118,7 +118,7 @@ class PinCounts:
 
 SUM_BYTES: Final = 8
 CHANGES_MAX: Final = BUCKETS
-"""The most sums that the commits since the base may change: as many as the base itself has."""
+"""The number of changed sums after which a new base is written: as many as the base itself has."""
 
 _BASE_KEY: Final = bytes(4)
 _CHANGE = struct.Struct("<HQ")
@@ -130,18 +130,19 @@ _BEFORE_KEY: Final = b"before"
 _SETS: Final = (b"", b".2")
 _JOURNAL_KEY: Final = b"journal"
 _JOURNAL: Final = struct.Struct(f"<{GENERATION_BYTES}sI")
-"""The generation of the journal, and how many groups it had when the tables last got rows of it."""
+"""The generation of the journal, and its number of groups when the tables were last written."""
 
 _NOT_CLOSED: Final = (
     b" - a newer meshlb has left pins in the file `journal` of data_dir. Start and stop that"
     b" version once; or move data.mdb away, and the pins come back from the other nodes"
 )
-"""Follows the number of the set while there is a journal. Releases up to 0.4.1 then exit, and quote
-up to 200 characters of it. A store with an unknown format they might set aside instead."""
+"""Appended to the stored set number while there is a journal. Releases up to 0.4.1 then exit, and
+quote up to 200 characters of it. A new format number might make them set the store aside instead.
+"""
 
 _NEEDS_BRIDGE: Final = b"!"
-"""Precedes that number while the journal is in the bridge. Releases up to 0.5.0 then exit too; they
-would read the other file, and lose pins without a word."""
+"""Put before the set number while the journal is in the bridge file, so that releases up to 0.5.0
+exit too; they would read the other file, and silently lose pins."""
 
 
 class _Written(NamedTuple):
@@ -278,7 +279,7 @@ def number_used(transaction: Any, meta: Any) -> int:
 
 
 def journal_named(transaction: Any, meta: Any) -> tuple[bytes, int]:
-    """Return what `name_journal` has saved; may raise struct.error."""
+    """Return the (generation, groups) that `name_journal` has saved; may raise struct.error."""
     named = transaction.get(_JOURNAL_KEY, db=meta)
     return (b"", 0) if named is None else _JOURNAL.unpack(named)
 

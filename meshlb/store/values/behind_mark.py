@@ -1,9 +1,9 @@
 """Remembers through a restart that the stored values lack writes which other nodes have confirmed.
 
-That mostly happens because the disk is full. So the mark is the name of an empty file, which is
-made in advance and can be renamed without any room.
+That mostly happens because the disk is full. So the mark is an empty file that is created in
+advance, and renamed from `not-behind` to `behind`, which needs no space.
 
-The opposite mark says that the other nodes may lack writes, so they cannot replace a damaged store.
+The file `ahead` says that the other nodes may lack writes, so they cannot replace a damaged store.
 """
 
 import os

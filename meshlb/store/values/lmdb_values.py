@@ -51,11 +51,11 @@ DIRECTORY: Final = "values"
 """The folder of the values in the data directory of the node."""
 
 GIVEN_UP: Final = "given-up"
-"""The folder next to it for values that only this node had and that the cluster has not accepted.
-Each time has a folder of its own, which is a data directory."""
+"""The folder for values that only this node had, and that the cluster has not accepted. Each
+incident gets a subfolder, named by its time, that can be used as a data directory."""
 
 GIVEN_UP_KEPT_S: Final = 30 * 24 * 3600.0
-"""How long an operator has to look at these values."""
+"""How long the values in `GIVEN_UP` are kept for an operator to inspect."""
 
 CONTENTS: Final = "values"
 
@@ -77,16 +77,15 @@ RECORD_BYTES: Final = 512
 """The approximate memory that a record takes in addition to its value."""
 
 JOURNALED_KEYS_MAX: Final = 8_192
-"""The changed keys from which on the tables get the journal, even if it has room. In a large store
-each key has a page of its own, which LMDB copies in memory while clients wait."""
+"""At this many changed keys, the journal is written to the tables even if it has room. In a large
+store each key has a page of its own, which LMDB copies in memory while clients wait."""
 
 SCANNED_BYTES_MAX: Final = 1024 * 1024
 """The size of the values after which `scan_expiries` returns, because clients wait meanwhile."""
 
 _FORMAT: Final = b"1"
 _FORMAT_WITH_JOURNAL: Final = b"2"
-"""The format of a store that was not closed, and whose journal a release up to 0.2.0.dev0 could not
-read."""
+"""The format of a store with an open journal, which releases up to 0.2.0.dev0 cannot read."""
 _FORMAT_KEY: Final = b"format"
 _GENERATION_KEY: Final = b"journal"
 _MARKED_KEY: Final = b"marked"
@@ -100,11 +99,9 @@ _STATE_KEY: Final = b"state"
 _SIZES: Final = struct.Struct("<QQ")
 _NO_BALLOT: Final = Ballot(0, 0)
 _FIRST: Final = Ballot(1, 1)
-"""The ballot of values that were set aside, which is below every ballot of the node that opens
-them."""
+"""The ballot of values that were set aside; it is below any ballot of the node that opens them."""
 _HEAD: Final = struct.Struct("<BQIH")
-"""A `ValueEncoding`, the expiry of the value, its length, and the length of the ballots, which
-follow."""
+"""A record's head: `ValueEncoding`, expiry, length of the value, length of the ballots after it."""
 _HEAD_BYTES: Final = _HEAD.size
 _BALLOT: Final = rb"\x93" + 3 * rb"(?:\xcf.{8}|[\x00-\x7f]|\xcc.|\xcd..|\xce....)"
 """Three unsigned integers in MessagePack."""
@@ -187,7 +184,7 @@ def _remove_old(given_up: Path, tables: Path) -> None:
                     " had replaced",
                     folder=str(folder),
                 )
-                shutil.rmtree(folder, ignore_errors=True)  # One must not keep the others.
+                shutil.rmtree(folder, ignore_errors=True)  # Continue with the others on failure.
 
 
 def _keys_in(given_up: Path, keyring: Keyring) -> Iterator[ValueKey]:
@@ -216,7 +213,6 @@ def _reencrypting(folder: Path) -> Iterator[None]:
 
 
 def _size_bytes(record: Record) -> int:
-    """Return the approximate memory that a record takes."""
     return RECORD_BYTES + (0 if record.value is None else len(record.value.data))
 
 
@@ -458,10 +454,9 @@ class LmdbValues:
         limit: int,
         known: Mapping[bytes, Ballot],
     ) -> list[tuple[bytes, Record | None]]:
-        """Return records like `scan`, up to a key; None if `known` has at least the same ballot.
+        """Return records like `scan`, up to the key `upto`, for a comparison with `known`.
 
-        The values of these are not decrypted, because somebody who compares records has most of
-        them.
+        A record is None unless its ballot is newer than that in `known`, which saves decryption.
         """
         found: list[tuple[bytes, Record | None]] = []
         for key, row in islice(self._after(after), limit):
@@ -633,7 +628,7 @@ class LmdbValues:
             StoreError: the disk is full or fails; nothing was written, and nothing is forgotten.
         """
         assert self._group is None, "one commit at a time"
-        # These have to be saved before this store removes the same records.
+        # Records that were set aside have to be saved before this store removes them.
         if self._aside is not None and (first := self._aside.begin_commit()) is not None:
             return first
         if not self._unflushed and self._state is None and (self._is_open or not self._generation):
@@ -671,7 +666,7 @@ class LmdbValues:
         return commit
 
     def end_commit(self, failure: Exception | None) -> bool:
-        """Finish a commit; return whether it succeeded, or has to be started again at once.
+        """Finish a commit; return True if it succeeded, False if it has to be repeated at once.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written, and nothing is forgotten.
@@ -779,7 +774,6 @@ class LmdbValues:
         return self._unpack(key, row) if isinstance(row, bytes) else row
 
     def _accepted(self, row: Record | bytes) -> Ballot:
-        """Return the accepted ballot of a record, packed or not."""
         if not isinstance(row, bytes):
             return row.accepted
         try:
@@ -821,7 +815,6 @@ class LmdbValues:
 
 
 def _is_live(row: Record | bytes, now_ms: int) -> bool:
-    """Return whether a record, packed or not, has a value that has not expired."""
     if isinstance(row, bytes):
         form, expires_at_ms, _, _ = _HEAD.unpack_from(row)
         return form != _NONE and not is_past(expires_at_ms, now_ms)
