@@ -69,7 +69,7 @@ PIECES_PER_TURN: Final = 200
 """Parts of a response to encode before other tasks of the node get their turn."""
 
 CLIENT_GONE: Final = 499
-"""The status that nginx logs for a client that has disconnected. It is never received."""
+"""The status for a client that has disconnected, as in nginx's log. No client receives it."""
 
 CODES: Final = {404: "not_found", 405: "method_not_allowed"}
 

@@ -26,7 +26,7 @@ from meshlb.node.serving import Serving
 from meshlb.workers.health import CAUGHT_UP_S_MAX
 
 TRAVEL_S: Final = 1.5
-"""The time for a question and its answer, in addition to that for the check itself."""
+"""The time allowed for the network round trip, in addition to the check itself."""
 
 POLL_S: Final = 0.02
 
@@ -41,9 +41,9 @@ class Change(NamedTuple):
     is_local: bool = False
     """Whether only the node that is asked changes."""
     affects_all_pools: bool = False
-    """Whether other pools may lose their backends than the pool or split in the path."""
+    """Whether the change may affect pools other than the pool or split in the URL's path."""
     drains_node: bool = False
-    """Whether the other nodes are only asked if they still take clients."""
+    """Whether it drains this node; then the others are only asked if they still take clients."""
     exempt: str = ""
     """Why no confirmation follows; empty if one does."""
 
@@ -59,7 +59,7 @@ class ChangeQuestion(NamedTuple):
     forgotten: str = ""
     unpinned: tuple[SessionKey, ...] = ()
     epoch: int = 0
-    """The epoch of the pin that the one key in `unpinned` had."""
+    """The epoch of the removed pin, whose key is the only item of `unpinned`."""
 
 
 class ChangeReport(NamedTuple):
@@ -79,7 +79,7 @@ class ProbeQuestion(NamedTuple):
 
 
 class StateBefore(NamedTuple):
-    """What `Confirmations.of_change` has to know of the time before the change."""
+    """A snapshot from before a change, which `Confirmations.of_change` compares with."""
 
     overrides: consequences.OverridesInForce
     loaded_at: float
@@ -115,7 +115,7 @@ class ProbeResults(TypedDict):
 
 
 class Confirmations:
-    """Asks all nodes for confirmations, and gives this node's."""
+    """Asks all nodes to confirm changes and probe backends, and answers such requests."""
 
     def __init__(
         self, mesh: Mesh, serving: Serving, reloader: Reloader, addresses: FloatingAddresses
@@ -156,7 +156,7 @@ class Confirmations:
         return _cut(fault)
 
     def before_change(self) -> StateBefore:
-        """Return the argument for `of_change`."""
+        """Take a snapshot before a change, to pass to `of_change` afterwards."""
         overrides = consequences.OverridesInForce(self._serving.plane)
         return StateBefore(overrides, self._reloader.loaded_at)
 
@@ -236,7 +236,7 @@ class Confirmations:
         return ChangeReport(doubt, self._addresses.is_away, tuple(_shortened(closed)))
 
     def _has_arrived(self, question: ChangeQuestion) -> bool:
-        """Return whether a change is known here that may travel more slowly than the question."""
+        """Return whether an unpin or a `forget` has arrived; the question may overtake it."""
         mesh = self._mesh
         if question.unpinned:
             pin = mesh.table.look_up(question.unpinned[0], mesh.clock.now())

@@ -7,8 +7,6 @@ cannot be identified is treated as one of these.
 A browser on the operator's machine reaches loopback too, and sends requests there on behalf of any
 page. So a request that another origin caused is refused. Without a token, a request is also refused
 if its Host field is a name rather than an address, as in DNS rebinding.
-
-Must not know what the API does, nor which role a route needs.
 """
 
 import hashlib
@@ -114,7 +112,7 @@ class Guard:
     async def _receive_unless_revoked(
         self, receive: Receive, headers: Headers, token: AdminToken
     ) -> Message:
-        """Return more of a request, or end it, so that a delayed body cannot outlive its token."""
+        """Receive more of a request; simulate a disconnect if its token was revoked meanwhile."""
         message = await receive()
         now = self._token_in(headers)
         is_valid = now is not None and (now.name, now.role) == (token.name, token.role)
@@ -141,7 +139,7 @@ class Guard:
         return None
 
     def _refusal_here(self, path: str, headers: Headers, *, is_change: bool) -> JSONResponse | None:
-        """Return the refusal of a request if there is no token, so that all clients are local."""
+        """Return the refusal, if any, when no token is configured and so all clients are local."""
         if not _is_address(headers.get("host", "")):
             message = (
                 "without a token, the admin API must be addressed by IP address or as localhost;"
@@ -151,7 +149,7 @@ class Guard:
         if path in OPEN_HERE:
             return None
         if is_change and "x-forwarded-for" in headers:
-            # A listener of this node runs as its user, whoever sends the request.
+            # A request proxied by this node would seem to come from the node's own user.
             message = (
                 "changes through a proxy are refused without a token; to show the dashboard, use"
                 " `status_page`"
@@ -165,7 +163,6 @@ class Guard:
 
 
 def _is_bearer(authorization: str, token: AdminToken) -> bool:
-    """Return whether a request has the token."""
     scheme, _, given = authorization.partition(" ")
     sent = given.strip().encode("latin-1")
     if token.is_digest:

@@ -26,7 +26,7 @@ PAGES_QUIET_S: Final = 60.0
 
 
 class GivenOrder(NamedTuple):
-    """An accepted order; `by` is verified, and `claims` is what the caller says of itself."""
+    """An audit entry. `by` is the verified caller, and `claims` its self-declared identity."""
 
     order: str
     by: str
@@ -56,7 +56,7 @@ class OrderLog:
         self._mesh.best_effort.post(ORDERS, given)
 
     def note_page(self, request: Request, token_name: str | None, by: str) -> None:
-        """Do as `note`, unless the same token has just been logged with the same path."""
+        """Log a page of a backup or restore, at most once a minute per token and path."""
         key, now = (request.scope["path"], token_name), time.monotonic()
         self._quiet_until = {each: end for each, end in self._quiet_until.items() if end > now}
         if key not in self._quiet_until:

@@ -1,4 +1,4 @@
-"""The parts that the routes of the admin API use. Must not know the routes."""
+"""Bundles the node's components and the command objects that admin routes use."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -26,7 +26,7 @@ from meshlb.node.upgrade.upgrading import Successor
 
 
 class AdminParts:
-    """What routes use directly, and the commands that are too long for a route or keep state."""
+    """The dependencies of the routes, available to them as `call.parts`."""
 
     def __init__(
         self,

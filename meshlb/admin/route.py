@@ -1,4 +1,4 @@
-"""How a route of the admin API is declared. Must not know any route."""
+"""The `@route` decorator, which declares an admin route with its role, parameters and errors."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -11,11 +11,10 @@ from meshlb.errors import AdminError
 READ: Final = AdminRole.READ
 STEER: Final = AdminRole.STEER
 EVERYTHING: Final = AdminRole.EVERYTHING
-"""No lesser role may see a secret, or make a node read files, start a program or change its
-members."""
+"""Only this role may see a secret, or make a node read files, start a program or change members."""
 
 Handler = Callable[[Call], Awaitable[object]]
-"""Returns a view or a dict, which is sent as JSON; without a confirmation, also a `Response`."""
+"""Returns a view or a dict to send as JSON, or a `Response` if no confirmation is added."""
 
 
 class Parameter(NamedTuple):

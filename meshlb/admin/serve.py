@@ -40,9 +40,9 @@ STRANGERS_MAX: Final = 512
 that has been quiet for the longest time. A script may ask for hundreds of backends at once."""
 
 STRANGER_S: Final = 10.0
-"""How long such a connection stays open after its last allowed request.
+"""How long a stranger's connection stays open after its last allowed request.
 
-Hypercorn's own time-out misses some, such as those that send only the preface of HTTP/2.
+Hypercorn's own time-out misses some connections, such as those with only an HTTP/2 preface.
 """
 
 LOG_EVERY_S: Final = 60.0
@@ -70,7 +70,7 @@ class _AdminConnection:
         self._stream, self._app, self._strangers, self._token = stream, app, strangers, token
         self._operator_requests = 0
         self._places: list[Callable[[], None]] = [self.close]
-        """Its entries among the strangers, one for each descriptor; TLS takes a second one."""
+        """The connection's entries in `Strangers`, one per descriptor; TLS needs a second one."""
         self._secure: TlsStream | None = None
         self.scope = own_time.move_on_after(STRANGER_S)
         self._renew()
@@ -87,7 +87,7 @@ class _AdminConnection:
         return self._secure or self._stream
 
     def behind(self, tls: "Callable[[], AdminTls | None]", app: ASGIApp) -> ASGIApp:
-        """Return an application that passes on the requests which the `tls` in force allows."""
+        """Wrap `app` so that it refuses requests that the current TLS settings forbid."""
 
         async def checked(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "http":

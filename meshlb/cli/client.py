@@ -26,7 +26,7 @@ from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible, legible_answer
 
 PREVIEW: Final = "/v1/configuration/preview"
-"""Not a parameter of the push: releases up to 0.4.1 would ignore that, and apply the file."""
+"""A dry run has its own path: releases up to 0.4.1 would ignore a parameter and apply the file."""
 
 TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
@@ -43,7 +43,7 @@ class ApiResponse(dict[str, object]):
 
 
 def under_policy(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Restrict a new context to what this machine allows, or raise `CommandUsageError`."""
+    """Apply this machine's TLS policy to a new context, or raise `CommandUsageError`."""
     from meshlb.config.certificates.tls_policy import restricted
 
     try:
@@ -141,7 +141,7 @@ class AdminClient:
         self._socket_path = ""
         self.is_change_incomplete = False
         self.may_have_changed = False
-        """Whether a change was requested, and not certainly refused."""
+        """Whether this client has requested a change that the node may have applied."""
         self._warned: set[str] = set()
         self.tls = tls or ClientTls()
         self._context: ssl.SSLContext | None = None

@@ -52,7 +52,7 @@ SECTIONS: Final = {
     ),
     "Help": (("about", ("help", "version")),),
 }
-"""All commands by their modules, under the headings of the help."""
+"""The commands under each heading of the help, as pairs of a module and its commands' names."""
 
 SUMMARIES: Final = {
     "demo": "Watch clients keep their backend while nodes die, and their session while"
@@ -100,7 +100,7 @@ SUMMARIES: Final = {
     "help": "Show the help of COMMAND, or list all commands.",
     "version": "Show the version of this program.",
 }
-"""The first sentence of each command's help, so that listing them imports none. A test compares."""
+"""The first sentence of each command's help, copied to avoid imports. A test keeps them equal."""
 
 MODULES: Final = tuple(row for rows in SECTIONS.values() for row in rows)
 
@@ -152,7 +152,7 @@ class Commands(CommandGroup):
         """Import the module of this command, and return the command."""
         for module, names in MODULES:
             if cmd_name in names:
-                # Python has its own use for these names.
+                # Python reserves these names, so the functions are `import_` and `help_`.
                 function = cmd_name.replace("-", "_") + "_" * (cmd_name in ("import", "help"))
                 found = getattr(import_module(f"meshlb.cli.{module}"), function)
                 assert isinstance(found, click.Command)

@@ -46,9 +46,9 @@ class Column:
 class TextTable:
     """A table without lines, in which every address, name and number stays in one piece.
 
-    In a narrow terminal it is drawn without its optional columns, the last of them first, and a
-    line below names them. If the others still do not fit, the cells of an unnamed last column go
-    below the table; as a last resort, each row becomes a paragraph.
+    In a narrow terminal, optional columns are dropped from the right, and a line below names them.
+    If the table is still too wide, the cells of an unnamed last column go below it. As a last
+    resort, each row becomes a paragraph.
     """
 
     def __init__(self, *columns: str, title: str | None = None, has_header: bool = True) -> None:

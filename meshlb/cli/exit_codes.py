@@ -98,7 +98,7 @@ def repeatable() -> Iterator[None]:
 
 
 def print_error(message: str) -> None:
-    """Print one line on stderr."""
+    """Print `meshlb: MESSAGE` on stderr."""
     line = f"meshlb: {legible_lines(message)}"
     if journald.is_stderr():
         line = journald.with_priority(line, "error")

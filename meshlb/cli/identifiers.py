@@ -94,7 +94,7 @@ def the_backend(client: AdminClient, pool: str | None, given: str) -> tuple[str,
 def the_backends(
     client: AdminClient, pool: str | None, given: Sequence[str]
 ) -> list[tuple[str, str]]:
-    """Return each backend once, like `the_backend`; a typo among several changes none of them."""
+    """Resolve and deduplicate backends. Check all first, so that a typo changes none of them."""
     found = list(dict.fromkeys(the_backend(client, pool, each) for each in given))
     if len(found) > 1:
         for in_pool, name in found:  # The node refuses this for a backend that it does not have.

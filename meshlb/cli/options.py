@@ -29,7 +29,7 @@ R = TypeVar("R")
 def secret_argument(ctx: object, param: object, given: str | None) -> str | None:
     """Return an argument that may be secret, reading it from stdin if it is `-`.
 
-    Every user of a machine can read the arguments of its processes. It may hold any bytes.
+    Stdin is safer, because all local users can read a process's arguments. Any bytes are accepted.
     """
     if given != "-":
         return given
@@ -37,7 +37,7 @@ def secret_argument(ctx: object, param: object, given: str | None) -> str | None
 
 
 class NumberRange(click.FloatRange):
-    """A range that refuses `nan`, which passes every comparison with a limit."""
+    """A float range that also refuses `nan`, which click's bounds check lets through."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the number."""
@@ -166,7 +166,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
             kwargs["client"] = client(admin)
         try:
             outcome = function(*args, **kwargs)
-            # A command that waits returns its own exit code, from later evidence.
+            # A command that waits has newer information, and returns its own exit code.
             if outcome is None and not are_several and kwargs["client"].is_change_incomplete:
                 raise IncompleteChangeError(
                     "the change is stored, but not in force everywhere yet; see `meshlb status`"

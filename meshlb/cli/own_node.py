@@ -17,10 +17,10 @@ PLACES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
 CA: Final = "MESHLB_ADMIN_CA"
 
 CERT_AND_KEY: Final = ("MESHLB_ADMIN_CERT", "MESHLB_ADMIN_KEY")
-"""Not put into the environment, where they would pass for the user's own choice."""
+"""These are not exported: paths in the environment are trusted as the user's own choice."""
 
 NAMED_IN: Final = "meshlb.named_in"
-"""The key under which the `meta` of a command's context has the result of `find_own_node`."""
+"""The key in click's `meta` for the file that named the token's path; see `find_own_node`."""
 
 
 def find_own_node(file: str = FILE) -> Path | None:

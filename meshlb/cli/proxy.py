@@ -56,7 +56,7 @@ FILE_HEADER: Final = """\
 
 @dataclass(frozen=True, slots=True)
 class OriginServer:
-    """A server of the user's, as it was typed."""
+    """A backend, parsed from a SERVER argument."""
 
     typed: str
     scheme: str
@@ -168,7 +168,7 @@ def _serve(
     survives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # nohup(1) has set that.
 
     def ready(parts: "AdminParts") -> None:
-        # A node takes this signal for a reload. This one has no file, and its terminal is gone.
+        # SIGHUP normally reloads. This node has no file, so it stops when its terminal closes.
         signal.signal(
             signal.SIGHUP,
             signal.SIG_IGN if survives_terminal else lambda *_: signal.raise_signal(signal.SIGTERM),
@@ -243,11 +243,7 @@ def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], rule: str
 
 
 def _read_server(typed: str) -> OriginServer:
-    """Parse a SERVER argument.
-
-    Raises:
-        CommandUsageError: it is something else; the message says what is expected.
-    """
+    """Parse a SERVER argument, or raise a `CommandUsageError` that says what is expected."""
     if typed.startswith("unix:"):
         return OriginServer(typed, "http", _checked(typed, typed), "", 0)
     expected = "expected a port, HOST:PORT or a URL such as http://localhost:3000"
@@ -274,11 +270,7 @@ def _read_server(typed: str) -> OriginServer:
 
 
 def _checked(typed: str, address: str) -> str:
-    """Return `address` if the configuration accepts it.
-
-    Raises:
-        CommandUsageError: it does not.
-    """
+    """Return `address` if it is valid for a backend; otherwise raise `CommandUsageError`."""
     from meshlb.config import Settings, paths
 
     kind: Any = paths.at(Settings, ("pool", "app", "backend", 0, "address"))
@@ -290,11 +282,7 @@ def _checked(typed: str, address: str) -> str:
 
 
 def _check_together(origins: Sequence[OriginServer]) -> None:
-    """Refuse servers that cannot be behind one proxy.
-
-    Raises:
-        CommandUsageError: two are the same, or only some speak TLS.
-    """
+    """Raise `CommandUsageError` if a server is named twice, or only some servers use TLS."""
     addresses = [each.address for each in origins]
     for each in origins:
         if addresses.count(each.address) > 1:
@@ -308,8 +296,7 @@ def _check_together(origins: Sequence[OriginServer]) -> None:
 def _read_listen(typed: str | None) -> tuple[str, int]:
     """Return the host and the port in `--listen`; port 0 stands for the first free one.
 
-    Raises:
-        CommandUsageError: it is something else.
+    Raises `CommandUsageError` if the value is malformed.
     """
     if typed is None:
         return "127.0.0.1", 0
@@ -332,11 +319,7 @@ def _read_listen(typed: str | None) -> tuple[str, int]:
 
 
 def _check_port(listen_at: ListenAddress) -> None:
-    """Refuse an address that cannot be bound.
-
-    Raises:
-        NodeRefusedError: with the reason, and what to do.
-    """
+    """Raise `NodeRefusedError`, with a remedy, if the address cannot be bound."""
     from meshlb.errors import ListenError
     from meshlb.model import Address
     from meshlb.net.sockets.tcp import bind_tcp, describe

@@ -172,7 +172,7 @@ def homeless_addresses(settings: "Settings") -> Iterator[str]:
 
 
 def _obstacles_to_start(document: "Document", directory: Path) -> Iterator[str]:
-    """Yield the faults that a node finds only when it starts, so that loading ignores them.
+    """Yield the faults that loading the file does not find, but that would stop a start.
 
     Creates no file, because that would belong to the user of this command.
     """

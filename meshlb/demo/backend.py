@@ -1,9 +1,8 @@
 """A demo backend: a shop whose visitors chat.
 
 This is the kind of application that meshlb exists for. The chat is in the memory of this process,
-and a visitor who comes back to another backend finds nothing of it. The visitor's name and basket
-are in a session that all backends share (`shop`). Must not know the mesh, except for the addresses
-that its page links to, and those where its sessions are stored. Run as
+so a visitor who comes back to another backend loses it. The visitor's name and basket are in a
+session that all backends share (`shop`). Run as
 
     python -m meshlb.demo.backend --name s1 --port 9001 --node lb-1=127.0.0.1:8080 … \
         --sessions 127.0.0.1:6379 …
@@ -56,8 +55,7 @@ class ChatRoom:
         self.name = name
         self.sessions = sessions
         self.boot = os.urandom(4).hex()
-        """Distinguishes this process from the next one of the same name, which remembers
-        nothing."""
+        """A random id, by which clients notice that this backend has restarted."""
         self.nodes = nodes
         self.secure_nodes = secure_nodes or {}
         """The nodes' TLS addresses; a page that was loaded by TLS may connect to no others."""

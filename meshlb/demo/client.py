@@ -1,9 +1,8 @@
 """A simulated client: chats, shops, roams through all nodes, and checks that it is still known.
 
-Knows the nodes' addresses but not which of them are alive, like a browser with round-robin DNS. It
-checks what the mesh promises: the same backend through any node, with the client's messages
-remembered, unless the process of that backend is gone; and at any backend the same session, with
-everything that was put into the basket.
+Like a browser with round-robin DNS, the client knows the nodes' addresses but not which are alive.
+It checks two promises. Every node leads to the same backend, which remembers the client's messages,
+unless that process is gone. And every backend has the same session, with the whole basket.
 """
 
 import json
@@ -148,7 +147,7 @@ class DemoClient:
                 self._lose(fault)
 
     async def _meet(self, node: str, welcome: Mapping[str, Any]) -> None:
-        """Compare the backend with the previous one, and record the outcome of the return."""
+        """After connecting, check that the backend is still the same, and update the score."""
         world, score, former = self._world, self._world.score, self._met
         backend = str(welcome["backend"])
         self._met = LastBackend(backend, str(welcome["boot"]), trio.current_time())
@@ -186,7 +185,7 @@ class DemoClient:
         self._said = int(welcome["remembered"])
 
     def _check_session(self, told: Mapping[str, Any] | None) -> bool:
-        """Return whether the shop knows the client as before, with everything it confirmed."""
+        """Return whether the session in `told` still has the client's name and basket."""
         if told is None:
             return False  # No node could return it just now.
         before, self._shop = self._shop, told
@@ -207,7 +206,7 @@ class DemoClient:
         return f"{count} thing{'s' * (count != 1)}"
 
     async def _fault(self, former: LastBackend, what: str) -> str:
-        """Return why the process should still be the `former` one; empty if it need not be."""
+        """Describe the move away from `former` if no outage excuses it; otherwise return ""."""
         change = BackendChange(former.backend, former.at, trio.current_time(), what)
         if self._world.outages.fault(change):
             await trio.sleep(self._world.report_delay_s)

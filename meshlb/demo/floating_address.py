@@ -23,7 +23,7 @@ SHOWN_S: Final = 2.0
 
 
 def start(folder: Path, output: int) -> "subprocess.Popen[bytes]":
-    """Start the process, from the main thread as for `Child.start`; it takes over `output`."""
+    """Start the process with `output` as stdout, and close that; call this in the main thread."""
     try:
         return subprocess.Popen(
             [sys.executable, "-m", __name__, str(folder)],

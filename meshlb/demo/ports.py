@@ -45,7 +45,7 @@ class Ports:
         raise ListenError(f"no free port on {LOOPBACK} from {first} upwards")
 
     def _reserve(self, port: int) -> bool:
-        """Reserve the name, then test the port: the test would disturb a process that binds it."""
+        """Reserve the port before testing it, since a test could disturb its owner's bind."""
         name = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
             name.bind(f"\0meshlb-demo-port-{port}")

@@ -1,7 +1,6 @@
 """The processes of a demo: its nodes and backends, with their addresses and files.
 
-Owns the layout of the demo's directory and the configuration of its nodes. Starts none of the
-processes, and must not know what happens to them later (see `director`).
+This module chooses the ports and writes the nodes' configurations; `director` runs the processes.
 """
 
 import base64

@@ -1,7 +1,4 @@
-"""The events of the demo so far, and the results of its clients.
-
-Owns the events and the counts. Does no I/O and no rendering (see `view`).
-"""
+"""The events of the demo so far, and the results of its clients."""
 
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,6 @@
 """The terminal view of the demo: nodes, backends, clients, events, and suggestions.
 
-Owns all text that is shown there, and the summary at the end. Changes nothing and does no I/O: it
-draws the state of `stage`, `mesh_watch` and `story`.
+It draws the state of `stage`, `mesh_watch` and `story`, and writes the summary at the end.
 """
 
 from collections.abc import Callable, Sequence

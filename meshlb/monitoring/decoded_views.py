@@ -4,8 +4,8 @@ The answer may come from another release. Unknown fields are ignored. A field th
 gets its default, or else the empty value of its type: a node of 0.2.0 has no `splits`, for example.
 Where that difference matters, the view derives from `KeepsJson`.
 
-Only at the top level of an `ApiResponse`, a missing field without a default means that another
-program has answered. So a new field of such a view needs a default.
+The exception is the top level of an `ApiResponse`: there, a missing field without a default is
+taken to mean that the peer is not meshlb. So a new field of such a view needs a default.
 """
 
 from collections.abc import Callable, Iterable, Mapping

@@ -14,7 +14,7 @@ from meshlb.logs.recent_events import LoggedEvent
 from meshlb.views import EventView, iso_time
 
 REPLAY_S: Final = 2.0
-"""An override that is logged this long after it was set is not news."""
+"""An override that is logged this long after it was set is a replay, as after a restart."""
 
 REJOINING: Final = ("node started", "member changed", "this node is in the majority")
 
@@ -176,7 +176,7 @@ def event_views(events: Iterable[LoggedEvent], match: str, limit: int) -> list[E
 
 
 def _without_rejoining(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
-    """Leave out how the new process of an upgrade starts, and meets the members again."""
+    """Skip the start and rejoin events that the new process of an upgrade logs."""
     is_upgrading = False
     for logged in events:
         if logged.event.startswith("upgrade"):

@@ -1,4 +1,4 @@
-"""Files in `data_dir` that only inform operators, so that no fault of theirs stops a node."""
+"""Saves events and similar history in `data_dir`. A damaged or unwritable file stops no node."""
 
 import contextlib
 import json
@@ -20,7 +20,7 @@ EVENTS_FILE: Final = "events"
 WEBHOOK_FILE: Final = "webhook"
 
 SAVE_EVERY_S: Final = 1.0
-"""How often new events are saved; a kill loses those since."""
+"""How often new events are saved; a killed node loses the unsaved ones."""
 
 BYTES_PER_S_MAX: Final = 4_096
 """How fast events are written in the long run, so that a flapping backend wears out no flash."""

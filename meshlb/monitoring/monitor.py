@@ -37,7 +37,7 @@ from meshlb.views import EventView, FindingView, MemberView, StatusView
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Monitor:
-    """The monitoring of one membership of a node."""
+    """The monitoring components of a node; they are rebuilt whenever it rejoins the cluster."""
 
     own: StatusSources
     state: MonitoringState
@@ -68,7 +68,7 @@ class Monitor:
             nursery.start_soon(self.webhook.run)
 
     async def _watch_health(self) -> None:
-        """Look for findings while nobody asks, for the members, the metric and the subscribers."""
+        """Update the findings periodically, for other members, the metric and the subscribers."""
         with trio.move_on_after(EVALUATE_EVERY_S):
             await self.serves.wait()
         while True:

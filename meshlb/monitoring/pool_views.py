@@ -64,7 +64,7 @@ class PoolViews:
         return self._views_of(self._serving.plane.pools.values())
 
     def matching(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
-        """Return at most `limit` of the pools that contain `match`, and the number of all these."""
+        """Return at most `limit` pools that contain `match`, and the total number of matches."""
         failing = failing_backends(self._verdict.current())
         matching = matching_pools(self._serving.plane.pools.values(), match, failing)
         return self._views_of(first_pools(matching, limit, failing)), len(matching)
@@ -131,7 +131,7 @@ class PoolViews:
         return tuple(map(view, pools))
 
     def scan(self, pools: Collection[Pool], states: PoolStates) -> None:
-        """Add `pools` to `states`."""
+        """Add the backends' states of `pools` to `states`, and why any pool cannot serve."""
         states.add(pools, covered := covered_pools(self._serving.plane))
         suspects = [
             pool
@@ -201,7 +201,6 @@ def _reason(pool: Pool, backend: Backend) -> str:
 
 
 def _answers(lately: ResponseStatistics | None) -> dict[str, Any]:
-    """Return the fields with the response statistics of a backend."""
     if lately is None:
         return {}
     return {

@@ -1,4 +1,4 @@
-"""The splits of a node's routes for operators, and the pools that they make dispensable."""
+"""Describes the splits of a node's routes for operators, and finds pools that have a substitute."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -81,7 +81,7 @@ def _unused_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
 
 
 def covered_pools(plane: DataPlane) -> set[PoolName]:
-    """Return the pools that no client needs, because all their routes have another open pool."""
+    """Return the unavailable pools whose routes can all use another pool of their split."""
     splits = plane.route_splits.values()
     pools = (pool for split in splits for pool in split.pools)
     closed = {pool.name for pool in pools if not pool.chooser.takes_sessions}

@@ -14,7 +14,7 @@ class _Packed(TypedDict):
 
 
 class MonitoringState:
-    """The state that outlives a membership; `NodeState` describes it under the same names."""
+    """The state that is handed over in an upgrade; `NodeState` documents these fields."""
 
     def __init__(self) -> None:
         self.outages = OutageDetector()

@@ -1,6 +1,6 @@
 """The status of a running node and of its members, without the findings.
 
-Changes nothing, and asks no other node. Must not know the rules that judge a status.
+This module only reads local state; `meshlb.monitoring.rules` judges it.
 """
 
 import os

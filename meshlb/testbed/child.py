@@ -1,7 +1,6 @@
 """A process of a demo or a drill: started, watched, and never left behind.
 
-The kernel kills it when its parent dies, however that happens, and an orderly end sends SIGTERM
-first.
+An orderly stop sends SIGTERM first. If the parent dies, the kernel kills the child.
 """
 
 import contextlib

@@ -79,5 +79,5 @@ class RequestPacer:
 
 
 def another(nodes: Sequence[N], former: N | None) -> N:
-    """Return a random node other than `former`, if there is one: a cut-off client goes there."""
+    """Return a random node to reconnect to; not `former`, unless it is the only one."""
     return random.choice([node for node in nodes if node != former] or nodes)

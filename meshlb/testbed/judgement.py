@@ -81,14 +81,14 @@ class Outages:
             outages.append(ObservedOutage(why, now, now))
 
     def cause(self, backend: str, since: float, until: float) -> str:
-        """Return why a session may have left `backend` in that period; empty if it may not."""
+        """Return the outage that explains leaving `backend` in that period; "" if there is none."""
         for outage in self._by_backend.get(backend, ()):
             if outage.since <= until + NEAR_S and outage.until >= since - NEAR_S:
                 return outage.why
         return ""
 
     def fault(self, change: BackendChange) -> str:
-        """Return why `change` must not have happened; empty if there was a reason for it."""
+        """Describe `change` as a violation; return "" if an outage excuses it."""
         if not change.excusable:
             return change.what
         if self.cause(change.left, change.since, change.until):
@@ -173,7 +173,7 @@ class SessionRecord:
         return self.failing_since is not None
 
     def accepts(self, status: int) -> bool:
-        """Record the status of a response; return False if the user would have noticed it."""
+        """Record a response's status; return False if it is a server error or worse than before."""
         if not is_worse_status(status, self.best_status):
             if not self.best_status or is_worse_status(self.best_status, status):
                 self.best_status = status
@@ -281,7 +281,7 @@ class SessionRecord:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """Something that must not happen to a session, and did."""
+    """A broken promise, with the number of the affected session."""
 
     session: int
     what: str
@@ -310,7 +310,7 @@ class Promise(Enum):
 def broken_promises(
     record: SessionRecord, outages: Outages, *, max_gap_s: float, tolerates_errors: bool = False
 ) -> dict[Promise, str]:
-    """Return what has happened to a session against each promise that was broken, in order."""
+    """Return each promise broken for this session, with a description; most important first."""
     is_forgotten = record.checked and not record.settled and not record.failing
     found = {
         Promise.BACKEND: record.loss

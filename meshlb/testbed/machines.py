@@ -38,16 +38,15 @@ ANSWER_S: Final = 5.0
 NARROWEST: Final = {4: 24, 6: 64}
 """The prefix length of the smallest network that the machines are put into, by IP version.
 
-An address may be configured with a longer prefix, or without a network: then the machines of its
-cluster have the network, which is not known here.
+A floating address may be configured with a longer prefix, or none. The real machines' network is
+then unknown here, so this size is assumed.
 """
 
 Network = IPv4Interface | IPv6Interface
 """An address with its network."""
 
 SAMPLE: Final = tuple(ip_interface(f"192.0.2.{number}/24") for number in (101, 102, 103))
-"""Floating addresses for clusters without any, from the network that is reserved for
-documentation."""
+"""Floating addresses for clusters without any, from a network reserved for documentation."""
 
 CONFIG: Final = """\
 [node]
@@ -224,8 +223,7 @@ class DrillMachines:
                 asking.cancel()
 
         async def keep_asking(address: str) -> None:
-            # Each request is from a new client, as one that has asked a lost machine waits for
-            # long.
+            # Use a new connection for each attempt, as one to the lost machine hangs for long.
             async with trio.open_nursery() as clients:
                 while True:
                     clients.start_soon(ask, address, clients.cancel_scope)

@@ -1,1 +1,1 @@
-"""The work that is too long for a route of the admin API, or keeps state. Must not know HTTP."""
+"""The logic behind admin routes that is too long for a handler, or keeps state."""

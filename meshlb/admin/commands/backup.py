@@ -28,7 +28,7 @@ CLAIMS_AT_A_TIME: Final = 128
 """The size of a batch of restored pins; a client's claim waits behind at most one batch."""
 
 COMPARISONS_S_MAX: Final = 100.0
-"""How long the first page of pins waits for all comparisons: less than the command does."""
+"""How long a backup waits to compare pins with all peers; less than the command's time-out."""
 
 POLL_S: Final = 0.01
 
@@ -65,7 +65,7 @@ async def _compare_pins(mesh: Mesh, peer: NodeName) -> bool:
     """Fetch all that `peer` has now; return False if its stream is lost or stalls."""
     pins, now = mesh.pins, mesh.clock.now
     began_at, repair = now(), pins.repair
-    # A comparison does not show lifetimes, so a gap in the peer's log has to be filled first.
+    # Comparisons ignore lifetimes, so first wait for any missed updates from the peer's log.
     while repair.is_linked(peer):
         if peer not in pins.replication.gaps and repair.compare(peer, now()):
             pins.wake()
@@ -95,7 +95,7 @@ def saved_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...
 
 
 def files_not_in_force(parts: ConfigParts, digests: Mapping[str, bytes]) -> list[str]:
-    """Return the files that the node uses with another content. May read the disk."""
+    """Return the files whose content in force does not match `digests`. May read the disk."""
     config, settings = parts.file, parts.reloader.settings
     contents, folder = contents_of(settings, OF_NODE), config.path.absolute().parent
     if settings.node.own_file is not None and config.own is not None:
@@ -105,7 +105,7 @@ def files_not_in_force(parts: ConfigParts, digests: Mapping[str, bytes]) -> list
 
 
 def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) -> str:
-    """Use the hash key of a backup, unless that would end sessions; otherwise return why not."""
+    """Adopt the backup's hash key and return ""; if that would lose sessions, return the reason."""
     mesh = stores.mesh
     if saved.hash_key is None or saved.hash_key == stores.hash_key():
         if mesh.keys is not None:  # The hash key outlives the secret that it was made from.
@@ -129,7 +129,7 @@ def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) 
 
 
 async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[str, int]:
-    """Make the pins of keys that have none, and return their number for each outcome."""
+    """Restore the pins of keys that have none yet; count those copied, kept and expired."""
     counts = dict.fromkeys(("copied", "kept", "expired"), 0)
     now, first = stores.mesh.clock.now(), []
     for pin in pins:
@@ -143,7 +143,7 @@ async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[
         elif pin.backend and not pin.epoch and ttl_s > 0:
             first.append(proposal)
         else:
-            # No claim gives a pin its epoch, which outranks old cookies, nor its grace period.
+            # A claim would lose the pin's epoch, which outranks old cookies, and its grace period.
             stores.mesh.table.create_unclaimed(proposal, epoch=min(pin.epoch, EPOCH_MAX))
             counts["copied" if ttl_s > 0 else "expired"] += 1
     made = await claim_pins(stores, first)
@@ -184,7 +184,7 @@ async def load_pins(
 
 
 async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> int:
-    """Pin the keys that are neither pinned nor unpinned, as clients would; return their number.
+    """Claim the keys that have neither a pin nor a tombstone; return how many got their pin.
 
     Raises:
         AdminError: a strict cluster does not agree; some pins may have been made.
@@ -203,7 +203,7 @@ async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> in
 
 
 async def _flush_pins(stores: SessionStores) -> None:
-    """Wait for this node's disk, because nobody repeats a restore that has succeeded.
+    """Flush the pins to this node's disk, since nobody repeats a restore that reported success.
 
     On a full disk the pins stay in memory, and the command learns that from the status.
     """

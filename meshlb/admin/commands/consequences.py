@@ -50,7 +50,7 @@ def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
 
 
 def _why_closed(pool: Pool) -> str:
-    """Return the obstacle that is quickest to remove, and how to remove it."""
+    """Explain why a pool takes no new sessions, naming the cause that is quickest to fix."""
     backends = [each for each in pool.backends.values() if each.is_sticky]
     if not backends:
         return "it has no backend that takes sessions; add one"
@@ -81,7 +81,7 @@ def _backends_in(plane: DataPlane, order: Mapping[str, Any]) -> Iterable[tuple[P
 
 
 def hidden_effects(plane: DataPlane, order: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what keeps new sessions from the backends to which `order` was to bring them."""
+    """Yield warnings if a backend that was just enabled or weighted still gets no new sessions."""
     if order.get("state") != BackendState.UP and not order.get("weight"):
         return
     for pool, backend in _backends_in(plane, order):
@@ -96,7 +96,7 @@ def hidden_effects(plane: DataPlane, order: Mapping[str, Any]) -> Iterator[str]:
 
 
 def overruled(plane: DataPlane, known: Overrides, order: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a sentence for each state or weight that is not as `order` has just set it."""
+    """Yield a warning for each state or weight for which a later override has beaten `order`."""
     advice = "another override has a later time; repeat this command to replace it"
     for pool, backend in _backends_in(plane, order):
         name, latest = f"{backend.name} of pool {pool.name}", known.latest(pool.name, backend.name)
@@ -137,11 +137,11 @@ class OverridesInForce:
                 yield old, name, before._replace(weights=zeros | before.weights)
 
     def mark_carried_over(self, split: str) -> None:
-        """Leave the weights of `split` out of `ended`."""
+        """Note that the override of `split` was carried over, so that `ended` does not warn."""
         self._splits.pop(split, None)
 
     def ended(self) -> Iterator[str]:
-        """Yield a warning for each override that has ended since, although nobody has reset it."""
+        """Yield a warning for each override that the change has ended as a side effect."""
         yield from self._ended_for_backends()
         for name, before in self._splits.items():
             now, weights = self._plane.splits.overrides.get(name), before.weights.items()

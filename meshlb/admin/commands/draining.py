@@ -51,7 +51,7 @@ log = structlog.get_logger()
 
 
 class DrainCommands:
-    """Shows and moves what is left of backends; a refusal is an `AdminError`."""
+    """Reports and moves the sessions of drained backends; a refusal is an `AdminError`."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class DrainCommands:
     async def remainder(
         self, pool: Pool, backend: Backend, *, ignored: Collection[str] = ()
     ) -> RemainderView:
-        """Ask all nodes what they have of `backend`; those in `ignored` need not answer."""
+        """Ask all nodes what still uses `backend`; nodes in `ignored` need not answer."""
         cluster = await self._survey.ask((pool.name, backend.name))
         uses = cluster.answers.values()
         missing = {str(n): why for n, why in sorted(cluster.missing.items()) if n not in ignored}
@@ -93,7 +93,7 @@ class DrainCommands:
         )
 
     def _order(self, pool: Pool, backend: Backend) -> BackendState:
-        """Return the state that an operator has set; a backend also drains while DNS changes."""
+        """Return the state that an operator has set, ignoring drains that DNS changes cause."""
         override = self._mesh.overrides.latest(pool.name, backend.name)
         return BackendState.UP if override is None else override.state
 
@@ -131,8 +131,7 @@ class DrainCommands:
     ) -> MovedView:
         """Move the pins from `start` to `end` of the key space; close the tunnels up to `end`.
 
-        `onto` has the backends that are to get them, with weights. It is ignored if none of these
-        takes new sessions.
+        `onto` maps the target backends to weights. It is ignored if none takes new sessions.
         """
         if (order := self._order(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
@@ -201,14 +200,14 @@ def _to_backends(pool: Pool, onto: Mapping[str, int]) -> Redirect | None:
         for each in pool.backends.values()
         if each.takes_new and each.is_sticky and each.precedence[0] == level
     ]
-    # Otherwise a session would move again with its next request to a pool that shares it.
+    # Prefer backends that are open in all pools that share sessions, or these would move again.
     heirs = [
         each
         for each in heirs
         if all(other.backends[each.name].takes_new for other in pool.sharing(each.name))
     ] or heirs
     if named := {b.name: math.ceil(onto[b.name] * b.warmth) for b in heirs if onto.get(b.name)}:
-        # Another hash than that of the previous move, which has sorted these keys by their scores.
+        # Salt the hash with the old backend: an earlier move has biased these keys' scores.
         return lambda pin: replace(pin, backend=_choose(pin.key + pin.backend.encode(), named))
     weights = {each.name: share for each, share in zip(heirs, shares_of(heirs), strict=True)}
     return (lambda pin: replace(pin, backend=_choose(pin.key, weights))) if weights else None
@@ -224,7 +223,7 @@ def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
     }
     if not weights:
         return None
-    # A version pin outlasts the session's cookie, and must not pass for an id that `pool` issued.
+    # A pin that names a pool must outlast the cookie, and not look like an id that `pool` issued.
     ttl_s = max((rule.ttl_s + rule.reseal_s for rule in pool.rules), default=FIRST_TTL_S)
     return lambda pin: replace(
         pin, backend=_choose(pin.key, weights), by=KeySource.COOKIE, ttl_s=ttl_s, max_age_s=None
@@ -232,7 +231,7 @@ def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
 
 
 def _choose(key: bytes, weights: Mapping[BackendName, int]) -> BackendName:
-    """Choose by hash, whatever the policy: least connections would give all idle pins to one."""
+    """Choose by hash, whatever the policy: least connections would pick one backend for all."""
     return max(weights, key=lambda name: score(key, name, weights[name]))
 
 

@@ -30,7 +30,7 @@ def forward_keys(text: str, listeners: Iterable[Listener]) -> Iterator[SessionKe
 def forward_route(
     listener: Listener, place: str, path: str, *, client: str, user: str
 ) -> RouteView:
-    """Return what the proxy does with a GET of `path` at `place`, or without one a CONNECT."""
+    """Explain a GET of `path` at `place` (HOST:PORT), or a CONNECT if `path` is empty."""
     try:
         status, action = 200, _action(listener, place, path, client, user)
     except DownstreamError as error:

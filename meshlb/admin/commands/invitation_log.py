@@ -1,4 +1,4 @@
-"""Logs each use of an invitation, in a way that strangers cannot flood.
+"""Logs each use of an invitation, without letting unauthenticated requests flood the log.
 
 Anybody may request the encrypted files, and `meshlb join` up to 0.4.0 sends no proof of its token.
 Such requests are an event of another kind, so that they neither hide nor displace proven ones.

@@ -4,9 +4,6 @@ A token contains the addresses of members, and a key that is valid until a certa
 derived from the inviting member's credentials, so that member need not store any token. The
 member that is asked returns the files of its node, encrypted with that key; without the token, the
 response is useless.
-
-Owns the content of the token and of the response. Must not know how a node asks, nor what it does
-with the files.
 """
 
 import base64
@@ -120,7 +117,7 @@ def inviting_secret(
 ) -> bytes:
     """Combine the cluster's `secret` with this member's admin token and private key.
 
-    An invitation reveals all three, so making one must take all three.
+    The files of an invitation reveal all three, so only somebody who has all three may make one.
 
     Raises:
         ValueError: one of the files cannot be read, is empty, or has a `revoked` token.
@@ -128,8 +125,8 @@ def inviting_secret(
     tls = settings.cluster.tls if settings.cluster else None
     for file in (settings.admin.token_file, tls.key if tls else None):
         if file is not None:
-            # A node may keep an earlier content; `meshlb invite` sees only the one on disk.
-            # During `meshlb init` there is only a draft.
+            # Read the file on disk, as `meshlb invite` does, not the content that the node has
+            # cached. During `meshlb init` there is only a draft.
             saved = Path(str(file))
             content = read_content(saved if saved.exists() else file, open_to_read)
             if not content.strip():
@@ -146,7 +143,7 @@ def key_of(secret: bytes, cluster: str, until: int) -> bytes:
 
 
 def proof_of(key: bytes, nonce: str | None = None) -> str:
-    """Return a text that shows a member that its sender has a token, without revealing `key`."""
+    """Return `NONCE.HMAC`, which proves possession of a token without revealing its `key`."""
     nonce = os.urandom(_NONCE_BYTES).hex() if nonce is None else nonce
     return f"{nonce}.{hmac.digest(key, _PURPOSE + nonce.encode(), 'sha256').hex()}"
 

@@ -38,7 +38,7 @@ class Inviter:
         self._mesh, self._file, self._reloader = mesh, config.file, config.reloader
         self._members, self._log = members, InvitationLog()
         self.turn = trio.CapacityLimiter(1)
-        """Anybody may request the files, so on a hung disk they could block all shared threads."""
+        """Limits invitations to one thread: on a hung disk, anonymous requests could block all."""
 
     def invitation(self, until: int, proof: str) -> bytes:
         """Return the node's files, encrypted for holders of a token valid until `until`.
@@ -81,7 +81,7 @@ class Inviter:
         return seal(files, key)
 
     def _with_revoked(self, files: InvitationFiles) -> InvitationFiles:
-        """Add the revoked credentials to histories that lack them, as a tool may delete those."""
+        """Add revoked credentials to the copied history files, which a tool may have deleted."""
         credentials, content = self._reloader.credentials, {**files.content}
         histories = [read_history(file.path) for file in credentials.files]
         listed = {it.old for history in histories for it in history if it.is_finished}

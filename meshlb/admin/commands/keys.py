@@ -95,9 +95,9 @@ class KeyCommands:
         return await self._acknowledged(key_id, lambda report: key_id not in report.held)
 
     async def rotate(self, given: ClusterSecret | None, *, force: bool) -> KeyStep:
-        """Replace all secrets with one, which is `given` or new; their cookies stay valid.
+        """Replace all secrets with `given`, or with a random one; existing cookies stay valid.
 
-        With `force`, members that are away and files that cannot be updated are no obstacle.
+        With `force`, proceed even if members are away or cannot update their secrets files.
         """
         keys = self._cluster_keys()
         self._refuse_unless_all_can_rotate(force=force)
@@ -171,7 +171,7 @@ class KeyCommands:
         )
 
     def _expected(self) -> frozenset[NodeName]:
-        """Return the members that are here or expected back, as a stopped voter is."""
+        """Return the live and dead members and all voters, since any of them may come back."""
         return frozenset((*self._mesh.membership.voters, *self._names_of(*LIVE, MemberState.DEAD)))
 
     def _refuse_for_cookies(self, key_id: KeyId, replacement: KeyOverride | None) -> None:

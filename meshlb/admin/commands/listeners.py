@@ -28,8 +28,8 @@ def listener_view(
 ) -> ListenerView | None:
     """Return a listener with its first `limit` routes that contain `match`; None if none does.
 
-    All routes match if the listener's own name or address does. `clients` are by listener, and by
-    listener and route.
+    All routes match if the listener's own name or address does. The keys of `clients` are
+    `(listener,)` and `(listener, route)`.
     """
     is_wanted = match in f"{settings.name}\n{address}".lower()
     matching = [
@@ -62,7 +62,7 @@ def listener_view(
 
 
 def _routes(listener: ListenerSettings) -> Iterator[tuple[str, str, str, RouteSettings | None]]:
-    """Yield the host, path, target and settings of each way through `listener`."""
+    """Yield the host, path, target and settings of each route, SNI rule and default pool."""
     for route in listener.routes:
         yield route.host or "", route.path or "", _target(route), route
     for sni in listener.sni:

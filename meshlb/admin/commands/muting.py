@@ -1,4 +1,4 @@
-"""The admin API's commands that mute findings. Must not know HTTP."""
+"""The admin API's commands that mute findings."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""Overrides a state or a setting on all nodes, or says why that is refused. Must not know HTTP."""
+"""Overrides a state or a setting on all nodes, or says why that is refused."""
 
 from collections.abc import Sequence
 from typing import TypedDict, TypeVar

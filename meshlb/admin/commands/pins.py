@@ -21,13 +21,12 @@ from meshlb.upstream.pool import Pool
 from meshlb.views import RANK_OF_COOKIES, Explanation, PinChange, PinView, iso_time
 
 SCAN_PINS = 500
-"""The number of pins read at a time for a listing: other tasks get their turn about every
-millisecond."""
+"""How many pins a listing reads at a time, so that other tasks run about every millisecond."""
 SEARCHED_PINS = 2_000
 """The number of pins read at a time when few of them match."""
 
 _is_hash = re.compile(r"(?:[0-9a-fA-F]{2}){8,16}").fullmatch
-"""Returns whether a text may be a session key, or enough of its beginning to be unique."""
+"""Matches a hashed session key in hexadecimal, or a prefix long enough to be unique."""
 
 
 class PinCommands:
@@ -192,7 +191,7 @@ class PinCommands:
 
 
 def _is_listed(pool: PoolName, backend: BackendName) -> bool:
-    """Return whether such a pin stands for a session, and does not only add to another pin."""
+    """Return False for an endpoint pin, which only adds an IP address to a session's main pin."""
     return pool == FORWARD or not is_endpoint(backend)
 
 
@@ -212,7 +211,7 @@ def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
 
 
 def _cookie_fields(cookie: LbCookie, proposal: Proposal, now: float) -> dict[str, Any]:
-    """Return the same fields as `_pin_fields`, for a session that only its cookie knows of."""
+    """Return the fields of `_pin_fields` for a session that has a cookie, but no pin yet."""
     expires_at, _ = new_lifetime(proposal, cookie.refreshed_at)
     return {
         "key": cookie.key.hex(),

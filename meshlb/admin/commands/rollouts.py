@@ -71,7 +71,7 @@ class RolloutCommands:
     async def write(
         self, pool: PoolName, *, owner: str, progress: str, revision: str
     ) -> RolloutView:
-        """Replace the record, if it is that of `owner` or still has `revision`."""
+        """Replace the record if `owner` holds it, or if its revision is still `revision`."""
         if older := self._mesh.lacking(Feature.SETTINGS):
             raise too_old(older, "`meshlb rollout`")
         known = self.record(pool)
@@ -80,7 +80,7 @@ class RolloutCommands:
                 await self._mesh.override_setting(ROLLOUT, pool, "", RolloutRecord(owner, progress))
             except OverrideLimitError as error:
                 raise AdminError(409, "too_many", str(error)) from None
-        # A record that another node has written meanwhile arrives before its acknowledgement.
+        # Check again: another node's competing record arrives before that node's acknowledgement.
         if (known := self.record(pool))["owner"] != owner:
             raise AdminError(409, "rollout_running", f"another rollout of pool {pool} is running")
         return known

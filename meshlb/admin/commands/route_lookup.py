@@ -32,7 +32,7 @@ UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 def routes_at(
     mesh: Mesh, store: LmdbPins, serving: Serving, url: str, client: str
 ) -> tuple[RouteView, ...]:
-    """Return `routes_for` the open listeners of this node."""
+    """Return the route that `url` takes at each open listener of this node."""
     plane = serving.plane
     listeners = [each for each in plane.listeners if each.acceptor.sock is not None]
     return routes_for(url, listeners, client=client, splits=split_views(mesh, store, plane))
@@ -47,8 +47,8 @@ def routes_for(
 ) -> tuple[RouteView, ...]:
     """Return the route at each of the `listeners` that clients may reach by `url`.
 
-    If the route depends on the client, it is the one for the address `client`, or without that for
-    an address in none of the networks that routes name.
+    Routes that depend on the client are evaluated for the address `client`. If that is empty, the
+    client is assumed to be in none of the networks that routes name.
 
     Raises:
         ValueError: `url` is not a URL, or no client could request it.
@@ -112,7 +112,7 @@ def _reads_requests(listener: Listener, name: str) -> bool:
 def _tunnel_at(
     listener: Listener, name: str, client: bytes, splits: Mapping[PoolWeights, SplitView]
 ) -> RouteView:
-    """Return where the bytes of a client go that asks for the server `name`, or for none."""
+    """Explain where a TCP, TLS or UDP client goes; `name` is its SNI name, or empty."""
     settings, passed = listener.settings, listener.pools.passed_through(name) if name else None
     target = passed or listener.pools.target
     if settings.protocol == "udp":
@@ -180,7 +180,7 @@ def _route_at(
 
 
 def _carrier(plan: Plan, request_line: bytes) -> tuple[bool, str]:
-    """Return whether the C code carries a request, and the reason for which Python does or may."""
+    """Return whether the fast path takes a request, and why Python does or may take it instead."""
     if not is_compiled():
         return False, "not_compiled"
     if (reason := plan.leaves(request_line)) is not None:

@@ -1,7 +1,6 @@
 """The dashboard: one page, which is put together from the files of this folder.
 
-The page needs nothing from elsewhere, so it is a single response that works below any path. Must
-not know who may see it.
+The page needs nothing from elsewhere, so it is a single response that works below any path.
 """
 
 from functools import cache

@@ -1,6 +1,6 @@
 """The routes of `meshlb backup` and `meshlb restore`, which work page by page and keep no state.
 
-All use POST: without a token, the guard lets a GET request pass that a listener has forwarded.
+All use POST: with no token configured, `guard` would admit a GET that a listener has forwarded.
 """
 
 from collections.abc import Iterator, Sequence

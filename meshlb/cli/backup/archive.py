@@ -46,7 +46,7 @@ _date = re.compile(r"(?:\d\d[-_.]\d\d[-_.]20\d\d|20\d\d[-_./]?[01]\d)[-_./:T\d]*
 
 
 class Section(bytes, enum.Enum):
-    """What a frame holds. The first one, and no other, is `CLUSTER`."""
+    """The kind of a frame's record. The first frame, and no other, is `CLUSTER`."""
 
     CLUSTER = b"c"
     PINS = b"p"
@@ -61,7 +61,7 @@ class ArchiveError(click.ClickException):
 
 
 def _cipher(key: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
-    """Return the cipher of one file, and the check of its key."""
+    """Return the cipher of one file, and the 8 header bytes that detect a wrong key."""
     derived = blake2b(salt, key=key, person=b"meshlb-backup", digest_size=40).digest()
     return AESGCM(derived[:32]), derived[32:]
 
@@ -108,7 +108,7 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def verify(file: IO[bytes], key: bytes) -> Counter[str]:
-    """Read a whole backup, and count its content by subject; or raise `ArchiveError`."""
+    """Count a whole backup's overrides, pins, values and files; or raise `ArchiveError`."""
     counts = Counter(orders=0, pins=0, values=0)
     try:
         for section, record in read_frames(file, key):
@@ -141,7 +141,7 @@ def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
 
 
 def earlier_backup(path: Path) -> str | None:
-    """Return a backup in the folder of `path`, or in one whose path has another date."""
+    """Find a backup in the folder of `path`, or in a folder that differs only by its date."""
     folders = glob.escape(str(path.absolute().parent))
     folders = _date.sub(lambda date: re.sub(r"\d", "[0-9]", date[0]), folders)
     for other in filter(os.path.isfile, glob.iglob(f"{folders}/*")):
@@ -178,7 +178,7 @@ def check_is_empty(path: Path, key: bytes) -> None:
 
 @contextmanager
 def replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a file for its owner alone, which takes the place of `path` once it is on the disk."""
+    """Yield a temporary file of mode 600; after the block, flush it and rename it to `path`."""
     if os.path.lexists(path) and not _is_replaceable(path):
         raise CommandUsageError(f"{path} exists, and is not an earlier backup; choose another name")
     descriptor, partial = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)

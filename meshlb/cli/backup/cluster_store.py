@@ -30,9 +30,9 @@ class ClusterStore:
     name = "meshlb"
 
     def __init__(self, client: AdminClient, *, force: bool, is_new: bool = False) -> None:
-        """Ask for the node's status; with `force`, it may be in a minority.
+        """Fetch the node's status. With `force`, a node in a minority is accepted too.
 
-        A cluster that `is_new` gives up the pins of its first moments for those of a backup.
+        `is_new` marks a cluster just started by `--init`, whose first pins yield to the backup's.
         """
         self._is_new = is_new
         self._client, self._force = client, "true" if force else "false"
@@ -51,7 +51,7 @@ class ClusterStore:
         return self._fetch("/v1/backup", b"", backup.CLUSTER)
 
     def files_not_in_force(self, digests: Mapping[str, bytes]) -> list[str]:
-        """Return the names of the files that the node uses with another content."""
+        """Return the names of the files whose content in force at the node has another digest."""
         body = backup.FILE_DIGESTS.pack(tuple(digests.items()))
         try:
             return list(self._post(self._client.send, "/v1/backup/files", body)["not_in_force"])

@@ -40,7 +40,7 @@ SECRET_BYTES_MAX: Final = 4_096
 
 
 class CopyOptions(NamedTuple):
-    """The options that both commands have."""
+    """The options that `backup` and `restore` share."""
 
     force: bool
     trust_state: bool
@@ -351,7 +351,7 @@ def _copy_redis(
                 copy.check_sides()
                 check_servers(before, server, is_other_cluster=is_other)
             if not is_backup:
-                # The check reads all keys once more, which a much smaller Redis does not need.
+                # The check reads all keys once more, so skip it if Redis obviously fits.
                 if not 0 < redis.memory_bytes < cluster.free_bytes() / 4:
                     copy.check_room(cluster.free_bytes())
                 for number, count in redis.sizes.items():

@@ -1,4 +1,4 @@
-"""The node's files in a backup: the same ones as in an invitation, read from this machine."""
+"""Saves a node's configuration files in a backup, and starts a new cluster from them."""
 
 import os
 import re
@@ -79,7 +79,11 @@ def lacking_files(files: InvitationFiles, folder: Path) -> list[str]:
 def check_init(
     files: InvitationFiles | None, folder: Path, changes: Renumbering | None, tally: Tally
 ) -> None:
-    """Say what `--init` needs on an empty machine; with `changes`, fail if this one lacks that."""
+    """Report what `restore --init` needs in addition to the backup.
+
+    Without `changes` (the OLD=NEW addresses), assume an empty machine. With them, check this
+    machine, and raise `ArchiveError` if it lacks anything.
+    """
     needs = ["a backup that has the configuration"]
     if files is not None:
         lacking, hosts = lacking_files(files, folder), _further_addresses(files, folder)

@@ -21,7 +21,7 @@ from meshlb.wire.backup import DATABASES, PAGE_KEYS, SavedValue
 APPLICATION_ID: Final = int.from_bytes(b"mlb1")
 
 SAMPLE_KEYS: Final = 50
-"""The keys of each database that show whether it was emptied; they are read again and again."""
+"""The number of keys per database that are re-read during a pass, to notice if it is emptied."""
 
 _SCHEMA: Final = f"""
 BEGIN EXCLUSIVE;
@@ -51,7 +51,7 @@ class KeyVersion(NamedTuple):
 
 
 class RedisRun(NamedTuple):
-    """One process of Redis, as far as INFO tells."""
+    """Identifies a Redis process by its INFO, so that the next pass notices a restart."""
 
     run_id: bytes = b""
     ahead_ms: int = 0
@@ -59,13 +59,13 @@ class RedisRun(NamedTuple):
 
 
 class CopyState:
-    """The version of each key at the source of its last copy; raises `sqlite3.Error`."""
+    """Stores the version that each key had when it was last copied; raises `sqlite3.Error`."""
 
     def __init__(self, path: Path, database: int | None, patterns: Sequence[str] = ()) -> None:
         """Open or create the file, and lock it; `database` and `patterns` choose the keys."""
         self._patterns = tuple((it, compiled(os.fsencode(it))) for it in patterns or ("*",))
         self.unmatched = frozenset(patterns)
-        """The patterns that have chosen no key so far."""
+        """The `--match` patterns that have matched no key so far."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         found = os.fstat(descriptor)
         os.close(descriptor)
@@ -100,7 +100,7 @@ class CopyState:
         self._db.close()
 
     def swap_server(self, server: RedisRun) -> RedisRun:
-        """Note the Redis of this pass, and return that of the last one; at first the same."""
+        """Record this pass's Redis; return the previous pass's, or `server` if there was none."""
         row = self._db.execute("SELECT * FROM server").fetchone()
         self._db.execute("DELETE FROM server")
         self._db.execute("INSERT INTO server VALUES (?, ?)", server)
@@ -146,7 +146,7 @@ class CopyState:
     def seen(self) -> Iterator[list[bytes]]:
         """Yield the listed keys in sorted pages.
 
-        In the random order of Redis, each key would rewrite a page of its own on every disk.
+        Copied in Redis's random order, each key would rewrite a separate disk page on every node.
         """
         query, after = "SELECT key FROM seen WHERE key > ? ORDER BY key LIMIT ?", b""
         while page := [key for (key,) in self._db.execute(query, (after, PAGE_KEYS))]:

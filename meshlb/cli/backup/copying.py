@@ -1,15 +1,14 @@
 """Copies keys between Redis and a cluster while clients use both; each run is one *pass*.
 
-It is a three-way merge. The *base* of a key is its version at the source of the last pass, in
-either direction. A change of the source is copied, be it a deletion or a new lifetime, unless the
-target has changed too. Each write is conditional, so it cannot undo that of a client.
+It is a three-way merge. The *base* of a key is the version that the previous pass, in either
+direction, read at its source. Any change at the source, including a deletion or a new lifetime, is
+copied unless the target has changed too. For example, a copied session that a logout has since
+deleted at the target stays deleted. Writes are conditional, so they cannot undo a client's write.
 
 A key that was renewed at the source, and has expired at the target, is copied again. If a pass is
 killed or loses its connection, the next may undo a logout among its last thousand keys. Keys that
 Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a day.
 Lifetimes of single hash fields are not copied.
-
-For example, a copied session that a logout has since deleted at the target is not copied again.
 """
 
 import math
@@ -27,10 +26,10 @@ from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.wire.backup import CopyOutcome, SavedValue, ValueWrite, unpack_content
 
 JITTER_MS: Final = 2_000
-"""Expiry times that differ by less are equal: Redis tells durations, which arrive late."""
+"""Expiry times this close count as equal: Redis reports TTLs, which age on their way here."""
 
 MISSING_KEYS_MIN: Final = 3
-"""Fewer missing keys are taken for logouts, even if they are most of a database."""
+"""A database seems emptied only if this many sampled keys are missing; fewer may be logouts."""
 
 CLOCK_JUMP_MS_MAX: Final = 60_000
 """If two clocks move further apart between passes, expired keys may look like deleted ones."""
@@ -48,7 +47,7 @@ class ValueStore(Protocol):
         """Return about how many keys there are."""
 
     def scan(self) -> Iterator[Sequence[bytes]]:
-        """Yield in pages, at least once, each key that exists all the time."""
+        """Yield pages of keys; a key that exists throughout the scan appears at least once."""
 
     def read(self, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
         """Yield a value for each of `keys`, in pages of a bounded size."""
@@ -61,7 +60,7 @@ def merge(
     base: KeyVersion, source: KeyVersion, target: KeyVersion, now_ms: int
 ) -> tuple[KeyVersion, KeyVersion]:
     """Return what the target has to hold, and the next base."""
-    # A key that is missing after the end of its base has probably expired, which is no logout.
+    # A key that is missing after its base's expiry time has probably expired, and was not deleted.
     may_have_expired = not base.is_deleted and 0 < base.expires_at_ms <= now_ms + JITTER_MS
     if not source.digest:
         if may_have_expired or not target.digest:
@@ -97,7 +96,7 @@ def _is_same(one: KeyVersion, other: KeyVersion) -> bool:
 
 
 def check_servers(before: RedisRun, now: RedisRun, *, is_other_cluster: bool) -> None:
-    """Refuse if what has changed since the last pass may not be the work of clients."""
+    """Refuse if a restart, another server or a clock jump could be mistaken for client writes."""
     if is_other_cluster:
         raise _doubt("the last pass was with another meshlb cluster")
     if now.run_id != before.run_id:
@@ -188,7 +187,7 @@ class CopyPass:
                 tally.add_value(value.key, value.fault or CopyOutcome.UNCHANGED)
             else:
                 changed[value.key] = value, base
-        # A new key needs no look at the target: its write succeeds only if there is none.
+        # A new key is not read at the target: its write succeeds only if it is absent there.
         writes = [ValueWrite(value) for value, base in changed.values() if not base.digest]
         known = [key for key, (_, base) in changed.items() if base.digest]
         for present in chain.from_iterable(self._read(self._target, known)):
@@ -230,7 +229,7 @@ def _values(store: ValueStore, keys: Sequence[bytes]) -> Iterator[SavedValue]:
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Delay the first signal to stop until the end of the block, so that all writes are noted."""
+    """Defer the first stop signal until the block ends, so that the state file has all writes."""
     is_stopped = False
 
     def delay(*_: object) -> None:

@@ -64,7 +64,7 @@ def load_table(
 
 
 def _pins(table: TableDump, backends: Mapping[str, BackendName], tally: Tally) -> list[ForeignPin]:
-    """Return the entries whose servers are `backends`, by name or address; count the others."""
+    """Return pins for the entries whose server is in `backends`; count the others as failed."""
     pins, unknown = [], Counter[str]()
     for key, server, server_id, remaining_ms in table.entries:
         name = server

@@ -23,10 +23,10 @@ TIMEOUT_S: Final = 60.0
 CONNECT_TIMEOUT_S: Final = 10.0
 
 TRIES_MAX: Final = 10
-"""How often a key is tried that others change at the same moment. Then it is reported."""
+"""The most attempts to write a key that clients keep changing; then it is reported as failed."""
 
 ARGUMENTS_MAX: Final = 1_000
-"""The elements in one command; larger keys take several, in one transaction."""
+"""The most elements in one command. A larger value takes several commands in one transaction."""
 
 _READ: Final = {
     "string": ("GET",),
@@ -191,7 +191,7 @@ class RedisStore:
         return [outcome for _, group in groups for outcome in self._write([*group])]
 
     def _write(self, writes: Sequence[ValueWrite], tries: int = 1) -> list[str]:
-        """Write keys of one database in a transaction; in smaller ones if others change them."""
+        """Write keys of one database in a transaction; after a WATCH conflict, retry in halves."""
         by_key = {write.value.key: write for write in writes}
         if (number := writes[0].value.key[0]) not in self.sizes:
             return [f"Redis has no database {number}"] * len(writes)

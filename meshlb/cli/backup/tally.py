@@ -70,7 +70,7 @@ class Tally:
         self._fields |= fields
 
     def add_value(self, key: bytes, outcome: str) -> bool:
-        """Count a `CopyOutcome`; or else a fault, and return False."""
+        """Count a key's outcome. Any text but a `CopyOutcome` is a fault, and returns False."""
         if outcome in _OUTCOMES:
             self.add("values", {outcome: 1})
             return True

@@ -17,7 +17,7 @@ WIDTH: Final = 880
 LEFT, RIGHT = 96, WIDTH - 8
 HEADING_HEIGHT, LANE_HEIGHT, PLOT_HEIGHT = 32, 19, 88
 CHARACTER_WIDTH: Final = 6.4
-"""A generous estimate, by which a label is left out if it does not fit."""
+"""A generous estimate of a character's width, used to omit labels that would not fit."""
 
 LANES_MAX: Final = 8
 """The most nodes, and the most backends, that are drawn; those with trouble come first."""
@@ -64,7 +64,7 @@ class TimelineChart:
         return round(LEFT + (RIGHT - LEFT) * min(1.0, at_s / (self._timeline.seconds or 1.0)), 1)
 
     def _heading(self, title: str, *legend: tuple[str, str]) -> Iterator[Element]:
-        """Begin a panel; `legend` has the class and the meaning of each colour."""
+        """Begin a panel; `legend` has a CSS class and a label for each colour."""
         self._y += HEADING_HEIGHT
         y, x = self._y - 9, float(RIGHT)
         yield tag("text", title, x=0, y=y, class_="heading")

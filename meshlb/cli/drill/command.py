@@ -31,7 +31,7 @@ REFUSED_BY_MACHINE: Final = (
     *("send", "send_first", "expect", "backend_pattern", "key_pattern", "method", "fields"),
     *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
 )
-"""It ignores the remaining options, which releases up to 0.3.2 have accepted."""
+"""The options that `machine` refuses. It ignores others, which releases up to 0.3.2 accepted."""
 
 
 @click.command()
@@ -207,8 +207,8 @@ def _run_one(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json
         is_simulated = options["scenario"] == "machine"
         run = _prepare_machine(options) if is_simulated else _prepare(clients, options)
         documents.urls = run.urls
-        # So a path that cannot be written stops the drill before its fault, and a drill that is
-        # killed does not leave the report of an earlier one.
+        # Write a placeholder now: an unwritable path then stops the drill before its fault, and a
+        # killed drill does not leave an earlier drill's report behind.
         documents.reserve(concluded(blank, "the drill has not finished"))
         outcome = run.conduct()
         if not outcome.reports:

@@ -21,8 +21,7 @@ from meshlb.files.foreign_paths import target_to_write
 class Documents:
     """The files of `--report` and `--junit`.
 
-    Attributes:
-        urls: the URLs of the drill as they are in its errors, once they are known.
+    `urls` are the drill's URLs, which are redacted in errors; the caller sets them once known.
     """
 
     def __init__(self, html: Path | None, junit: Path | None, *, admins: Sequence[str]) -> None:
@@ -40,7 +39,7 @@ class Documents:
         self._files = [(path, form) for path, form in ((html, page), (junit, junit_xml)) if path]
 
     def reserve(self, placeholder: Report | InstallationReport) -> None:
-        """Write a report for the real one to replace, except to a pipe, which would get both."""
+        """Write a provisional report. Pipes are skipped, as they cannot be overwritten later."""
         self._write(placeholder, only_to_files=True)
 
     def write(self, report: Report | InstallationReport) -> None:
@@ -74,7 +73,7 @@ class Documents:
 
 
 def open_report(path: str, flags: int) -> int:
-    """Open a report. The node's user may have put a link in its place, as in the log folder."""
+    """Open a report safely: the node's user may have planted a symlink, as in the log folder."""
     if not path.startswith(("/dev/std", "/dev/fd/", "/proc/")):
         target = target_to_write(Path(path))
         if not target.startswith("/proc/"):  # A link to a pipe has no target that can be opened.
@@ -83,7 +82,7 @@ def open_report(path: str, flags: int) -> int:
 
 
 def without_secrets(report: Report, addresses: Sequence[str]) -> Report:
-    """Return the report with only the public part of each of `addresses`."""
+    """Return the report with the logins and queries of `addresses` removed from its texts."""
 
     def redact(text: str) -> str:
         for address in sorted(addresses, key=len, reverse=True):

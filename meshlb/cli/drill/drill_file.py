@@ -1,6 +1,6 @@
 """Reads a drill file: the traffic of a whole installation, and the faults to cause one by one.
 
-Its keys are the flags of `meshlb drill`, which check their values. So an option is declared once.
+The keys are the flags of `meshlb drill` (`max_gap` for `--max-gap`), whose validation is reused.
 """
 
 import tomllib
@@ -36,10 +36,10 @@ TYPE_NAMES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class DrillFile:
-    """The values of a file, each under the name of its parameter in the command."""
+    """A parsed drill file. Keys are the command's parameter names, such as `max_gap_s`."""
 
     common: Mapping[str, Any]
-    """The keys above the tables, except those that the command line gives too."""
+    """The top-level options, except those that the command line overrides."""
     traffic: Sequence[Mapping[str, Any]]
     faults: Sequence[Mapping[str, Any]]
 
@@ -75,7 +75,6 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
 
 
 def _flags(ctx: click.Context) -> dict[str, click.Option]:
-    """Return the flag for each key."""
     options = (each for each in ctx.command.params if isinstance(each, click.Option))
     flags = {each.opts[0].removeprefix("--").replace("-", "_"): each for each in options}
     flags["command"] = flags.pop("fault")

@@ -40,7 +40,7 @@ class InstallationDrill:
         self._reports: list[Report] = []
 
     def report(self, reason: str = "the drill has not finished") -> InstallationReport:
-        """Return the results so far; the drills that have not run have failed for this `reason`."""
+        """Return the results so far; drills that have not run count as failed, with `reason`."""
         blanks = [
             blank_report(_heading(fault["name"], each["name"]), each)
             for fault, options in zip(self._faults, self._options, strict=True)
@@ -90,7 +90,7 @@ def _combined(
     limits = {
         key: max(traffic[key], fault[key]) for key in traffic.keys() & fault.keys() - {"name"}
     }
-    # A table's own way to name the nodes replaces the common one.
+    # `url` or `listener` in a [[traffic]] table replaces both top-level options.
     unset = {"urls": (), "listener": ""} if traffic.keys() & {"urls", "listener"} else {}
     return {**common, **unset, **fault, **traffic, **limits}
 
@@ -102,7 +102,7 @@ def _heading(fault: str, traffic: str) -> str:
 def _plans(
     clients: Sequence[AdminClient], options: Sequence[Mapping[str, Any]]
 ) -> list[DrillOptions]:
-    """Return the plans of one fault."""
+    """Return a checked plan for each kind of traffic that runs during one fault."""
     check_commands(options[0])
     pool, backend = "", options[0]["backend"]
     if backend:

@@ -31,7 +31,7 @@ from meshlb.records import dataclass
 from meshlb.testbed.machines import MOVE_S, SAMPLE, DrillMachines, MachinesError, Network
 
 BACKENDS_MAX: Final = 16
-"""Backends of the pool that have a stand-in; more would only take longer."""
+"""The most backends that get a stand-in; more would only take longer."""
 
 BACKEND_HEADER: Final = "X-Backend"
 HEAD_BYTES_MAX: Final = 65_536
@@ -46,7 +46,7 @@ class DrilledConfig:
     addresses: Sequence[Network]
     backends: Sequence[str]
     sticky: Mapping[str, str]
-    """The rule by which the pool recognises returning clients."""
+    """The pool's sticky rule, such as `{"by": "cookie"}`."""
     remarks: Sequence[str] = ()
     """Notes on how the test differs from the configuration."""
 

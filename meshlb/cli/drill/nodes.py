@@ -48,7 +48,7 @@ V = TypeVar("V")
 
 ASK_S_MAX: Final = 3.0
 OVERRIDE_S_MAX: Final = 15.0
-"""A node waits some seconds for members that do not acknowledge."""
+"""Time-outs of a query and of an override, for which the node waits for silent members."""
 POLL_S: Final = 0.5
 ASKED_AT_ONCE: Final = 4
 """The most concurrent requests to one node, so that the drill does not slow its clients."""
@@ -97,7 +97,7 @@ class DrillNode:
 
 
 class DrillNodes:
-    """All nodes that can be asked, about one pool or those of one split.
+    """Queries all given nodes about one pool, or about the pools of one split.
 
     The backends of a split are called `POOL/NAME`.
 
@@ -112,7 +112,7 @@ class DrillNodes:
         outages: Outages,
         recorder: TimelineRecorder,
     ) -> None:
-        """Record the nodes' reports on their backends in `outages`, and all in `recorder`."""
+        """Record unavailable backends in `outages`, and every reported state in `recorder`."""
         self.pools = pools
         self.cluster = DrilledCluster()
         self.recorder = recorder
@@ -122,7 +122,7 @@ class DrillNodes:
         self._owner = DRILL + secrets.token_hex(8)
 
     def branch(self, pools: Sequence[str]) -> "DrillNodes":
-        """Return the same nodes for other pools, with their own records; `run` polls for all."""
+        """Return a view of these nodes for other pools. It shares this object's polling."""
         branch = DrillNodes([], pools, Outages(), self.recorder.branch())
         branch._nodes = self._nodes
         self._branches.append(branch)
@@ -247,8 +247,8 @@ class DrillNodes:
                     nursery.start_soon(ask, node, pool, key)
         if not any(node.answers for node in self._nodes):
             return None
-        # A session that has left a pool of a split has a version pin there, which may not have
-        # reached all nodes yet.
+        # When a session leaves a pool of a split, its pin there names the new pool. Some nodes may
+        # still report the old pin, so ignore all pins of that key.
         left = {pin.key for _, pin in found if pool_named_by(BackendName(pin.backend))}
         return [
             ReportedPin(
@@ -278,7 +278,7 @@ class DrillNodes:
         raise refusal
 
     async def lost_redundancy(self) -> str:
-        """Return what the cluster or a tested pool cannot spare; errors are those of `first`."""
+        """Describe where one more fault would cause an outage; raises the errors of `first`."""
         node, tested = await self.first(), {pool for each in self._branches for pool in each.pools}
         pools = [it for it in await node.listed("pools", PoolView) if it.name in tested]
         members = await node.listed("members", MemberView)
@@ -288,7 +288,11 @@ class DrillNodes:
     async def sign(
         self, node: DrillNode, backend: str, order_at: str, *, is_over: bool = False
     ) -> None:
-        """Mark an override as a drill's in the pool's rollout record, unless a rollout runs."""
+        """Record that this drill set an override, so that nodes can report it if the drill dies.
+
+        `order_at` is the override's timestamp; an empty string removes the note. The note goes into
+        the pool's rollout record, so nothing is written while a rollout may own that record.
+        """
         path = f"/v1/pools/{in_path(self.pool)}/rollout"
         with suppress(NodeRefusedError):  # Releases up to 0.3.2 keep no record.
             record = await node.ask("GET", path)
@@ -439,7 +443,7 @@ def with_path(urls: Sequence[httpx.URL], path: str) -> list[httpx.URL]:
 def site(url: httpx.URL, host: str, path: str) -> str:
     """Return the URL as clients know it, given a `url` with the address of a node.
 
-    `host` is the Host field, perhaps with a port, and `path` the path; empty: those of `url`.
+    `host` (the Host header, perhaps with a port) and `path`, if given, replace those of `url`.
     """
     netloc = host or url.netloc.decode()
     if host and url.port and not host.rpartition("]")[2].count(":"):
@@ -471,7 +475,7 @@ def listener_urls(clients: Sequence[AdminClient], name: str = "") -> list[httpx.
 def listener(status: StatusView, admin: str, name: str = "") -> httpx.URL:
     """Return the URL of a node's listener, from its response to `/v1/status`.
 
-    The host of its `admin` API stands for a listener that is bound to all addresses.
+    For a listener that is bound to all addresses, the URL gets the host of the address `admin`.
     """
     listeners = status.listeners
     if name not in listeners and (name or len(listeners) != 1):

@@ -59,7 +59,7 @@ OPTIONS_OF_KINDS: Final = {
     TrafficKind.VALUES: frozenset[str](),
     TrafficKind.PROBE: _READING | {"probe", "connect"},
 }
-"""The options that only some kinds use. A drill that ignored one would prove less than it seems."""
+"""The options specific to each kind. Others are refused: ignoring one would weaken the drill."""
 
 
 def port_of(url: httpx.URL) -> int:
@@ -90,7 +90,7 @@ class DrillOptions:
     hold_s: float = 10.0
     seconds: float = math.inf
     settle_s: float = 10.0
-    """How long sessions may take at the end, beyond a time-out, to be served again."""
+    """How long, in addition to `timeout_s`, sessions may take to be served again at the end."""
     urls: Sequence[httpx.URL]
     sessions: int = 50
     rate: float = 20.0
@@ -112,7 +112,7 @@ class DrillOptions:
     name: str = ""
     """The name of this traffic in a drill file."""
     pools: Sequence[str] = ()
-    """The sessions' pool, or all of a split; none if they have no pins to ask for."""
+    """The sessions' pool, or all pools of their split; empty if there are no pins to look up."""
     backend_pool: str = ""
     """The pool of `backend`."""
     send: bytes = b""
@@ -191,7 +191,7 @@ class DrillOptions:
 
     @property
     def reads_responses(self) -> bool:
-        """Whether an option says what responses contain."""
+        """Whether the content of responses is checked, by `--expect` or a pattern."""
         return bool(self.expect or self.backend_pattern or self.key_pattern)
 
     @property
@@ -211,7 +211,7 @@ class DrillOptions:
 
     @property
     def round_s(self) -> float:
-        """How long it takes until each session has had its turn."""
+        """The time that all sessions need to send one request each."""
         return self.sessions / self.rate
 
     @property

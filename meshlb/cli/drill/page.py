@@ -92,7 +92,7 @@ def document(
     summary: Iterable[str],
     warnings: Iterable[str],
 ) -> str:
-    """Return a page with a verdict above its sections; the report of a rollout is one too."""
+    """Return an HTML page with a verdict above its sections; rollouts use it too."""
     head = tag(
         "head",
         tag("meta", charset="utf-8"),

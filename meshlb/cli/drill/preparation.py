@@ -32,7 +32,7 @@ def check_commands(options: Mapping[str, Any]) -> None:
 
 
 def blank_report(title: str, options: Mapping[str, Any]) -> Report:
-    """Return all that can be reported of a drill which does not get to open its sessions."""
+    """Return the report for a drill that ends before its sessions are open."""
     return not_begun(
         scenario=scenario_name(options["scenario"], options["backend"], options["fault"]),
         pool=options["pool"] or "",
@@ -63,7 +63,7 @@ def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillO
     if not plan.has_pools:
         if pool or (plan.backend and not plan.backend_pool):
             raise click.UsageError(f"these {plan.kind} have no pool: leave out --pool and BACKEND")
-        # A destination's own name is better evidence than a pin, and also comes through a parent.
+        # A backend name in the response is better evidence than a pin, and passes a parent proxy.
         is_named = plan.backend_pattern or plan.backend_header
         has_pins = plan.connect is not None and not _is_address(plan.connect) and not is_named
         return replace(plan, pools=[FORWARD] if has_pins else [])
@@ -87,8 +87,7 @@ def _destination(text: str) -> httpx.URL:
 def _pools_for(client: AdminClient, plan: DrillOptions, named: str | None) -> list[str]:
     """Return the pool of the sessions, or all pools of their split.
 
-    Raises:
-        CommandUsageError: it is not clear which.
+    Raises `CommandUsageError` if the options fit several pools.
     """
     known = [pool.name for pool in ask_pools(client)]
     if named is not None and named not in known:

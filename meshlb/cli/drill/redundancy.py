@@ -1,6 +1,6 @@
 """Finds out whether a cluster has already lost its redundancy, so that a drill would be an outage.
 
-A design without redundancy has lost none, so a pool of one backend or a single node may be drilled.
+A pool of one backend or a single node never had redundancy, so it may still be drilled.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -39,7 +39,7 @@ KEPT: Final = {
     "values": "no confirmed value was lost",
     "": "stickiness was not tested",
 }
-"""What a drill that has passed says, by `Report.keeps`."""
+"""The summary of a drill that has passed, for each value of `Report.keeps`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +58,7 @@ class CommandResult:
 
     role: str
     program: str
-    """The name of its program, or nothing. Its arguments and its output may hold secrets."""
+    """The program's name, or "". Arguments and output are omitted, as they may hold secrets."""
     at_s: float
     seconds: float
     exit_code: int | None
@@ -102,7 +102,7 @@ class DrillLoad:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The fields are those of `--json`."""
+    """The result of one drill; `--json` prints these fields."""
 
     scenario: str
     pool: str
@@ -133,7 +133,7 @@ class Report:
     """Whether all checks have passed, so that the exit code is 0."""
     checks: Sequence[DrillCheck] = ()
     warnings: Sequence[str] = ()
-    """What limits the worth of the drill, or needs attention after it."""
+    """Caveats about the result, and problems that need attention after the drill."""
     title: str = ""
     started_at: str = ""
     version: str = __version__
@@ -148,11 +148,11 @@ class Report:
     commands: Sequence[CommandResult] = ()
     timeline: Timeline = field(default_factory=Timeline)
     keeps: str = "backend"
-    """What the sessions must keep: their `backend`, their `values`, or nothing."""
+    """The promise under test: "backend" (stickiness), "values" (Redis data), or "" for neither."""
 
     @property
     def subject(self) -> str:
-        """The scenario, and what it happened to."""
+        """The scenario and its target, such as "drain web1, pool app"."""
         target = f"pool {self.pool}" if self.pool else self.load.destination or self.load.kind
         return f"{self.scenario}, {target}" if target else self.scenario
 
@@ -201,7 +201,7 @@ def percentile(values: Sequence[float], percent: float) -> float:
 def build(
     records: Sequence[SessionRecord], outages: Outages, limits: Limits, **facts: Any
 ) -> Report:
-    """Return the report on all sessions; `facts` are the fields that no record has."""
+    """Return the report on all sessions; `facts` are further fields of `Report`."""
     affected = [record for record in records if record.affected]
     unserved = sum(record.failing for record in affected)
     rehomed = sum(record.rehomed and not record.failing for record in affected)
@@ -247,7 +247,7 @@ def build(
 
 
 def _check(report: Report, promise: Promise, violations: Sequence[str]) -> DrillCheck:
-    """Return the check of one promise, given what happened to each session against it."""
+    """Return the check of one promise; `violations` has a text for each affected session."""
     some = f"{len(violations):,} of {report.sessions:,} sessions"
     match promise:
         case Promise.BACKEND if report.keeps == "values":
@@ -282,7 +282,7 @@ def _with_checks(report: Report, *more: DrillCheck) -> Report:
 
 
 def with_effect(report: Report, effect: str) -> Report:
-    """Add the check of a fault command; `effect` is its first sign, empty if there was none."""
+    """Add the check that the fault had an effect; `effect` is the first sign of one, or ""."""
     found = effect or (
         "the fault had no effect on the cluster: no node noticed a change, and no request failed or"
         " was slow. Check the command, or give it more time with --hold"

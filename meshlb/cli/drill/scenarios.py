@@ -53,7 +53,7 @@ def conduct(plans: Sequence[DrillOptions], clients: Sequence[AdminClient]) -> Dr
 
 
 async def draw(reports: Callable[[], Sequence[Report]]) -> None:
-    """Show one line of progress on stderr, if that is a terminal; nothing of it remains."""
+    """Show a transient line of progress on stderr, if that is a terminal."""
     console = Console(stderr=True, highlight=False)
     if not console.is_terminal:
         return
@@ -66,7 +66,7 @@ async def draw(reports: Callable[[], Sequence[Report]]) -> None:
 
 
 class Drill:
-    """One run.
+    """Runs one scenario under one or more kinds of traffic.
 
     Attributes:
         problem: what the drill failed to do or to undo; empty if nothing failed.
@@ -158,7 +158,7 @@ class Drill:
         found = replace(found, warnings=warnings, started_at=self._started_at, commands=commands)
         if not commands or commands[0].exit_code != 0:
             return found
-        # The fault of one pool's backend need not reach the other traffic.
+        # A fault may hit only one pool, so an effect on any kind of traffic is enough.
         others = (each.named(sign) for each in self._groups if (sign := each.recorder.effect()))
         return with_effect(found, group.recorder.effect() or next(others, ""))
 

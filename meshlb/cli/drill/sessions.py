@@ -47,14 +47,14 @@ ERRORS_MAX: Final = 100
 OWN_KEY: Final = "(key)"
 ADDRESS: Final = "(address)"
 USER: Final = "(user)"
-"""The places of a session's key other than a cookie; no cookie can have these names."""
+"""The sources of a session key other than a cookie; no cookie can have these names."""
 
 NO_PIN: Final = ReportedPin("")
-"""Stands for the pin of a session that has none to ask for."""
+"""A placeholder pin for traffic that has no pins to look up."""
 
 
 class WorseStatusError(WorseResponseError):
-    """The session's record has not accepted a status, and has counted it."""
+    """`SessionRecord.accepts` has rejected a status, and has already counted it as worse."""
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -83,7 +83,7 @@ class SessionGroup:
         self._in_flight: dict[SessionRecord, float] = {}
         """When each session has sent the request that it is waiting for."""
         self._serving_since = math.inf
-        """When a session was first served after the last turn that had failed altogether."""
+        """When service resumed: the first good response since a session's attempts all failed."""
         self._errors: Counter[str] = Counter()
 
     def report(self, seconds: float) -> Report:
@@ -117,7 +117,7 @@ class SessionGroup:
         return "backend" if self._has_pins or plan.backend_pattern or plan.backend_header else ""
 
     def final_report(self, seconds: float) -> Report:
-        """Return the results, with the waits that have not ended and all that documents show."""
+        """Return `report` with the unfinished waits, the warnings, the cluster and the timeline."""
         now = trio.current_time()
         for record in self._records.values():
             if record.failing or record in self._in_flight:
@@ -130,7 +130,6 @@ class SessionGroup:
         )
 
     def _warnings(self) -> Iterator[str]:
-        """Yield what limits the worth of the results."""
         records = self._records.values()
         if (status := min(record.best_status for record in records)) >= 400:
             yield (
@@ -163,7 +162,7 @@ class SessionGroup:
         self._is_ending = True
 
     def is_settled(self, ended_at: float) -> bool:
-        """Return whether waiting cannot change the verdict of a scenario that ended then."""
+        """Return whether the verdict is final for a scenario that ended at `ended_at`."""
         if any(sent_at < ended_at for sent_at in self._in_flight.values()):
             return False
         now, outages = trio.current_time(), self.nodes.outages
@@ -195,7 +194,7 @@ class SessionGroup:
         Raises:
             NodeRefusedError: that takes too long.
         """
-        # A session by meshlb's own cookie gets its pin with its second request.
+        # With meshlb's own cookie, a session is pinned only at its second request.
         with trio.move_on_after(2 * self.plan.round_s + self.plan.patience_s):
             await until(lambda: all(record.pin for record in self._records.values()))
             return
@@ -228,7 +227,7 @@ class SessionGroup:
                     if (key := self._key_at(session, place))
                     and await self.nodes.pins(key, or_cookie=True)
                 }
-                # A browser gets one session under two names where the pool is reached by TLS too.
+                # With TLS, one key may come in two cookies; only different keys are ambiguous.
                 if len(known) > 1:
                     names = " or ".join(sorted(known.values()))
                     raise self._refusal(f"name the session cookie with --cookie: {names}")
@@ -265,7 +264,7 @@ class SessionGroup:
             await self._pace.turn()
             if self._is_ending and not may_clear(record, self.nodes.outages, trio.current_time()):
                 return
-            # A user would not have waited for a turn while others were served again.
+            # Once service has resumed, time spent waiting for the pacer is not part of the outage.
             idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
             failing_since = record.failing_since
             # Without a response a session tries the other nodes at once, as browsers do. A single
@@ -343,7 +342,7 @@ class SessionGroup:
     def _failed(
         self, record: SessionRecord, url: httpx.URL, failure: BaseException, since: float
     ) -> None:
-        """Record that a session has been without service `since` then."""
+        """Record a failed request; `since` is the time at which the session lost service."""
         if isinstance(failure, PingTimeoutError):
             since = failure.sent_at
         if isinstance(failure, ConnectionRejected):

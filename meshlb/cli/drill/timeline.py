@@ -21,10 +21,10 @@ EVENTS_MAX: Final = 1_000
 """The most events, and changes of state, that are kept. Later events are only counted."""
 
 SLOWER_BY_S: Final = 0.25
-"""How much a fault must add to twice the slowest response before it, to count as an effect."""
+"""A response is slow if it takes this much more than twice the slowest one before the fault."""
 SLOW_RESPONSES_MIN: Final = 5
 STALL_S: Final = 2.0
-"""Fewer slow responses than that may be chance, unless one of them is slower by this much."""
+"""A fault has an effect only with that many slow responses, or one that is `STALL_S` slower yet."""
 
 STATES: Final = (
     *("unknown", "alive", "up"),
@@ -55,7 +55,7 @@ Subject = tuple[str, str]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestFigures:
-    """The requests of one period. An interval has those that ended in it."""
+    """Request statistics of one phase or interval. A request counts in the interval of its end."""
 
     served: int
     unanswered: int
@@ -65,7 +65,7 @@ class RequestFigures:
     p50_s: float | None
     p99_s: float | None
     longest_wait_s: float
-    """The longest wait that began in it, with all failed attempts of that session."""
+    """The longest wait for a good response that began in this period, including retries."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,7 +159,7 @@ class RequestTally:
 def states_reported(
     status: StatusView, members: Sequence[MemberView], backends: Mapping[str, BackendView]
 ) -> dict[Subject, str]:
-    """Return all that a fault may change, from three responses of one node's admin API."""
+    """Return the states that one node reports, such as `{("backend", "web1"): "up"}`."""
     node = status.node
     states = {("member", member.name): member.state for member in members}
     states |= {("process", member.name): member.boot_id for member in members}
@@ -203,7 +203,7 @@ class TimelineRecorder:
         return self._branches[-1]
 
     def since_start(self, now: float) -> float:
-        """Return a reading of the clock as a time of the timeline."""
+        """Convert a clock reading to seconds since the drill started."""
         return round(max(0.0, now - self._started_at), 3)
 
     def begin_fault(self, now: float) -> None:
@@ -252,7 +252,7 @@ class TimelineRecorder:
         return "during" if self.since_start(since) < self._fault_until_s else "after"
 
     def reported(self, node: str, states: Mapping[Subject, str], now: float) -> None:
-        """Record the result of `states_reported`; each difference from the last one is an event."""
+        """Record a node's `states_reported`; each change since its last report is an event."""
         former = dict(self._reported.get(node, states))
         if node in self._silent:
             self._silent.remove(node)
@@ -300,7 +300,7 @@ class TimelineRecorder:
         for subject, state in worst.items():
             changes = self._changes[subject]
             if state != self._worst.get(subject) and len(changes) < EVENTS_MAX:
-                # A silence is dated back to the question, which may be before the last change.
+                # Silence is dated from the unanswered poll, which may precede the last change.
                 at_s = max([self.since_start(now), *(change.at_s for change in changes[-1:])])
                 changes.append(StateChange(at_s, state))
         self._worst = worst

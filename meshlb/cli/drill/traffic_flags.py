@@ -18,7 +18,7 @@ from meshlb.text.host_port import in_ascii
 from meshlb.text.saved_files import text_of
 
 FOLDER: Final = "meshlb.drill.folder"
-"""The key in click's `meta` of the folder that relative paths begin at, in a drill file."""
+"""The key in click's `meta` for the drill file's folder, where relative paths begin."""
 
 SESSIONS_MAX: Final = 1_000
 """The most sessions of one kind of traffic, and so the most source addresses that are used."""

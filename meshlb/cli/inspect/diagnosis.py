@@ -1,8 +1,8 @@
 """The checks of `meshlb doctor` on the machine of a node, each with its remedy.
 
-This module reads the configuration, the kernel's files below `/proc`,
-the disk, and the status of the running node; connects only to members that the configuration names.
-What a node checks too is judged by the node's rules, in `meshlb.monitoring.rules`.
+The checks read the configuration, `/proc`, the disk and the running node's status. They connect
+only to members that the configuration names. Checks that a node also makes, such as for expiring
+certificates, reuse its rules in `meshlb.monitoring.rules`.
 """
 
 import contextlib
@@ -44,7 +44,7 @@ OTHER_FILES: Final = 1_000
 """Open files that a node needs in addition to those of its clients."""
 
 SLOW_FLUSH_S: Final = 0.02
-"""Writes of sessions wait for the disks of a majority."""
+"""A slower flush is reported, because each write of a session waits for a majority of disks."""
 
 FLUSHES: Final = 5
 
@@ -56,7 +56,7 @@ REMEDIES: Final = {
 """What to do about some kinds of findings; the manual has the others."""
 
 ALSO_IF_MUTED: Final = frozenset(("backends_down", "limits_reached", "majority"))
-"""The kinds that count at this node although they are muted; scripts rely on the exit code."""
+"""The kinds reported for this node even if muted, because scripts rely on the exit code."""
 
 ADVICE: Final = "advice"
 """The kind of the findings that only this command makes. Their detail is their remedy."""
@@ -64,7 +64,7 @@ ADVICE: Final = "advice"
 CONNECT_S: Final = 2.0
 
 CLOCK_OFF_S: Final = 2.0
-"""A synchronised clock is off by milliseconds only."""
+"""The clock difference between members that is reported; synchronised clocks are far closer."""
 
 _UNSYNCHRONISED: Final = 5
 """TIME_ERROR of adjtimex(2)."""
@@ -112,7 +112,7 @@ def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator
 
 
 def problem(trouble: str, remedy: str) -> Finding:
-    """Return a finding for which a node has no rule."""
+    """Return a finding that only `meshlb doctor` makes, with its remedy."""
     return Finding(WARNING, ADVICE, trouble, remedy)
 
 
@@ -148,7 +148,7 @@ def reported(answers: NodeAnswers) -> Iterator[Finding]:
 
 
 def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
-    """Yield what the rules of a node find on this machine, unless the node has reported it."""
+    """Apply the monitoring rules to this machine; skip findings that the node has reported."""
     facts, today = register.read_facts(settings, register.files_of(settings)), utc_now()
     evidence = Evidence(
         decode(StatusView, {}),
@@ -200,7 +200,7 @@ def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
 
 
 def libraries(settings: Settings) -> Iterator[Finding]:
-    """Report missing libraries, without which the settings do less, or cost more."""
+    """Report missing compression libraries, without which `compress` takes more CPU."""
     missing = [name for name in ("zstandard", "isal") if find_spec(name) is None]
     if missing and any(each.compress for each in settings.listeners):
         yield problem(

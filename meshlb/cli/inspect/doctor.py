@@ -76,7 +76,7 @@ def of_node(function: Callable[..., R]) -> Callable[..., R]:
 
 
 def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
-    """Return a client for the node with this configuration; None if it cannot be reached so."""
+    """Return a client for the admin API in `config`; None if that gives no usable address."""
     try:
         admin = load(config, guarded=True).admin
     except ConfigError:
@@ -89,7 +89,7 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
             print_error(f"warning: asking the node without a token: {error}")
     if admin.tls is not None and (admin.tls.client_ca is None or tls.cert):
         tls = tls._replace(ca=tls.ca or admin.tls.issuer_file)
-    # Without the files for TLS, it relies on the plain HTTP that a node offers its own machine.
+    # Without TLS files, use the plain HTTP that a node accepts from its own machine.
     url = "https://127.0.0.1" if admin.tls is not None and any(tls) else DEFAULT_ADMIN
     return AdminClient(url, token=token, tls=tls).moved_to(str(admin.bind))
 
@@ -218,7 +218,6 @@ def _redacted_settings(config: Path) -> tuple[Any, set[str]]:
 
 
 def _machine() -> str:
-    """Describe this machine and its load."""
     load, memory = _read("/proc/loadavg").strip(), _read("/proc/meminfo")
     return f"meshlb {__version__}\n{platform.platform()}\nload {load}\n{memory}"
 
@@ -231,7 +230,6 @@ def _read(path: str) -> str:
 
 
 def _log() -> str:
-    """Return the last lines of the service's log from the journal."""
     journalctl = shutil.which("journalctl")
     if journalctl is None:
         return "journalctl is not installed; please attach the node's log\n"

@@ -49,7 +49,7 @@ def muted(status: StatusView) -> list[Finding]:
 
 
 def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
-    """Return `status` with more than ten findings of a kind, if the node can list them."""
+    """Return `status` with all findings, not only ten of each kind, if the node can list them."""
     if status.lacks("muted"):
         return status
     listed = client.ask("/v1/findings")["findings"]

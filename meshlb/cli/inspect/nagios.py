@@ -19,7 +19,7 @@ TEXT_BYTES_MAX: Final = 800
 
 
 class PluginCommand(click.Command):
-    """A command whose own failures are a plugin's results too, if it has `--nagios`."""
+    """A command that, with `--nagios`, also reports its own errors as plugin results."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Report wrong arguments as UNKNOWN; their usual exit code would mean CRITICAL."""

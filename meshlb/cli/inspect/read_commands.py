@@ -59,7 +59,6 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
 
 
 def _node_rows(answer: views.StatusView) -> dict[str, str | None]:
-    """Describe this node and its processes."""
     return {
         "ready": "yes" if answer.ready else f"no: {answer.reason}",
         "do not stop": answer.cost_of_leaving,
@@ -73,7 +72,6 @@ def _node_rows(answer: views.StatusView) -> dict[str, str | None]:
 
 
 def _cluster_rows(answer: views.StatusView) -> dict[str, str | None]:
-    """Describe the members, and the data that they share."""
     others = dict(answer.members)
     alive = others.pop("alive", 0)
     rest = "".join(f", {count} {state}" for state, count in others.items() if count)
@@ -93,7 +91,6 @@ def _cluster_rows(answer: views.StatusView) -> dict[str, str | None]:
 
 
 def _service_rows(answer: views.StatusView) -> dict[str, str | None]:
-    """Describe where clients arrive, and what is served to them."""
     return {
         **{f"listener {name}": bound for name, bound in answer.listeners.items()},
         "publish/subscribe": _pubsub(answer.pubsub),
@@ -109,7 +106,6 @@ def _service_rows(answer: views.StatusView) -> dict[str, str | None]:
 
 
 def _configuration(config: views.ConfigView) -> str:
-    """Describe when it was applied, and who pushed it."""
     told, pushed = f"in force since {plain_text.moment(config.loaded_at)}", config.pushed
     if pushed is None:
         return told
@@ -117,7 +113,6 @@ def _configuration(config: views.ConfigView) -> str:
 
 
 def _addresses(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
-    """Describe which node holds each floating address."""
     return {
         f"address {address}": (f"at {known.holder}" if known.holder else "at no node")
         + (f" since {plain_text.moment(known.since)}" if known.since else "")
@@ -198,7 +193,6 @@ def _earlier(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
 
 
 def _workers(workers: Sequence[views.WorkerView]) -> str | None:
-    """Describe the worker processes, if the node has any."""
     if not workers:
         return None
     accepting = sum(worker.accepting for worker in workers)
@@ -213,7 +207,6 @@ def _kernel_relay(relay: views.KernelRelayView) -> str:
 
 
 def _pubsub(pubsub: views.PubsubView | None) -> str | None:
-    """Describe publish and subscribe, if the node offers it."""
     if pubsub is None:
         return None
     counts = f"{pubsub.clients} clients with {pubsub.subscriptions} subscriptions"

@@ -27,7 +27,7 @@ MOVES_SHOWN = 10
 """How many of the pins that one partition has moved are shown, unless `--all` is given."""
 
 JUST_NOW_S = 1.5
-"""Tables are compared every second or so."""
+"""A smaller age is shown as "now", since nodes compare their stick tables about once a second."""
 
 NOT_FOUND = 404
 """The status of requests that match no route."""
@@ -89,7 +89,7 @@ def ago_of(seconds: float) -> str:
 
 
 def times(count: int) -> str:
-    """Return how often something has happened."""
+    """Format a count as "never", "once" or "3 times"."""
     return {0: "never", 1: "once"}.get(count, f"{count} times")
 
 
@@ -177,12 +177,12 @@ def healed_partitions(listed: Sequence[HealedPartitionView], *, moves_max: int |
 
 
 def moved(count: int) -> str:
-    """Return how many pins have moved."""
+    """Format a count as "no pin moved" or "3 pins moved"."""
     return f"{count:,} pin{'' if count == 1 else 's'} moved" if count else "no pin moved"
 
 
 def pools(listed: Sequence[PoolView], nodes: CountedNodesView | None = None) -> None:
-    """Print a table per pool, and whose figures these are; nodes up to 0.2.0 send no `nodes`."""
+    """Print a table per pool, and which nodes were counted; nodes up to 0.2.0 send no `nodes`."""
     for pool in listed:
         show(pool_table(pool, nodes), *_stickiness(pool.sessions))
     show(*whose_figures(nodes))

@@ -1,4 +1,4 @@
-"""The words for a split, which several commands share."""
+"""Formats a split's weights and shares for `meshlb split`, `status` and `explain`."""
 
 from meshlb.views import SplitPoolView, SplitView
 
@@ -18,7 +18,7 @@ def summary(split: SplitView) -> str:
 
 
 def weights(split: SplitView) -> str:
-    """Return the weights in force, as the command takes them."""
+    """Return the weights in force as arguments of `meshlb split`: "stable=95 canary=5"."""
     return " ".join(f"{pool.name}={pool.weight}" for pool in split.pools)
 
 

@@ -35,7 +35,7 @@ def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, Split
 
 
 class CanaryRelease:
-    """One run through the `percents` of a pool."""
+    """Raises one pool's share of its split through the steps in `percents`."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class CanaryRelease:
             progress.weights = others
 
     def plan(self) -> list[str]:
-        """Return the steps that are left, if the first one is possible; change nothing."""
+        """Return the remaining steps, or raise `RolloutStopError` if they cannot start."""
         if self._progress.failure:
             return []
         if not self._has_way_back():
@@ -102,7 +102,7 @@ class CanaryRelease:
         return any(w and pools[name].is_available for name, w in self._progress.weights.items())
 
     def _pools(self) -> dict[str, SplitPoolView]:
-        """Return the pools of the split; stop the rollout if the weights are no longer its own."""
+        """Return the pools of the split; stop if somebody else has changed their weights."""
         _, pools = split_of(self._cluster, self._pool)
         if {name: each.weight for name, each in pools.items()} != self._weights:
             raise RolloutStopError("stopped", f"somebody else has changed split {self._split}")

@@ -31,7 +31,7 @@ class RolloutCluster:
         self._patience_s = 0.0  # A wrong address fails at once.
 
     def send(self, method: str, path: str, **more: Any) -> Any:
-        """Send a request, and again to each node in turn while there is no answer."""
+        """Send a request; while it gets no answer, retry at each node in turn."""
         deadline = time.monotonic() + self._patience_s
         while True:
             for client in dict.fromkeys((self.client, *self._clients)):
@@ -57,7 +57,7 @@ class RolloutCluster:
         raise RolloutStopError("stopped", f"there is no pool {pool!r}; see `meshlb pools`")
 
     def remainder(self, pool: str, backend: str) -> RemainderView:
-        """Return what the nodes that are waited for have of a backend."""
+        """Return what still uses a backend, without waiting for dead or ignored nodes."""
         path = f"{backend_path(pool, backend)}/remainder"
         left = decode(RemainderView, self.send("GET", path))
         if excused := self._excused(left.missing):
@@ -112,7 +112,7 @@ def order_of(backend: BackendView) -> str:
 
 
 def is_failing(backend: BackendView) -> bool:
-    """Return whether a backend fails its health checks, even if a panic keeps it up."""
+    """Return whether a backend fails its health checks, even if panic mode keeps it in use."""
     return backend.state == "down" or backend.in_panic
 
 

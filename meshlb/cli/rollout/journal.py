@@ -25,7 +25,7 @@ NAMES_BYTES_MAX: Final = 1_300
 
 
 def process_name(pid: int) -> str:
-    """Return a name that no other process of any machine has; empty if this one has ended."""
+    """Return a globally unique name, `BOOT-PIDNS-UID PID START`; "" if the process has ended."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
         status = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -48,7 +48,7 @@ class Journal:
     """The record of one rollout; change `progress`, and then `save` it."""
 
     def __init__(self, cluster: RolloutCluster, pools: Sequence[str], narrator: Narrator) -> None:
-        """Read the progress, which the first of `pools` has; the others are only locked.
+        """Read the progress from the first pool's record; other pools' records are only locks.
 
         Raises:
             RolloutStopError: another rollout of one of them is running.
@@ -77,7 +77,7 @@ class Journal:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Own the records for the time of the block."""
+        """Hold the pools' locks during the block, and renew them in a thread."""
         self._all[self._pool] = self.progress
         ended = threading.Event()
 

@@ -11,21 +11,21 @@ from typing import Final, NamedTuple
 from meshlb.model import WEIGHT_MAX
 
 LOAD_MAX: Final = 1.5
-"""The multiple of its fair share of sessions beyond which a backend that is done gets no more."""
+"""An updated backend gets moved sessions only up to this multiple of its fair share."""
 
 HEIRS_MAX: Final = 50
 """The most backends that one move names, so that it fits a request; the emptiest are chosen."""
 
 
 class Heir(NamedTuple):
-    """A backend that takes new sessions."""
+    """A backend that can take over sessions of the drained backend."""
 
     weight: int
     pins: int
 
 
 def destinations(moving: int, heirs: Mapping[str, Heir], done: Collection[str]) -> dict[str, int]:
-    """Return the weights by which `moving` sessions fill the backends that are `done`.
+    """Return weights that spread `moving` sessions, preferring the updated backends in `done`.
 
     Only the sessions that would overload these go to the other `heirs`.
     """

@@ -42,7 +42,7 @@ class BadReleaseError(RolloutStopError):
     """The release has not passed, and has to be taken out of service."""
 
     def __init__(self, outcome: str, reason: str, *, backend: str = "") -> None:
-        """`backend` has failed after it had passed; empty if the current step has failed."""
+        """`backend`, if given, names the backend at fault, which may be of an earlier step."""
         super().__init__(outcome, reason)
         self.backend = backend
 
@@ -62,7 +62,7 @@ class RolloutStep:
 
 @dataclass(slots=True, kw_only=True)
 class RolloutReport:
-    """The fields are those of `--json`."""
+    """The result of a rollout; `--json` prints these fields."""
 
     title: str
     options: dict[str, str]

@@ -28,12 +28,12 @@ from meshlb.views import BackendView
 
 TRIAL_STEP: Final = 0.1
 TRIAL_SHARE_MAX: Final = 0.5
-"""The share of the next backend's sessions that a release without traffic gets at a time, and in
-all. They have to move anyway, but a bad release makes them move twice."""
+"""The share of the lender's sessions that is moved in one step, and at most in total. These
+sessions have to move anyway, but a bad release makes them move twice."""
 
 
 class RollingDeployment:
-    """One run over the `named` backends of a pool, or over all."""
+    """Deploys to the backends in `named`, or to the whole pool if `named` is empty."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class RollingDeployment:
         self._suspects = {n for n, each in backends.items() if order_of(each) == "maintenance"}
 
     def plan(self) -> list[str]:
-        """Return the steps that are left, if the first one is possible; change nothing."""
+        """Return the backends left to deploy, or raise an error if the first cannot start."""
         backends = self._steering.backends()
         if unknown := [name for name in self._named if name not in backends]:
             there = ", ".join(backends)
@@ -90,7 +90,7 @@ class RollingDeployment:
         return f"the release is on {', '.join(progress.done)}"
 
     def _pending(self) -> list[str]:
-        """Return the backends that are left; first those that serve nobody, last the spares."""
+        """Return the backends left to deploy: those that serve no clients first, spares last."""
         steering, backends, ranks = self._steering, self._steering.backends(), {}
         for name in self._named or backends:
             if name in self._progress.done or name not in backends:
@@ -103,7 +103,7 @@ class RollingDeployment:
         return sorted(ranks, key=ranks.__getitem__)
 
     def _release_untouched(self) -> None:
-        """Put the backends back that were only drained, and still have the release they had."""
+        """Return to service the backends that the rollout has drained but not deployed to."""
         for name, backend in self._steering.backends().items():
             is_touched = name == self._progress.current or name in self._suspects
             if self._steering.is_held(backend) and not is_touched:
@@ -136,7 +136,7 @@ class RollingDeployment:
         self._journal.save()
 
     def _stop_if_in_use(self, name: str, later: Sequence[str], error: ScarceTrafficError) -> None:
-        """End the rollout where it is, if users would have to move to take the release out."""
+        """Stop without a rollback if the backends with the new release already have sessions."""
         progress, backends = self._progress, self._steering.backends()
         released = [each for each in (*progress.done, name) if each in backends]
         if any(backends[each].pins or backends[each].cluster.tunnels for each in released):
@@ -146,7 +146,7 @@ class RollingDeployment:
             raise RolloutStopError(error.outcome, f"{name}: {error}; {left}{rest}")
 
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
-        """Empty a backend and run a command for it; return its slowness before (`handicap_of`)."""
+        """Empty a backend and run the `role` command; return its earlier relative slowness."""
         progress, steering, handicap = self._progress, self._steering, 1.0
         if not (progress.current == name and progress.is_installed):
             meter = Meter(steering.cluster, [self._pool])
@@ -162,7 +162,7 @@ class RollingDeployment:
         return handicap
 
     def _serve(self, name: str, lender: str, *, handicap: float = 1.0) -> Comparison:
-        """Put a backend into service, and watch it until it has passed and is warm."""
+        """Put a backend into service, and watch it until it passes and its slow start ends."""
         steering = self._steering
         others = [other for other in steering.backends() if other not in (name, *steering.spares)]
         old = [other for other in others if other not in self._progress.done] or others
@@ -204,7 +204,7 @@ class RollingDeployment:
         )
 
     def _would_help(self, lender: BackendView, is_used: bool) -> bool:
-        """Return whether the users of `lender` would bring traffic; idle ones only reconnect."""
+        """Return whether the lender's users would bring traffic; idle ones only reconnect."""
         tunnels = lender.cluster.tunnels
         if is_used or self._trial_share:
             return bool(lender.pins or tunnels)
@@ -222,7 +222,7 @@ class RollingDeployment:
         return True
 
     def _roll_back(self) -> str:
-        """Take the release out of service as far as possible; return what is left of it."""
+        """Take the release out of service as far as possible; describe the resulting state."""
         progress = self._progress
         self._release_untouched()
         left = self._take_out() if progress.current and not progress.is_installed else ""

@@ -18,7 +18,7 @@ from meshlb.views import BackendView
 
 
 class Scripts:
-    """The commands of `--deploy` and `--rollback`, by these roles."""
+    """Runs the shell commands of the roles "deploy" and "rollback"."""
 
     def __init__(
         self, commands: dict[str, str], journal: Journal, narrator: Narrator, *, timeout_s: float

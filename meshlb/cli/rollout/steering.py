@@ -64,7 +64,7 @@ class PoolSteering:
         return backend
 
     def set_state(self, name: str, state: str) -> None:
-        """Override a backend's state; note in the journal, before and after, that we did."""
+        """Override a backend's state; journal it before and after, to recognise it as ours."""
         backend, held = self.own(name), self._journal.progress.held
         if order_of(backend) != state:
             held[name] = [*held.get(name, ()), state]
@@ -87,7 +87,7 @@ class PoolSteering:
         }
 
     def can_spare(self, name: str) -> bool:
-        """Return whether each node at which `name` is not down has another backend."""
+        """Return whether every node that still uses backend `name` has another backend up."""
         nodes = self.cluster.remainder(self.pool, name).nodes
         needy = {node.name for node in nodes if node.state in ("up", "draining")}
         for heir in self.heirs(name):
@@ -98,7 +98,7 @@ class PoolSteering:
         return not needy
 
     def check_spare(self, name: str) -> None:
-        """Stop the rollout if clients need `name`."""
+        """Stop the rollout if `name` is the last backend that serves at some node."""
         if not self.can_spare(name):
             reason = f"{name} is the last backend of pool {self.pool} that serves clients"
             raise RolloutStopError("stopped", f"{reason}; bring up another one first")
@@ -113,7 +113,7 @@ class PoolSteering:
         return self._deadlines[name] - time.monotonic()
 
     def empty(self, name: str, *, done: Collection[str], is_urgent: bool = False) -> None:
-        """Drain a backend, move its sessions to those that are `done`, and end in maintenance."""
+        """Drain a backend, move its sessions (to `done` first), and put it into maintenance."""
         onto: Mapping[str, int] = {}
         if order_of(self.own(name)) != "maintenance":
             left_s = self.drain(name)
@@ -142,7 +142,7 @@ class PoolSteering:
         self._narrator.report.moved += decode(MovedView, answer).moved
 
     def _until_empty(self, name: str, timeout_s: float) -> RemainderView:
-        """Return what is left in the end. Poll often, as the other backends may fail meanwhile."""
+        """Wait, and return the last remainder. Poll often, as other backends may fail meanwhile."""
 
         def close() -> None:
             if order_of(self.own(name)) == "maintenance" and self.heirs(name):

@@ -26,10 +26,10 @@ PAUSE_S_MAX: Final = 2.0
 """The longest pause between two polls. Pauses grow during a step, as each poll asks all nodes."""
 
 HANG_SHOWS_S: Final = SILENT_S + 7
-"""The time within which a request that hangs is in the counts; nodes look every 5 s."""
+"""The longest delay until a hanging request appears in the counts; nodes check every 5 s."""
 
 PAST_S_MAX: Final = 5.0
-"""How long a rollout may wait for clients that show how its pools do before the first change."""
+"""The longest wait for enough traffic to measure the pools before the first change."""
 
 
 class Meter:
@@ -86,7 +86,7 @@ class ReleaseWatch:
         self._past, self._was_failing = Tally(), False
 
     def note_past(self, pools: Sequence[str]) -> None:
-        """Note how `pools` do before the release, which may also break what the old one uses."""
+        """Measure `pools` before the rollout, as the new release may also break the old one."""
         if not self.limits.requests_min:
             return
         meter, lately = Meter(self._cluster, pools), Tally()
@@ -106,7 +106,7 @@ class ReleaseWatch:
             self._baseline = [self._past]
 
     def forget_past(self) -> None:
-        """Compare with the past no more: a rollback has to go on while the pool is worse."""
+        """Stop comparing with the past, as a rollback must continue while the pool is degraded."""
         self._past = Tally()
 
     def until_healthy(self, pool: str, name: str) -> None:
@@ -156,7 +156,7 @@ class ReleaseWatch:
             grown, now = meter.read(), time.monotonic()
             ours.append(summed(grown[place] for place in new))
             theirs.append(summed(grown[place] for place in old))
-            # The old release has no clients in the last step, so it is known from before.
+            # If the old release has too few clients, as in the last step, add its earlier counts.
             is_enough = summed(theirs).clients >= max(1, self.limits.requests_min)
             self._baseline = (
                 [_websockets_of(summed(earlier)), *theirs] if is_enough else [*earlier, *theirs]
@@ -199,7 +199,7 @@ class ReleaseWatch:
             return beside
         limits, total = self.limits.for_past(), summed(ours)
         past = compare(ours, [self._past], limits, handicap=handicap)
-        # The past cannot grow, so no wait shows whether its few clients were typical.
+        # If the past has too few clients, waiting cannot make that comparison more certain.
         is_moot = (
             self._past.clients < self.limits.requests_min
             and total.failed <= limits.errors_max * total.clients
@@ -210,8 +210,8 @@ class ReleaseWatch:
         return past._replace(found=f"worse than before the rollout: {past.found}")
 
     def _check_old(self, theirs: Sequence[Tally]) -> None:
-        """Stop if only the old release has got worse; taking the new one out would add to that."""
-        # The WebSockets that end there have begun earlier, so their share means nothing.
+        """Stop if only the old release has got worse; a rollback would send it more clients."""
+        # WebSockets that end now were opened before this step, so their share means nothing.
         theirs = [each._replace(dropped=0) for each in theirs]
         past = compare(theirs, [self._past], self.limits.for_past())
         if past.is_worse and self._past.clients and not self._was_failing:
@@ -245,7 +245,7 @@ class ReleaseWatch:
 
 
 def _websockets_of(tally: Tally) -> Tally:
-    """Return only the counts of WebSockets, too few of which begin and end in a short period."""
+    """Keep only the WebSocket counts, which need a longer period than the other counts."""
     return Tally(websockets=tally.websockets, dropped=tally.dropped)
 
 

@@ -15,7 +15,7 @@ CA: Final = "ca.pem"
 
 
 def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
-    """Return the mode and the content of both files; an issuer that `folder` has is kept."""
+    """Return the mode and content of issuer.pem and ca.pem; reuse an issuer.pem in `folder`."""
     from cryptography.hazmat.primitives.serialization import Encoding
 
     from meshlb.config.certificates.formats import certificates_in

@@ -387,7 +387,7 @@ def _seeds(files: "InvitationFiles", port: str) -> list[str]:
 
 
 def _leading_to(own: str, environment: str) -> str:
-    """Replace the member's host name, or commands such as `leave` would go to that machine."""
+    """Point MESHLB_ADMIN at this machine; otherwise `meshlb leave` would stop the inviter."""
     found = re.search(r"""(?m)^(MESHLB_ADMIN=["']?https?://)(\[.*\]|[\w.-]+)""", environment)
     if found is None or found[2] in (own, "localhost", "127.0.0.1", "[::1]"):
         return environment
@@ -524,11 +524,7 @@ def own_address(to: str | None = None) -> str:
 
 
 def _check_option(option: str, place: "OptionPath", given: str | None) -> None:
-    """Refuse a value that the configuration does not allow at `place`.
-
-    Raises:
-        CommandUsageError: the message says what is allowed.
-    """
+    """Raise `CommandUsageError` if `given` is not valid for the configuration option `place`."""
     from meshlb.config import Settings, paths
 
     kind = paths.at(Settings, place)

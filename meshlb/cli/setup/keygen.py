@@ -72,7 +72,7 @@ async def _create(where: str, secret: str) -> bool:
     try:
         await api.create(f"/api/v1/namespaces/{namespace}/secrets", new)
     except ApiError as error:
-        # A busy quota is a conflict too.
+        # Contention on a resource quota also gives status 409.
         if error.status == HTTPStatus.CONFLICT and "already exists" in str(error):
             return False
         raise click.ClickException(f"cannot create the Secret {where}: {error}") from error

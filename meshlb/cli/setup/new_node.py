@@ -1,7 +1,6 @@
 """A new node on this machine: its files, and its start.
 
-Makes sure that nothing is written until all files are known to be valid, so that after a mistake
-the corrected command can simply be run again. Must not know the content of the files.
+Nothing is written until all files are valid, so a corrected command can simply be run again.
 """
 
 import os
@@ -88,7 +87,7 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
 def has_node(folder: Path) -> bool:
     """Complete an interrupted write, and return whether the set-up in `folder` is complete.
 
-    If systemd has not started the existing node yet, a command may continue with it.
+    A set-up whose systemd unit is not active counts as incomplete, so a command may resume it.
     """
     from meshlb.config.drafts import recover
 
@@ -99,7 +98,7 @@ def has_node(folder: Path) -> bool:
 
 
 def refuse_second(folder: Path) -> None:
-    """Raise `NodeRefusedError` if `folder` already `has_node`."""
+    """Raise `NodeRefusedError` if a node is already set up in `folder`."""
     config = folder / CONFIG
     if has_node(folder):
         raise NodeRefusedError(
@@ -126,12 +125,11 @@ def next_step(home: Path = HOME) -> str:
 
 
 def _is_another(path: Path, content: bytes) -> bool:
-    """Return whether `path` exists with different content."""
     return os.path.exists(path) and path.read_bytes() != content
 
 
 def is_service(config: Path) -> bool:
-    """Return whether systemd runs the node of this file."""
+    """Return whether this configuration belongs to an installed systemd unit."""
     systemctl = shutil.which("systemctl")
     if systemctl is None or not Path("/run/systemd/system").is_dir() or config.parent != HOME:
         return False
@@ -180,7 +178,7 @@ def _flush_enabling() -> None:
 
 
 def disable_service() -> bool:
-    """Keep a node that is leaving from starting again, and wait for its end; False if refused."""
+    """Disable the systemd unit and wait for the node to exit; return False if systemd refuses."""
     if subprocess.run(["systemctl", "--quiet", "--no-ask-password", "disable", UNIT]).returncode:
         return False
     _flush_enabling()

@@ -1,8 +1,7 @@
 """Gives the files in a node's folder the owner and the mode that the node needs.
 
-The node usually runs as another user than the commands, and reaches its files through the owner or
-the group of its folder. So these decide, and not the caller's umask. Must not know what the files
-contain. Imports little, as `meshlb reload` needs it.
+The node usually runs as another user than the commands. So a file that root writes to /etc/meshlb
+gets that folder's owner and group, whatever the umask is. Imports are few, for `meshlb reload`.
 """
 
 import os
@@ -35,10 +34,10 @@ PUSHED: Final = 0o660
 """The mode of the configuration, which the node overwrites at a push."""
 
 Files = Mapping[str, tuple[int, bytes]]
-"""The mode and the content of each file, by its path from a folder."""
+"""Files to write, by relative path: `{"token": (0o640, content)}`."""
 
 SharedFiles = dict[Path, os.stat_result]
-"""The files that were opened to the node, each with its former owner and mode."""
+"""The files to which the node was given access, each with its former owner and mode."""
 
 
 def write_files(folder: Path, files: Files, *, is_for_node: bool = False) -> None:
@@ -51,8 +50,8 @@ def write_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Non
 def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Iterator[None]:
     """Write drafts of `files`, and put them in place unless the block raises an error.
 
-    A file that exists keeps its owner and mode. In or below a node's folder, which `folder` is if
-    `is_for_node`, new files and folders get the owner and the group of that one. Elsewhere they
+    An existing file keeps its owner and mode. In or below a node's folder, new files and folders
+    get that folder's owner and group; `is_for_node` declares `folder` to be one. Elsewhere they
     belong to the caller, and the umask applies.
 
     Raises:
@@ -80,14 +79,14 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
 
 
 def _owner_in(folder: os.stat_result) -> tuple[int, int]:
-    """Return the user and the group of a folder, as far as the caller may give files to them."""
+    """Return a folder's uid and gid for `chown`, with -1 for any that the caller may not set."""
     if os.geteuid() == 0:
         return folder.st_uid, folder.st_gid
     return -1, folder.st_gid if folder.st_gid in os.getgroups() else -1
 
 
 def node_folder_of(folder: Path) -> Path | None:
-    """Return `HOME`, or a folder of `meshlb init` or `join`, if `folder` is that or below it."""
+    """Return the node folder (`HOME`, or one made by `init` or `join`) that contains `folder`."""
     folder = Path(os.path.abspath(folder))
     for each in (folder, *folder.parents):
         is_made = all(os.path.exists(each / name) for name in (CONFIG, ENVIRONMENT))
@@ -108,13 +107,13 @@ def local_folder() -> Path | None:
 
 @contextmanager
 def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iterator[None]:
-    """Give this machine's node the files in its folder that its configuration, or `config`, names.
+    """Let the local node read the files in its folder that its configuration or `config` names.
 
-    Editors and `openssl` often make files that only root can read. Links are left alone, because
-    the node's user may have made them. If something stays closed, the node reports that. Only
-    the push of a `config` opens folders that are merely read-only.
+    Editors and `openssl` often make files that only root can read. Links are skipped, because the
+    node's user may have made them; the node reports any file that it still cannot read. Read-only
+    folders are made writable only for a push, that is, if `config` is given.
 
-    The node needs this even for a check. So it is undone if `client` changes nothing in the block.
+    Even a dry run needs this access, so it is revoked if `client` changes nothing in the block.
     """
     folder = (config and node_folder_of(config.parent)) or local_folder()
     if folder is None:
@@ -131,13 +130,13 @@ def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iter
 
 
 def report_shared(shared: SharedFiles) -> None:
-    """Name the files that stay open to the node."""
+    """Print the files to which the node keeps its new access."""
     for path in shared:
         echo(f"{path}: gave the node access to it", err=True)
 
 
 def refresh_schema() -> None:
-    """Bring the editors' schema in the local node's folder, if it has one, up to this release."""
+    """Update the JSON Schema file in the local node's folder, if there is one."""
     if (folder := local_folder()) is not None:
         from meshlb.config import json_schema  # Slow.
 
@@ -148,7 +147,7 @@ def refresh_schema() -> None:
 
 
 def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -> SharedFiles:
-    """Open the files in a node's `folder`, as `letting_node_read` describes."""
+    """Give the node access to the files in `folder`, as `letting_node_read` describes."""
     shared: SharedFiles = {}
     with suppress(OSError):
         about = folder.stat()
@@ -167,7 +166,7 @@ def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -
 def _lacking(
     about: os.stat_result, folder: os.stat_result, wanted: int, *, is_config: bool = False
 ) -> int:
-    """Return the node's required access as group bits (like 0o040), if it lacks a `wanted` bit."""
+    """Return the group bits (like 0o040) that the node needs; 0 if it lacks none in `wanted`."""
     is_folder = stat.S_ISDIR(about.st_mode)
     if not (is_folder or (stat.S_ISREG(about.st_mode) and about.st_nlink == 1)):
         return 0
@@ -183,7 +182,7 @@ def _lacking(
 
 
 def _share(folder: Path, path: Path, wanted: int) -> SharedFiles:
-    """Open `path`, and the folders on the way to it, to the node."""
+    """Give the node access to `path`, and to the folders on the way to it."""
     shared, top = {}, folder.stat()
     with suppress(OSError):
         for reached, descriptor in _way_to(path, folder):

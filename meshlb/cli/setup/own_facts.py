@@ -16,7 +16,7 @@ from meshlb.cli.setup.own_lines import Renumbering, edited
 from meshlb.config import includes, paths
 
 MAY_BE_SHARED: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubsub.tls.names")
-"""These may also be true of a whole site, which only the operator knows."""
+"""Options whose values may or may not fit the new machine too; only the operator knows."""
 
 LOCAL: Final = ("unix:", "127.", "[::1]:", "localhost:")
 

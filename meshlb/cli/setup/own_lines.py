@@ -1,6 +1,6 @@
 """Edits the lines of a configuration that are about one machine: its name, addresses and seeds.
 
-Comments and the layout stay. Invalid TOML raises `ValueError`. Must not read or write a file.
+Comments and layout are preserved. Invalid TOML raises `ValueError`.
 """
 
 import re
@@ -26,7 +26,7 @@ _address = re.compile(r"(?i)(?<![\w.])(?:\d+(?:\.\d+){3}|[0-9a-f]*:[0-9a-f]*:[0-
 
 
 def edited(text: str, values: Mapping[OptionPath, object]) -> str:
-    """Set the options at these places; None removes one."""
+    """Set options by their paths, such as `{("node", "name"): "lb2"}`; None removes an option."""
     for (*tables, key), value in values.items():
         document: Any = tomlkit.parse(text)
         table = reduce(getitem, tables, document)
@@ -50,7 +50,7 @@ def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
 
 
 def moved(value: str, before: str, own: str) -> str:
-    """Replace one address, perhaps by one of the other IP version; IPv6 is given in brackets."""
+    """Replace the address `before` with `own`, of either IP version; IPv6 is in brackets."""
     value = re.sub(rf"(?<![\w.]){re.escape(before)}(?=:)", own, value)
     return renumbered(value, {ip_address(before.strip("[]")): ip_address(own.strip("[]"))})
 
@@ -72,7 +72,7 @@ def _own_values(value: object, place: OptionPath = ()) -> Iterator[tuple[OptionP
 
 
 def with_seeds(text: str, seeds: Iterable[str], *, are_all: bool = False) -> str:
-    """Add `seeds` to `join`; if they `are_all` members, drop those that commands added before."""
+    """Add `seeds` to `cluster.join`. With `are_all`, replace a list that a command generated."""
     document = tomlkit.parse(text)
     cluster = document.get("cluster")
     if not isinstance(cluster, dict) or not cluster.keys() & {"join", "bind", "advertise"}:
@@ -112,6 +112,6 @@ def renumbered(text: str, changes: Renumbering) -> str:
 
 
 def mentioned(text: str, changes: Renumbering) -> list[str]:
-    """Return the old addresses that `text` has outside of `join`, where they do no harm."""
+    """Return the old addresses still in `text`, ignoring `join`, where they do no harm."""
     rest = with_option(text, "cluster.join", None)
     return [str(old) for old, new in changes.items() if renumbered(rest, {old: new}) != rest]

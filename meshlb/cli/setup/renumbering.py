@@ -1,4 +1,4 @@
-"""`meshlb join --renumber`: follows machines to their new addresses.
+"""`meshlb join --renumber`: updates a node's files after machines get new IP addresses.
 
 Needs no running node, and edits only this machine's own files: an edit of the common one would
 count as a difference between the nodes. Every new address becomes a seed, because those that the

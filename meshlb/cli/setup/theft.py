@@ -32,14 +32,14 @@ from meshlb.wire.limits import KEYRING_SECRETS_MAX
 from meshlb.wire.seal import cluster_label, derive, key_id_of
 
 RELOAD_S_MAX: Final = 150.0
-"""A reload may have to wait for a push that is on trial."""
+"""The time-out of a reload, which may have to wait while the node validates a push."""
 
 NEVER_SENT: Final = (
     *("node.data_dir", "cluster.secrets_file", "admin.token_file", "admin.tokens.token_file"),
     *("redis.password_file", "pubsub.password_file"),
     *(f"{port}.tls.issuer_file" for port in ("admin", "redis", "pubsub")),
 )
-"""The options that are meant to name credentials. Any other one might reveal its file."""
+"""The options that may safely name credential files. Any other option might expose its file."""
 
 REMAINS: Final = (
     "Give your applications the new password, tokens and CA. Then replace the keys of your sites'"
@@ -48,11 +48,11 @@ REMAINS: Final = (
 
 
 class TheftCode(NamedTuple):
-    """The code that the first machine prints."""
+    """The code that the first machine prints, as `SEED-PUSH-CRC`, for the other machines."""
 
     seed: bytes
     push: int | None = None
-    """The last push at that machine; None for a witness or a stopped node."""
+    """The number of the first machine's last push; None for a witness or a stopped node."""
 
     def __str__(self) -> str:
         text = f"{self.seed.hex()}-{'x' if self.push is None else self.push}"
@@ -60,7 +60,7 @@ class TheftCode(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "TheftCode":
-        """Parse a code, or raise `CommandUsageError`, which does not repeat it."""
+        """Parse a code, or raise a `CommandUsageError` that does not reveal it."""
         try:
             seed, push, _ = text.strip().split("-")
             code = cls(bytes.fromhex(seed), None if push == "x" else int(push))
@@ -146,7 +146,7 @@ def replace_stolen(
 
 
 def _has_unfinished_code(cluster: ClusterSettings, note: Theft | None) -> bool:
-    """Return whether the secret of a code is here; it becomes the first one once all have it."""
+    """Return whether an earlier code's secret is installed, but not yet the sealing (first) one."""
     return note is not None and note.new_id in map(key_id_of, cluster.secrets[1:])
 
 
@@ -172,7 +172,7 @@ def _replace_files(
         files, remains = after_theft(config, settings, seed, replaces_code=replaces_code)
     except ValueError as error:
         raise NodeRefusedError(f"{error}; no credential was replaced") from None
-    # The first secret goes on sealing, and the second one is held even if the keyring is full.
+    # The old first secret still seals. The new one goes second, so that a full keyring keeps it.
     first, *others = _stolen(cluster, theft)
     secrets = (first, code.secret, *others)[:KEYRING_SECRETS_MAX]
     files[file] = with_secrets(file, secrets, theft)
@@ -190,13 +190,13 @@ def _replace_files(
 
 
 def _stolen(cluster: ClusterSettings, theft: Theft) -> list[bytes]:
-    """Return the secrets to keep for now: not one that a thief has made to have the new id."""
+    """Return the old secrets to keep for now, except any that a thief forged with the new id."""
     others = [each for each in cluster.secrets if key_id_of(each) != theft.new_id]
     return others or [os.urandom(CLUSTER_SECRET_BYTES)]  # The file must have a secret.
 
 
 def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterator[str]:
-    """Yield the ways in which the configuration might reveal `files`, or misdirect root."""
+    """Yield how a tampered configuration might expose `files`, or make root write elsewhere."""
     for path in files:
         if not path.resolve().is_relative_to(folder.resolve()):
             yield f"{path} would be overwritten, and is not in {folder}"
@@ -263,7 +263,7 @@ def _write(config: Path, files: Mapping[Path, NewFile]) -> None:
 
 
 def _is_bound(address: Address) -> bool:
-    """Return whether a node has its cluster port; an admin API that is silent proves nothing."""
+    """Return whether the node runs, judging by its cluster port; its admin API may be silent."""
     try:
         bind_udp(address, may_be_absent=True).close()
     except ListenError:

@@ -15,10 +15,10 @@ from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
 from meshlb.views import BackendView
 
 NODE_STATE_S_MAX: Final = 3_660.0
-"""Clients get `shutdown_timeout` to disconnect before floating addresses move."""
+"""The time-out for draining a node, whose clients get `shutdown_timeout` before addresses move."""
 
 POOL_STATE_S_MAX: Final = 60.0
-"""The node waits for members that do not respond, once for every few dozen backends."""
+"""The time-out for a whole pool: the node waits for silent members every few dozen backends."""
 
 FINISH_S: Final = 60.0
 """How long requests in flight get after a move, unless the operator says otherwise."""
@@ -172,7 +172,6 @@ def maintenance(
 
 
 def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_node: bool) -> bool:
-    """Return whether the options ask to wait for backends."""
     waits = wait or timeout_s is not None
     if waits and is_node:
         raise CommandUsageError("--wait and --timeout are for backends, not for --node")
@@ -184,7 +183,6 @@ def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_no
 def _places(
     client: AdminClient, pool: str | None, backends: Sequence[str], *, are_all: bool
 ) -> list[BackendKey]:
-    """Return the backends that a command is about."""
     if bool(backends) == are_all:
         raise CommandUsageError("give either a BACKEND or --all")
     if not are_all:
@@ -196,12 +194,11 @@ def _places(
 
 
 def _backends_of(client: AdminClient, pool: str) -> list[BackendView]:
-    """Return the backends of a pool; none if the node does not have it."""
     return [each for known in ask_pools(client) if known.name == pool for each in known.backends]
 
 
 def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()) -> bool:
-    """Return whether a backend of `pool` or its splits takes new sessions, besides `leaving`."""
+    """Return whether `pool` or its splits have a backend for new sessions outside `leaving`."""
     heirs = {pool}
     for split in ask_status(client).splits:  # Nodes up to 0.2.0 have none.
         if split.routes and any(each.name == pool for each in split.pools):

@@ -29,14 +29,14 @@ EXIT_CODES: Final = {"done": 0, "timeout": 3, "unknown": 4}
 POLL_S: Final = 0.5
 
 POLL_S_MAX: Final = 5.0
-"""The longest pause while only time has to pass, because the node searches its pins each time."""
+"""The longest pause while only cookies have to expire; each poll makes the node scan its pins."""
 
 CONFIRM_S: Final = 0.25
 """The pause before a second look at an empty backend, as workers report a moment late."""
 
 PRINT_EVERY_S: Final = 2.0
 REPEAT_EVERY_S: Final = 30.0
-"""Progress is printed at most that often, and this often even if no number has changed."""
+"""The shortest interval between progress lines, and the interval while nothing changes."""
 
 ABSENCE_S_MAX: Final = 30.0
 """How long the node may be unreachable, as it is during an upgrade; then the command fails."""
@@ -54,7 +54,7 @@ class ProbedRemainder(RemainderView):
     """An item of `backends` in the output of `--json`."""
 
     probes: Mapping[str, str] = field(default_factory=dict)
-    """Each node's fault in the probe that this command has requested; empty if it has passed."""
+    """Each node's error from the health check that this command requested; "" if it passed."""
 
 
 def wait_for_empty(
@@ -65,7 +65,7 @@ def wait_for_empty(
     progress: Callable[[], None] = lambda: None,
     pause_s_max: float = POLL_S_MAX,
 ) -> Sequence[RemainderView]:
-    """Look at remainders until all are empty twice in a row or time is up; return the last look."""
+    """Poll `look` until all backends are empty twice in a row, or time is up; return its result."""
     deadline, was_empty = _deadline(timeout_s), False
     while True:
         lefts = look()
@@ -98,7 +98,7 @@ def _deadline(timeout_s: float | None) -> float:
 
 
 class BackendWait:
-    """One wait for several backends."""
+    """Waits for backends to become empty or up, and prints the progress."""
 
     def __init__(
         self,
@@ -183,7 +183,7 @@ class BackendWait:
         return all(left.empty for left in lefts)
 
     def _come_up(self, timeout_s: float | None) -> bool:
-        """Look until all are up, at least once; return False on time-out."""
+        """Poll at least once, until all backends are up; return False on time-out."""
         deadline = _deadline(timeout_s)
         while not self._are_up():
             if time.monotonic() >= deadline:
@@ -202,12 +202,12 @@ class BackendWait:
         states = {node.state for left in self._left for node in left.nodes}
         if states != {"up"} or any(left.missing for left in self._left):
             return False
-        # A state may still rest on probes of the release that has just been replaced.
+        # A state may still be based on probes of the replaced release, so probe again.
         passed = [self._probe(left)[0] for left in self._left]
         return all(passed)
 
     def _admit(self) -> dict[BackendKey, Mapping[str, str]]:
-        """Put backends into service, and return the probes of those that have to stay out."""
+        """Put healthy backends into service; return the probe errors of the others, by node."""
         faults = {}
         for left in self._left:
             if (place := _place(left)) not in self._held_back:
@@ -238,7 +238,7 @@ class BackendWait:
         return found["passed"], found["nodes"]
 
     def _amend(self, left: ProbedRemainder, **changes: Mapping[str, str]) -> None:
-        """Change the last look at a backend, both for people and for `--json`."""
+        """Update fields of a backend's latest remainder, including its raw JSON for `--json`."""
         self._left[self._left.index(left)] = decode(ProbedRemainder, {**left.json, **changes})
 
     def _look(self) -> None:
@@ -256,7 +256,7 @@ class BackendWait:
         return decode(ProbedRemainder, send("GET", path, ignore=self._ignored))
 
     def _send(self, method: str, path: str, **more: Any) -> Any:
-        """Send a request, and again while the node does not answer or is starting."""
+        """Send a request; retry while the node does not answer or is starting."""
         deadline = time.monotonic() + ABSENCE_S_MAX
         while True:
             try:
@@ -277,7 +277,7 @@ class BackendWait:
             self._move_part(start, end)
             self._look_at_drained()
             self._print_progress()
-        # Only this stops cookies without a pin, and those that got theirs during the move.
+        # Only maintenance keeps away cookies that have no pin, or were pinned during the move.
         for place in self._places:
             self._send("PUT", state_path(*place), body={"state": "maintenance"})
         self._move_part(0.0, 1.0)

@@ -23,7 +23,7 @@ from meshlb.cli.setup.new_node import disable_service, is_service
 from meshlb.cli.setup.node_files import CONFIG, letting_node_read, local_folder, refresh_schema
 
 RELOAD_S_MAX = 90.0
-"""New backends are probed first, and a probe may take a minute."""
+"""The time-out of a reload, which first probes new backends; a probe may take a minute."""
 
 
 @click.command()
@@ -255,5 +255,4 @@ def _cost_of_leaving(client: AdminClient) -> str:
 
 
 def _done(answer: Any, word: str) -> str:
-    """Return `word` if the response confirms it, else its negation."""
     return word if answer[word] else f"not {word}"

@@ -15,7 +15,7 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.views import RotationView
 
 ROTATE_S_MAX: Final = 100.0
-"""The node waits for all members twice: they try the step out, and then they apply it."""
+"""The time-out of a step, for which all members first validate and then apply the change."""
 
 finish_option = click.option(
     "--finish", is_flag=True, help="Revoke the old one, once all clients have the new one."

@@ -94,7 +94,7 @@ def remove(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
 
 
 def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
-    """Call a group's function only if no command follows; its options are not for commands."""
+    """Call a group's function only without a subcommand; with one, refuse the group's options."""
 
     @functools.wraps(function)
     def wrapper(**options: Any) -> None:

@@ -17,7 +17,7 @@ UPGRADE_POLL_S = 0.1
 
 
 def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
-    """Return the node's response, a client of the new process, and a description of that one.
+    """Upgrade the node; return its response, a client for the new process, and a description.
 
     Raises:
         NodeRefusedError: the upgrade has failed, or the new process does not answer.
@@ -73,8 +73,8 @@ def _version_of(
 ) -> str | None:
     """Return the version of process `pid` as a suffix for the output; None until it is ready.
 
-    A failed TLS handshake shows a new process only if the client `has_worked` with the old one: the
-    certificate need not name the address to which the API is bound.
+    `has_worked` says that `client` reached the old process. Only then does a TLS failure prove that
+    there is a new process: at another address, the certificate may simply not match.
 
     Raises:
         NodeRefusedError: the upgrade failed, and the old process keeps running.

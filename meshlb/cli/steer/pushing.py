@@ -30,7 +30,7 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.views import PushPreviewView, PushView
 
 PUSH_S_MAX: Final = 130.0
-"""Every node probes new backends first, and a probe may take a minute."""
+"""The time-out of a push. Every node probes new backends first, which may take a minute."""
 
 POLL_S: Final = 2.0
 """How often to check which nodes a push waits for; most pushes finish sooner."""
@@ -130,7 +130,7 @@ def _apply(
     upgrade: bool,
     for_upgrade: bool,
 ) -> None:
-    """Push by `send`; with `upgrade`, only if the upgrades that it needs can follow."""
+    """Push the file. With `upgrade`, first check that nodes can upgrade, then upgrade them."""
     rolling, due = RollingUpgrade(client, as_json=as_json), set[str]()
     if upgrade:
         preview = decode(PushPreviewView, send("POST", PREVIEW))
@@ -220,7 +220,6 @@ def _name_witnesses(answer: PushView | PushPreviewView) -> None:
 
 
 def _content_of(file: str) -> bytes:
-    """Return the content of the configuration to push; `-` is the standard input."""
     try:
         with click.open_file(file, "rb") if file == "-" else open_to_read(Path(file)) as read:
             content = read.read(FILE_BYTES_MAX + 1)

@@ -25,7 +25,7 @@ from meshlb.views import RebalanceView
 PATH: Final = "/v1/rebalance"
 
 ANSWER_S_MAX: Final = 30.0
-"""How long the node may take to answer, as it waits for members that do not."""
+"""The time-out of a request, for which the node may wait for silent members."""
 
 PRINT_EVERY_S: Final = 2.0
 
@@ -108,7 +108,7 @@ def _send(client: AdminClient, method: str, body: dict[str, object] | None = Non
         if refusal.code != "not_found":
             raise
         raise NodeRefusedError("this node's release cannot rebalance; ask a newer node") from None
-    # All fields have defaults, so only this look-up refuses the answer of another program.
+    # All fields have defaults, so read `state` explicitly: that fails if the peer is not meshlb.
     return decode(RebalanceView, {**answer, "state": answer["state"]})
 
 

@@ -29,7 +29,7 @@ STEADY_S: Final = 2.0
 """How long an upgraded member must stay ready before the next one has its turn."""
 
 OLDER_STEADY_S: Final = 6.0
-"""The same for a release up to 0.4.1, which does not report: only probes notice its end."""
+"""`STEADY_S` for releases up to 0.4.1, which do not report, so only probes detect a crash."""
 
 POLL_S: Final = 0.25
 
@@ -38,7 +38,7 @@ Members = Mapping[str, MemberUpgradeView]
 
 
 class RollingUpgrade:
-    """One run. Its methods raise `NodeRefusedError` where it has to stop.
+    """Upgrades members one by one. Its methods raise `NodeRefusedError` if it has to stop.
 
     Attributes:
         upgraded: the members that it has upgraded.
@@ -106,7 +106,7 @@ class RollingUpgrade:
                 self._say(f"{name}: already runs the installed meshlb {each.version}")
 
     def finish(self) -> None:
-        """Print the result, or raise `IncompleteChangeError` with what is left to type."""
+        """Print the result, or raise `IncompleteChangeError` if members need a manual upgrade."""
         if self.by_hand:
             raise IncompleteChangeError(
                 f"left out {', '.join(self.by_hand)}, because releases up to 0.4.1 do not upgrade"

@@ -1,4 +1,4 @@
-"""`meshlb webhook test`. Must not know how requests reach the node (see `client`)."""
+"""`meshlb webhook test`: has a node post a test message to its webhook."""
 
 from typing import Final
 

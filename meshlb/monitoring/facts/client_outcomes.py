@@ -58,13 +58,13 @@ def client_outcomes(
 
 
 def pack_port_outcomes(own: OwnPorts) -> PortOutcomes:
-    """Return the outcomes since the node's start, for its next membership."""
+    """Return the Redis and DNS outcomes since the node's start, to hand over in an upgrade."""
     ports = _of_own_ports(own, own.earlier_outcomes)
     return {name: dict(counters.outcomes) for name, counters in ports.items()}
 
 
 def missing_port_outcomes(own: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
-    """Return the part of `packed` whose counters the ports have not taken over themselves."""
+    """Return the handed-over counts in `packed`, minus those that the ports' counters have."""
     ports = _of_own_ports(own, _NO_OUTCOMES)
     return {name: Counter(packed.get(name, {})) - each.outcomes for name, each in ports.items()}
 

@@ -20,11 +20,11 @@ from meshlb.views import ClusterTrafficView, CountedNodesView, iso_time
 from meshlb.wire.versions import Feature
 
 KEPT_S: Final = STEP_S / 2
-"""How long one result serves all readers."""
+"""How long the sum is cached."""
 
 
 class ClusterTraffic:
-    """This node's part in surveys of traffic, during one membership."""
+    """Asks the other nodes for their traffic figures, and answers their requests."""
 
     def __init__(self, mesh: Mesh, periods: Callable[[float], tuple[Period, ...]]) -> None:
         """Prepare to answer with `periods`, which is `Traffic.periods`."""

@@ -1,4 +1,4 @@
-"""Looks ahead for a running node: which limits are near, and which redundancy is lost.
+"""Collects early warnings for a running node: limits that are near, and lost redundancy.
 
 The rules are in `meshlb.monitoring.rules.outlook`.
 """
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from meshlb.node.values import NodeValues
 
 RESTART_S: Final = 120.0
-"""How long redundancy may be lost while an operator has stopped a voter, perhaps for a reboot."""
+"""The delay of a redundancy warning if a voter was stopped on purpose, as for a reboot."""
 
 
 class Outlook:

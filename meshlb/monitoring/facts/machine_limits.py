@@ -1,7 +1,6 @@
 """Measures how much a node has left of its machine: disks, descriptors and tracked connections.
 
-What cannot be read is left out. A network file system may block, so call this in a thread. Must not
-know how limits are reported; see `reached_limits`.
+Unreadable figures are omitted. A network file system may block, so call this in a thread.
 """
 
 import os
@@ -53,7 +52,7 @@ def _descriptors(pids: Iterable[int]) -> Iterator[Fill]:
         with suppress(OSError):
             most, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
             folder = Path(f"/proc/{pid}/fd")
-            # Since Linux 6.2 the size is their number.
+            # Since Linux 6.2, this folder's size is the number of open descriptors.
             used = folder.stat().st_size or len(os.listdir(folder))
             remedy = "raise LimitNOFILE= or `ulimit -n`, or new clients will wait"
             yield Fill("file descriptors", "", used, most, remedy)

@@ -1,4 +1,4 @@
-"""The parts that rules read at any node, even at a witness that has not loaded its monitoring."""
+"""Checks that a witness can make on its own machine, to decide whether to load its monitoring."""
 
 from typing import TYPE_CHECKING
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberParts:
-    """The parts that do not serve clients."""
+    """The components that every member has, including a witness, which serves no clients."""
 
     mesh: Mesh
     voting: "NodeValues | None"
@@ -51,5 +51,5 @@ class MemberParts:
         return bool(expires or dates.of_trust(now) or self.certificate_watch.warnings)
 
     def is_near_limit(self) -> bool:
-        """Return whether the disk or the packet filter is nearly full."""
+        """Return whether the disk or the connection-tracking table is nearly full."""
         return any(each.is_near() for each in measure([self.directory.path], []))

@@ -38,10 +38,10 @@ STEP_S: Final = 2.0
 PAST_FILE: Final = "served"
 
 SAVE_S_MAX: Final = 3_600.0
-"""The past is saved whenever its time with clients has grown by a third, or by this much."""
+"""The past is saved when the total time with traffic has grown by a third, or by this much."""
 
 ROUTES_COMPARED_MAX: Final = 100
-"""Comparing more routes would delay clients, so they are taken to change with each start."""
+"""More routes get no checksum, which would delay clients; they count as changed at each start."""
 
 CHANGES: Final = (
     "configuration reloaded",
@@ -50,7 +50,7 @@ CHANGES: Final = (
     "applied ",
     "discovery changed",
 )
-"""The beginnings of the log events that may explain an outage which follows them."""
+"""Prefixes of the log events that may be the cause of a later outage."""
 
 
 class OutageWatch:
@@ -71,7 +71,7 @@ class OutageWatch:
         folder: Path,
         may_jump: Callable[[], bool],
     ) -> None:
-        """`may_jump` returns whether all counts of a previous process may still be added."""
+        """`may_jump` is true while an upgrade may still add the old process's counts to ours."""
         self._mesh, self._serving, self._reloader, self._ports = mesh, serving, reloader, ports
         self._detector, self._folder, self._may_jump = detector, folder, may_jump
         self.clients = RecentClients(mesh, detector)
@@ -111,7 +111,7 @@ class OutageWatch:
         return crc32(ascii((listeners, self._reloader.settings.dns)).encode())
 
     def _step(self) -> bool:
-        """Judge the latest clients; return whether the past has grown enough to be saved."""
+        """Check new outcomes for outages; return whether the past is due to be saved."""
         now = time.monotonic()
         before, self._settings = self._settings, self._serving.plane.settings
         if before is not None and before is not self._settings:

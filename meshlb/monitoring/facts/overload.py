@@ -16,7 +16,7 @@ LATE_S: Final = 1.0
 """A client that has waited longer than this for its turn is late; one of `BUCKETS_S`."""
 
 AFFECTED_MIN: Final = 10
-"""A listener is overloaded from this many late or shed clients on. Fewer are a hiccup."""
+"""This many late clients, or shed clients, make a listener overloaded; fewer are noise."""
 
 OVERLOADED: Final = Trouble(
     "not_served",
@@ -40,7 +40,7 @@ class _Totals(NamedTuple):
 
 
 class Overload:
-    """Compares the counters of all listeners with those of the last sample but one."""
+    """Detects overload from the growth of listeners' counters since the second-to-last sample."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, dict[str, _Totals]]] = deque(maxlen=2)

@@ -12,7 +12,7 @@ from meshlb.upstream.pool import Pool
 
 @dataclass(slots=True)
 class PoolStates:
-    """The result of a scan.
+    """A summary of the backends' states in all pools.
 
     Attributes:
         backends: the number of backends in each state.
@@ -27,7 +27,7 @@ class PoolStates:
     unserved: dict[str, Finding] = field(default_factory=dict)
 
     def add(self, pools: Iterable[Pool], covered: Collection[PoolName]) -> None:
-        """Count the backends of `pools`; no client needs those that are `covered`."""
+        """Count the backends of `pools`. A `covered` pool has a working substitute in its split."""
         states: list[BackendState] = []
         for pool in pools:
             own = [backend.state for backend in pool.backends.values()]

@@ -45,14 +45,13 @@ from meshlb.workers.scoreboard import BACKENDS_MAX
 LOOK_EVERY_S: Final = 5.0
 
 SHOWN_S: Final = 900.0
-"""How long a limit is still shown as reached after something was last refused, dropped or
-forgotten."""
+"""How long a limit stays listed as reached after it last refused or dropped something."""
 
 MEASURE_EVERY_S: Final = 10.0
 """How often to look for limits that are near; two looks in a row must agree, to ignore bursts."""
 
 RELIEF: Final = 1.25
-"""A limit stays near until this many times its margin is free, so that no finding flaps."""
+"""Hysteresis: a near limit stays near until this multiple of its margin is free again."""
 
 log = structlog.get_logger()
 
@@ -65,14 +64,13 @@ class LimitUsage(NamedTuple):
     """The pool, listener or backend to which the limit applies; empty for the whole node."""
     most: int
     is_reached: bool
-    """True while the limit is reached. Limits that are exceeded only for an instant are detected by
-    `times`."""
+    """Whether the limit is reached right now; `times` reveals brief excesses."""
     times: int
     """How often the limit was exceeded since the start."""
     beyond: str
     """What happens to anything beyond the limit."""
     about: Mapping[str, str] = MappingProxyType({})
-    """The names in `where`."""
+    """`where` in structured form, such as `{"pool": "app", "backend": "web1"}`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,12 +89,11 @@ class ReachedLimits:
     """The limits that one node has reached."""
 
     def __init__(self, parts: LimitedParts) -> None:
-        """Start with no limit reached; `run` checks them."""
         self._parts = parts
         self._times: dict[tuple[str, str], int] = {}
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
         self._near: dict[tuple[str, str], tuple[bool, Fill]] = {}
-        """The limits that were near at the last look, and whether they were before it too."""
+        """The near limits by (limit, where); the flag is True if two checks in a row agree."""
 
     async def run(self) -> None:
         """Check the limits every few seconds until cancelled."""
@@ -129,7 +126,7 @@ class ReachedLimits:
                 self._near[name] = name in before, fill
 
     def near(self, *, is_reached: bool = False) -> list[Fill]:
-        """Return the limits that are near, and are or are not reported as reached."""
+        """Return the near limits not reported as reached; with `is_reached`, those that are."""
         near = self._near.items()
         return [
             fill for name, (lasts, fill) in near if lasts and is_reached == (name in self._reached)

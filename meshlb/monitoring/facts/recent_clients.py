@@ -36,8 +36,8 @@ class OutcomeRow(NamedTuple):
 OUTCOMES: Final = Topic("outcomes", tuple[OutcomeRow, ...], in_lockdown=True)
 
 ROWS_PER_STEP: Final = 500
-"""The rows that all nodes together report in a step for healthy services, and as many for the
-others. Further rows wait their turn, so that a step takes some milliseconds in any cluster."""
+"""The cluster-wide budget of rows per step for healthy services; failing services have the same.
+Further rows wait for a later step, so that a step takes only milliseconds in any cluster."""
 
 ROWS_PER_NODE_MIN: Final = 16
 
@@ -70,8 +70,8 @@ class RecentClients:
     ) -> None:
         """Report the growth of this node's `totals`, and judge everything that has arrived.
 
-        `totals` is None while they may jump, as an earlier process is handing its own over.
-        `remark` adds remarks to the outcomes of the growth.
+        `totals` is None during an upgrade, while the old process's counts may make them jump.
+        `remark` may annotate the new outcomes, for example as slower than before.
         """
         before, self._before = self._before, totals
         grown = {}
@@ -97,7 +97,7 @@ class RecentClients:
         )
 
     def _take_due(self) -> Iterator[OutcomeRow]:
-        """Yield the rows of the places that have waited longest, healthy ones and others."""
+        """Yield the longest-waiting rows, up to this node's share of `ROWS_PER_STEP`."""
         share = max(ROWS_PER_NODE_MIN, ROWS_PER_STEP // (1 + len(self._mesh.others())))
         by_service: dict[TrafficScope, list[RowKey]] = {}
         for key in self._unreported:
@@ -119,7 +119,7 @@ class RecentClients:
         self._arrived += [(sender, row) for row in rows[: ROWS_MAX - len(self._arrived)]]
 
     def by(self, *fields: str) -> dict[tuple[str, ...], ClientsView]:
-        """Return the clients of the last minutes by these fields of `OutcomeRow`."""
+        """Return recent clients, grouped by fields of `OutcomeRow`: `by("pool", "backend")`."""
         indexes = [OutcomeRow._fields.index(name) for name in fields]
         sums: dict[tuple[str, ...], dict[str, int]] = {}
         for period in self._periods:

@@ -53,7 +53,7 @@ class ResponseStatistics:
     def since(self, before: "ResponseStatistics | None") -> "ResponseStatistics":
         """Return the counts added after `before`.
 
-        If a worker has ended and taken its counts along, return all that is left.
+        If the counters have shrunk because a worker exited, return the current counts.
         """
         if before is None or before.requests > self.requests:
             return self
@@ -76,10 +76,7 @@ class ClusterResponseStatistics:
     """Collects the response statistics of backends at this node and at the other members."""
 
     def __init__(self, mesh: Mesh, counters: Callable[[], WorkerCounters]) -> None:
-        """Store the dependencies, and listen to the other members' broadcasts.
-
-        `counters` returns the cumulative counters of all processes of this node.
-        """
+        """`counters` returns the cumulative counters of all processes of this node."""
         self._mesh, self._counters = mesh, counters
         self._snapshots: deque[tuple[float, ByBackend]] = deque([(-math.inf, {})], maxlen=2)
         self._has_told = False

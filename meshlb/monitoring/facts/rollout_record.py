@@ -13,10 +13,10 @@ from meshlb.records import dataclass
 
 RENEW_S: Final = 3.0
 LEASE_S: Final = 20.0
-"""How often the owner writes its record, and after how long a silence it is taken to be gone."""
+"""How often the owner rewrites its record, and after how long without that it counts as dead."""
 
 DRILL: Final = "drill-"
-"""Begins the owner of a record that a drill has written, and marks its overrides in `held`."""
+"""The prefix of `owner` in a drill's record; it also marks the drill's overrides in `held`."""
 
 
 class RolloutRecord(NamedTuple):
@@ -31,22 +31,22 @@ class RolloutProgress:
     """How far a rollout has come."""
 
     plan: str = ""
-    """A digest of what it was asked to do; empty once it has ended."""
+    """A checksum of the rollout's options, to recognise a repetition; empty once it has ended."""
     process: str = ""
-    """The `process_name` of its command, while that runs."""
+    """The `process_name` of the running `meshlb rollout` or `meshlb drill`."""
     script: str = ""
-    """The `process_name` of the user's command, while that runs."""
+    """The `process_name` of the running `--deploy` or `--rollback` command."""
     done: list[str] = field(default_factory=list)
     current: str = ""
-    """The backend at which the user's command has been started."""
+    """The backend for which the deploy or rollback command has been started."""
     is_installed: bool = False
     """Whether that command has succeeded."""
     held: dict[str, list[str]] = field(default_factory=dict)
-    """The overrides that it has set, by backend: first `["draining"]`, later the time stamp."""
+    """The rollout's overrides by backend: `["draining"]` while one is set, then `[timestamp]`."""
     failure: list[str] = field(default_factory=list)
     """The outcome and the reason, while a release is rolled back."""
     weights: dict[str, int] = field(default_factory=dict)
-    """The weights of the pools next to a canary, at the start."""
+    """The initial weights of the other pools in the canary's split."""
 
     def pack(self) -> str:
         """Return the text for a record."""
@@ -59,6 +59,6 @@ def progress_in(record: Any) -> RolloutProgress:
         progress = RolloutProgress(**json.loads(zlib.decompress(b85decode(record["progress"]))))
         progress.held = {name: [*map(str, orders)] for name, orders in progress.held.items()}
     except (ValueError, TypeError, AttributeError, RecursionError, zlib.error):
-        # There is none, or another release or another client of the API wrote it.
+        # The record is empty, or another release or another API client wrote it.
         return RolloutProgress(process=record["owner"])
     return progress

@@ -13,7 +13,7 @@ from meshlb.wire.versions import Feature
 
 
 class RoomSurvey:
-    """This node's part in these surveys, during one membership."""
+    """Asks all nodes about a *room* (a session key that clients share), and answers them."""
 
     def __init__(self, mesh: Mesh, here: Callable[[SessionKey], Mapping[BackendName, int]]) -> None:
         """`here` returns the number of this node's connections at each backend."""

@@ -35,7 +35,7 @@ _COUNTED: Final = frozenset((*ARRIVALS, *MoveReason))
 
 
 class SessionsReport(NamedTuple):
-    """A member's figures; the first part replaces all earlier ones."""
+    """One page of a member's counts; the page with `is_first` replaces its earlier report."""
 
     is_first: bool
     rows: tuple[tuple[str, str, int], ...]
@@ -46,7 +46,7 @@ SESSIONS: Final = Topic("sessions", SessionsReport, in_lockdown=True)
 
 
 class SessionFigures:
-    """The counts of the last minutes, at all nodes."""
+    """Recent counts of known, new and moved sessions, from all nodes."""
 
     def __init__(self, mesh: Mesh, totals: Callable[[], Counter[str]]) -> None:
         """`totals` returns `ProxyCounters.sessions` for all processes of this node."""
@@ -98,10 +98,10 @@ class SessionFigures:
 
 
 class RuleChecks:
-    """The checks of all pools that have had samples."""
+    """Keeps a `RuleCheck`, which looks for a faulty sticky rule, for each sampled pool."""
 
     def __init__(self, inherited: Iterable[Sequence[str]] = ()) -> None:
-        """Continue with the faults that an earlier process has packed."""
+        """`inherited` is the result of `pack` in the process before an upgrade."""
         self._checks: dict[str, RuleCheck] = {}
         self._inherited = {
             pool: RuleFault(RuleFlaw(flaw), cookie)

@@ -122,7 +122,7 @@ class Traffic:
         return tuple(point_of([period], at) for _, at, period in self._periods)
 
     def periods(self, now: float) -> tuple[Period, ...]:
-        """Return the period that had ended last at `now`, at `STEP_S` before that, and so on."""
+        """Return the latest finished period as of `now`, as of `STEP_S` earlier, and so on."""
         found: list[Period] = []
         for ended, _, period in reversed(self._periods):
             while len(found) < POINTS_MAX and ended <= now - len(found) * STEP_S:

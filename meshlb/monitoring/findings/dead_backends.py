@@ -23,7 +23,7 @@ def is_of_one_backend(finding: Finding) -> bool:
 
 
 def summaries(found: Iterable[Finding]) -> Iterator[tuple[Finding, list[Finding]]]:
-    """Yield one finding for each pool with dead backends, and those that it stands for."""
+    """Yield, for each pool with dead backends, a summary and the findings that it covers."""
     by_pool: dict[str, list[Finding]] = {}
     for each in by_severity(filter(is_of_one_backend, found)):
         by_pool.setdefault(each.about["pool"], []).append(each)
@@ -42,7 +42,10 @@ def summaries(found: Iterable[Finding]) -> Iterator[tuple[Finding, list[Finding]
 
 
 def summed_up(found: Sequence[Finding], open_ids: Collection[str]) -> list[Finding]:
-    """Return the findings to post. One that is open stays until its backends are well."""
+    """Return the findings to post, with a summary in place of many newly dead backends.
+
+    `open_ids` are the findings already posted. These are kept until their backends recover.
+    """
     result = {each.id: each for each in found}
     for summary, parts in summaries(found):
         loud = [each.id for each in parts if not each.muted_until]

@@ -30,16 +30,16 @@ def of_sentences(status: Fields) -> Iterator[Finding]:
 
 
 def former_ids(found: Sequence[Finding]) -> dict[str, str]:
-    """Return, by its id, the id that releases up to 0.4.1 give each finding in its present stage.
+    """Map each finding's id to the id that releases up to 0.4.1 would give it now.
 
-    They hash the text, and have one finding for all backends of a pool, or all unmet addresses.
+    Those releases have one finding for all dead backends of a pool, or all silent `join` addresses.
     """
     texts = _former_texts(found)
     return {each.id: id_of(each.kind, texts[each.id]) for each in found}
 
 
 def as_muted(found: Sequence[Finding], targets: Collection[str]) -> list[Finding]:
-    """Return worded findings for the members; those muted by a former id get their former shape.
+    """Return the findings to send; those muted by a former id get that id and its text.
 
     Otherwise a member up to 0.4.1 would not match them with the mute, and would post them.
     """
@@ -57,7 +57,7 @@ def as_muted(found: Sequence[Finding], targets: Collection[str]) -> list[Finding
 
 
 def unless_posted(found: Sequence[Finding], starts: Mapping[str, Notice]) -> list[Finding]:
-    """Return the findings, except those that are among the open `starts` only by a former id."""
+    """Drop the findings already posted under a former id; `starts` are the open alerts by id."""
     former = former_ids(found)
 
     def is_posted(each: Finding) -> bool:
@@ -68,7 +68,7 @@ def unless_posted(found: Sequence[Finding], starts: Mapping[str, Notice]) -> lis
 
 
 def still_open(found: Sequence[Finding], starts: Mapping[str, Notice]) -> set[str]:
-    """Return the former ids that must not end, because their subjects are not well."""
+    """Return the former ids whose alerts must stay open, because the problem persists."""
     ids = set(former_ids(found).values())
     pools = {each.about["pool"] for each in found if is_of_one_backend(each)}
     for start in starts.values() if pools else ():
@@ -98,7 +98,7 @@ def _former_texts(found: Sequence[Finding]) -> dict[str, str]:
 
 
 def with_facts(backend: BackendView) -> BackendView:
-    """Return a backend with the fields that releases up to 0.4.1 have only in words."""
+    """Add `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text."""
     from meshlb.monitoring.decoded_views import decode  # Only commands need it.
 
     in_words = {

@@ -25,21 +25,21 @@ WARNING: Final = "warning"
 """The severity of anything else that needs an operator."""
 
 ONLY_IF_OPEN: Final = math.inf
-"""The `after_s` of a finding that continues an incident, but begins none.
+"""The `after_s` of a finding that keeps an already reported incident open, but never opens one.
 
-Its subject is not well, but that is intended or another finding says it. A rule that left it out
-would tell operators that the incident has ended.
+It is for a problem that is intended, or that another finding reports. Suppose an operator drains a
+dead backend: if the rule dropped its finding, operators would be told that the backend recovered.
 """
 
 PARTS: Final = ("listener", "route", "pool", "backend", "member", "file")
-"""The figures with these names say what a finding is `about`."""
+"""The figures with these names are copied into a finding's `about`."""
 
 KINDS: Final[set[str]] = set()
 """The kinds of all declared troubles. Each has a section in docs/troubleshooting.md."""
 
 
 class Trouble:
-    """One way in which something can be wrong, with templates for `str.format`.
+    """A template for one type of finding; its texts are `str.format` strings.
 
     Attributes:
         subject: tells a finding from others of its kind, and so makes its id. Mutes and pagers keep
@@ -81,7 +81,7 @@ class Trouble:
         )
 
     def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "Trouble":
-        """Return a worse or better stage of the same incident, which has the same id."""
+        """Return a variant with another severity or text; its findings keep the same id."""
         detail, grade = detail or self.detail, grade or self.grade
         return Trouble(self.kind, severity, self.subject, text=text, detail=detail, grade=grade)
 
@@ -93,16 +93,16 @@ class Finding(NamedTuple):
     kind: str
     given_text: str = ""
     given_detail: str = ""
-    """The words, once they have been made here or at another node."""
+    """The rendered text and detail; empty until this node or the reporting one renders them."""
     since: str | None = None
     stands_for: int = 1
     """How many findings this one represents; more than 1 only in "And 12 more"."""
     about: Mapping[str, str] = MappingProxyType({})
-    """The names of its `PARTS`."""
+    """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `PARTS`."""
     causes: tuple[str, ...] = ()
     """A sentence for each known cause."""
     subject: str = ""
-    """What tells it from others of its kind, on every node alike."""
+    """The string that is hashed into the id. It is the same on every node."""
     nodes: tuple[str, ...] = ()
     """The nodes at which it occurs; a rule may leave this empty."""
     muted_until: str | None = None
@@ -112,11 +112,11 @@ class Finding(NamedTuple):
     """The id, once it has been worked out here or at another node."""
     trouble: Trouble | None = None
     figures: Fields = MappingProxyType({})
-    """Only the node that has made a finding knows its trouble and its figures."""
+    """The template and its arguments, which only the node that made the finding knows."""
     after_s: float = 0.0
-    """How long it must last to begin an incident."""
+    """How long the finding must persist before it is reported."""
     grade: int = 0
-    """The grade of its trouble."""
+    """The rank among stages of the same severity; higher is worse. See `Trouble`."""
 
     @property
     def listener(self) -> str | None:
@@ -168,7 +168,7 @@ class Finding(NamedTuple):
         return ": ".join(filter(None, (self.text, self.detail)))
 
     def worded(self) -> "Finding":
-        """Return the finding with its id and its words worked out."""
+        """Return a copy with its id, text and detail rendered and stored."""
         return self._replace(known_id=self.id, given_text=self.text, given_detail=self.detail)
 
     def view(self) -> FindingView:

@@ -28,7 +28,7 @@ class FindingEvents:
         self._previous = set(self._open)
 
     def observe(self, found: list[Finding]) -> None:
-        """Take the result of an evaluation."""
+        """Log the starts and ends that the current findings confirm."""
         for it in found:
             is_news = it.id not in self._open or (it.severity == ERROR and not self._open[it.id][1])
             if is_news and it.id in self._previous:

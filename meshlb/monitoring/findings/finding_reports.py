@@ -1,7 +1,7 @@
 """Exchanges the findings of each node with the other members.
 
 So `meshlb status` at any node also shows that another node's disk is full. A *report* replaces all
-earlier findings of its sender. A node without findings sends one on each stream, and then nothing.
+earlier findings of its sender. A healthy node sends just one empty report per peer connection.
 
 Spec: protocol/spec/broadcast.md, B71.
 """
@@ -25,7 +25,7 @@ from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
 STALE_S: Final = 15.0
-"""How long a report outlasts its stream, so that an upgrade does not end and restart findings."""
+"""How long a report is kept after its sender disconnects, so that findings survive an upgrade."""
 
 DETAILS_EVERY_S: Final = 10.0
 """The least time between reports that differ only in details, which often have running figures."""
@@ -40,7 +40,7 @@ BACKENDS_MAX: Final = 48
 
 
 class ReportedFinding(NamedTuple):
-    """A `Finding` between nodes, which has an age because their clocks may differ."""
+    """The wire form of a `Finding`. It has an age, not a start time, as clocks may differ."""
 
     id: str
     kind: str

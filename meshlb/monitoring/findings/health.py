@@ -73,7 +73,7 @@ class Health:
         return by_severity(with_grace(found, evidence))
 
     def _as_applied(self, diagnosis: Diagnosis) -> Diagnosis:
-        """Leave out the duties of a member that the others still need for new sessions."""
+        """Do not report duties as given up while new sessions still depend on that member."""
         ownership = self._member.mesh.membership.ownership
         is_needed = {ownership.excused, ownership.unawaited}.isdisjoint(diagnosis.members)
         if Duty.SLOTS in diagnosis.given_up and is_needed:

@@ -7,14 +7,14 @@ from meshlb.monitoring.findings.finding import Finding
 from meshlb.views import iso_time
 
 RESUME_S: Final = 30.0
-"""How long a node that starts may take to find an earlier incident again."""
+"""For this long after a start, an incident that was open before reopens without delay."""
 
 
 class Incidents:
     """Opens an incident for each finding that has lasted long enough, and dates it."""
 
     def __init__(self, since: dict[str, str], earlier: Collection[str] = ()) -> None:
-        """Continue with, and keep up to date, the times in `since`, which are by id.
+        """`since` maps the ids of open incidents to their start times; it is updated in place.
 
         `earlier` has the ids of the incidents that were open when the node last ran.
         """
@@ -34,7 +34,7 @@ class Incidents:
         uptime_s: float,
         silent: Collection[str] = (),
     ) -> list[Finding]:
-        """Return the open ones of `findings`, each with its earliest known time.
+        """Return the `findings` that are open incidents, each with its earliest known start.
 
         All other incidents end, unless they are about `silent` members, which cannot be judged.
         """
@@ -46,10 +46,10 @@ class Incidents:
         self._seen_at = {name: self._seen_at.get(name, uptime_s) for name in current}
         since, self._open = {}, []
         for name, each in current.items():
-            # Releases up to 0.4.1 hand most times over by subject.
+            # In an upgrade from a release up to 0.4.1, most times are keyed by subject.
             began = self._since.get(name) or self._since.get(each.subject)
             if began or name in self._earlier or uptime_s - self._seen_at[name] >= each.after_s:
-                # The new process of an upgrade has later times, for instance for dead members.
+                # Keep the earlier time: after an upgrade, a dead member seems newly dead.
                 since[name] = min(filter(None, (each.since, began)), default=iso_time(now))
                 self._open.append(each._replace(since=since[name], known_id=name))
         self._since.clear()

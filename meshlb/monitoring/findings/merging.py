@@ -18,7 +18,7 @@ CAUSES_MAX: Final = 5
 """The most causes of a finding, as each node may name others."""
 
 _THIS_NODE: Final = re.compile(r"\b([Tt])his node\b")
-"""The placeholder for its reporter in the words of a finding, which each reader fills in."""
+"""Matches "this node" in a finding's text, which other nodes replace with the reporter's name."""
 
 
 def merged(by_node: Mapping[str, Iterable[Finding]], me: str) -> list[Finding]:
@@ -64,7 +64,7 @@ def by_severity(found: Iterable[Finding]) -> list[Finding]:
 
 
 def limited(found: Iterable[Finding], most: int = OF_A_KIND_MAX) -> list[Finding]:
-    """Return the `most` severe findings of each kind, and one that stands for the others."""
+    """Keep the worst findings of each kind, up to `most`; sum up the rest as "And 12 more"."""
     return by_severity(_first_of_each_kind(by_severity(found), most))
 
 

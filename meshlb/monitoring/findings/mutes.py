@@ -24,7 +24,7 @@ MUTES_MAX: Final = 256
 """The number of slots. An operator who needs more can mute a whole kind."""
 
 CLOCKS_APART_S: Final = 300
-"""A mute that begins further ahead comes from a wrong clock, and hides nothing."""
+"""A mute that starts further in the future than this comes from a wrong clock, and is ignored."""
 
 
 def mutes_in_force(overrides: Overrides, now: float) -> dict[str, Mute]:

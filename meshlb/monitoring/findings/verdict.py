@@ -19,7 +19,7 @@ from meshlb.monitoring.findings.mutes import mutes_in_force, with_mutes
 from meshlb.views import iso_time
 
 EVALUATE_EVERY_S: Final = 5.0
-"""How often a node looks for findings while nobody asks."""
+"""How often a node looks for findings in the background."""
 
 KEPT_OF_A_KIND_MAX: Final = 500
 """The most findings of one kind that a node lists singly; each is a series of the metric."""
@@ -29,7 +29,7 @@ SHARED_OF_A_KIND_MAX: Final = 2_500
 
 PASSING_KINDS: Final = frozenset(("not_ready", "majority", "members_missing", "other_files"))
 PASSING_S: Final = 9.0
-"""A start, an upgrade or a push has these kinds for a moment; members get only older ones."""
+"""Starts, upgrades and pushes cause these kinds briefly, so they are shared only at this age."""
 
 OF_THE_MACHINE: Final = frozenset(
     ("certificates", "disk", "limits_near", "reload_failed", "revoked_credential", "upgrade_failed")
@@ -73,7 +73,7 @@ class ClusterVerdict:
     def current(self, *, names_this_node: bool = False) -> list[Finding]:
         """Return the findings of all nodes, errors first; muted ones have `muted_until`.
 
-        With `names_this_node`, no text says "this node", for readers who have not chosen one.
+        With `names_this_node`, texts have the node's name in place of "this node", as for alerts.
         """
         me = self._mesh.name
         found = merged({**self._elsewhere(), me: self._own}, "" if names_this_node else me)
@@ -82,10 +82,10 @@ class ClusterVerdict:
         return with_mutes(found, mutes_in_force(self._mesh.overrides, time.time()).values())
 
     def _elsewhere(self) -> dict[str, list[Finding]]:
-        """Return the members' findings, with those that absent members had on their machines."""
+        """Return other members' findings; an absent member keeps those in `OF_THE_MACHINE`."""
         before, self._reported = self._reported, self._without_ended(self._reports.elsewhere())
         for name in before.keys() - self._reported.keys():
-            # A certificate that others report too may be the cluster's, and is left to them.
+            # A certificate that other nodes report too may be shared; rely on their reports.
             others = (each for found in (self._own, *self._reported.values()) for each in found)
             common = {each.id for each in others if each.kind == "certificates"}
             if kept := [
@@ -97,7 +97,7 @@ class ClusterVerdict:
         return self._left_behind | self._reported
 
     def _without_ended(self, reported: dict[str, list[Finding]]) -> dict[str, list[Finding]]:
-        """Leave out a member's sickness once it has stopped or moved, as reports lag behind."""
+        """Drop outdated `sick` findings about members that have left or changed their address."""
         addresses = {
             str(each.name): None if each.state is MemberState.LEFT else each.address
             for each in self._mesh.members()
@@ -124,7 +124,7 @@ class ClusterVerdict:
         return state is not MemberState.ALIVE
 
     def unreported(self) -> tuple[str, ...]:
-        """Return the live members that serve clients but have sent no report, as older ones."""
+        """Return the live members, except witnesses, from which no report has arrived."""
         known = {self._mesh.name, *self._reports.elsewhere()}
         return tuple(sorted({m.name for m in self._mesh.proxies() if m.is_live} - known))
 

@@ -1,7 +1,7 @@
-"""The JSON that each kind of receiver takes. Must not know when it is posted.
+"""Builds the JSON body for each kind of webhook receiver, such as Slack or Alertmanager.
 
-A text may quote a backend or a client, so no format lets it mention anybody. Chats show names
-such as `*.example.com` or `__init__` as they are, and not as Markdown.
+A text may quote a backend or a client, so mentions such as @all are defused. Markup is escaped, so
+that chats show names such as `*.example.com` or `__init__` literally.
 """
 
 import html
@@ -29,7 +29,7 @@ _MARKUP: Final = r"[*~`\\]|\b_|_\b|\]\(|^#"
 
 
 def fitting(format_name: str, messages: Sequence[Message]) -> int:
-    """Return how many of `messages` go into one post; a program gets each in its own."""
+    """Return how many of `messages` fit into one post; only chat formats take several."""
     for count in range(1, len(messages)):
         text = _escaped(joined(messages[: count + 1]).text)
         if len(text.encode()) > BUNDLE_BYTES_MAX.get(format_name, 0):
@@ -38,7 +38,7 @@ def fitting(format_name: str, messages: Sequence[Message]) -> int:
 
 
 def body_of(format_name: str, message: Message, replaced: Message | None = None) -> object:
-    """Return the body of a post; `replaced` is the start that was last posted of its finding."""
+    """Return the body of a post; `replaced` is the finding's previous start message, if any."""
     if format_name == "alertmanager":
         return _changed_alerts(message, replaced)
     return _BODIES[format_name](message)

@@ -47,16 +47,16 @@ POST_S_MAX: Final = 15.0
 
 MAIL_S_MAX: Final = 900.0
 TEST_MAIL_S_MAX: Final = 120.0
-"""The same for a mail, which a relay may scan before it confirms it, and for an operator's test."""
+"""Time-outs of a mail, which a relay may scan before it confirms it, and of a test mail."""
 
 SLOW_S: Final = 45.0
-"""A mail that takes longer counts as failing, before the other nodes drop its notices."""
+"""A slower mail is reported as failing, in time for the other nodes to keep their queued copies."""
 
 THREADS_MAX: Final = 4
-"""The most posts that may hang after they were given up."""
+"""The most threads for posts, including those that still hang after their time-out."""
 
 FAILING_S: Final = 9.0
-"""How long no node's post must have succeeded before that is a finding."""
+"""How long posts must keep failing, with no node succeeding, before that is a finding."""
 
 NEWS_EVERY_S: Final = 1.0
 """How often a node with a webhook looks for new findings in the reports that it has."""
@@ -79,7 +79,7 @@ class DeliveredTest(TypedDict):
 
 
 class WebhookNews(NamedTuple):
-    """What a node tells the others."""
+    """A node's sender state and posted notices; `wants_all` asks the peers for all of theirs."""
 
     state: SenderState
     wants_all: bool
@@ -96,7 +96,7 @@ log = structlog.get_logger()
 
 
 class Webhook:
-    """This node's part in posting findings."""
+    """Posts findings from this node, and coordinates with the other nodes to avoid duplicates."""
 
     def __init__(
         self,
@@ -160,7 +160,7 @@ class Webhook:
         return {"node": name, "delivered": True}
 
     async def wait_for_news(self) -> None:
-        """Return once a start would be posted sooner if the findings were evaluated now."""
+        """Return when a new finding appears or a delayed one is due, so that it is posted soon."""
         if self._settings is None:
             await trio.sleep_forever()
         await alarms.until(self._has_news, NEWS_EVERY_S)
@@ -246,7 +246,7 @@ class Webhook:
         return max(self._heartbeat.due_at(every_s), self._outbox.may_post_at)
 
     async def _beat(self, settings: WebhookSettings) -> None:
-        """Send the heartbeat, which promises that findings would arrive too."""
+        """Send the heartbeat, unless findings cannot be delivered: it must vouch for them."""
         failure: PostFailure | None
         if reason := self._delivery_failure():
             failure = PostFailure(reason)
@@ -266,7 +266,7 @@ class Webhook:
             self._outbox.pass_turn()
 
     def _restore(self, saved: list[Any]) -> None:
-        """Read the file: first the posted notices, then those that wait, which have no serial."""
+        """Load the saved notices. Posted ones have a serial number, and queued ones do not."""
         for row in saved:
             with contextlib.suppress(TypeError):
                 notice = Notice(*row)
@@ -294,7 +294,7 @@ class Webhook:
         wanted = (each for each in told if not each.muted_until and each.kind != "webhook")
         self._outbox.observe(
             {start_of(each): max(settings.delay_s, _least_delay_s(each)) for each in wanted},
-            # What releases up to 0.4.1 have posted under another id has not ended either.
+            # Also keep open the alerts that releases up to 0.4.1 posted under other ids.
             self._muted | (still_open(found, starts) - {each.id for each in told}),
             trio.current_time(),
             is_cut_off=any(it.kind == "majority" and self._mesh.name in it.nodes for it in found),

@@ -1,4 +1,4 @@
-"""What the messages to operators say. Must not know their formats, nor when they are posted."""
+"""Writes the text of webhook messages, which `formats` then wraps for each receiver."""
 
 import json
 import secrets

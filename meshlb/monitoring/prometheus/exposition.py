@@ -26,11 +26,10 @@ from meshlb.counters import BUCKETS_S, Histogram
 from meshlb.records import dataclass
 
 SERIES_PER_TURN: Final = 500
-"""How many series are formatted at a time, which takes a few milliseconds, before clients of the
-node get their turn."""
+"""How many series are formatted before clients get their turn; that takes a few milliseconds."""
 
 Series = Iterable[tuple[tuple[str, ...], float | Histogram]]
-"""Label values, and the number that belongs to them; for a histogram, all of its numbers."""
+"""Pairs of label values and a number or histogram, such as `(("app", "web1"), 3)`."""
 
 Numbers = float | Mapping[str, float] | Series
 """A single number; or one for each value of the only label; or series with several labels."""

@@ -591,7 +591,7 @@ def _of_pins(own: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
 
 
 def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
-    """Return all series of each pool that has been used, so that a first move is an increase."""
+    """Export zeros too for each used pool, so that Prometheus sees a first move as an increase."""
     pools = dict.fromkeys(key.partition("/")[0] for key in proxy.sessions)
     names = {
         "meshlb_sticky_requests": ARRIVALS,

@@ -1,10 +1,10 @@
-"""The list of all that can be wrong, and how it is applied to the evidence of one node.
+"""Lists all monitoring rules, and applies them to the evidence of one node.
 
 A new rule is a module that declares its `Trouble`s, and a line in `RULES`.
 
-A witness stays small while all is well: it loads its monitoring only once a rule's `wakes_witness`
-holds. The other members see whether it answers, so only what is wrong on its own machine needs its
-own report. If it has a webhook, so does the loss of the others.
+To save memory, a witness loads its monitoring only once some rule's `wakes_witness` is true. Other
+members notice if it stops answering, so it wakes only for faults of its own machine. If it has a
+webhook, it also wakes when it loses the majority.
 """
 
 from collections.abc import Callable, Iterable

@@ -50,14 +50,14 @@ PASSING: Final = (DOWN, PANIC, NONE_UP, ALL_DRAINING, EMPTY, WEIGHTLESS, POOL_FU
 """The errors that a backend's restart or a burst of requests causes for a moment."""
 
 GRACE_S: Final = 40.0
-"""How long these may last as warnings; less than the minute after which `MeshlbFinding` fires."""
+"""How long such an error is only a warning; shorter than the `MeshlbFinding` alert's minute."""
 
 FIRST_CHECKS_S: Final = 5.0
-"""What a node finds this soon after its start may have lasted for long."""
+"""A problem found this soon after the node's start may be old, so it gets no grace period."""
 
 
 def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Finding]:
-    """Yield the dated `incidents`; a new one of a pool is a warning unless its clients fail."""
+    """Downgrade recent `PASSING` errors to warnings, unless their pool's clients are failing."""
     grace_s = min(GRACE_S, evidence.status.uptime_s - FIRST_CHECKS_S)
     failing = {
         at.pool for outage in evidence.outages if not outage.is_minor for at in outage.places
@@ -72,7 +72,7 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
 
 
 def after_grace(finding: Finding) -> Finding:
-    """Return a finding of this node with the severity that it has if it merely lasts."""
+    """Return a local finding with the severity that it will have after the grace period."""
     return finding._replace(severity=ERROR) if finding.trouble in PASSING else finding
 
 
@@ -86,7 +86,7 @@ def of_backends(evidence: Evidence) -> Iterator[Finding]:
                 pool=pool,
                 backend=each.name,
                 reason=each.reason,
-                # A standby has been down since long before its failure.
+                # A standby also counts as down while healthy, so `for_s` does not date its failure.
                 since=None if each.role_known_s else iso_time(evidence.now - each.for_s),
                 after_s=each.role_known_s if is_served and each.is_wanted else ONLY_IF_OPEN,
             )

@@ -38,7 +38,7 @@ def is_failure(outcome: str) -> bool:
 
 
 def counts_of(place: TrafficScope, outcome: str, clients: int) -> ClientCounts:
-    """Return what the detector is told of clients with this outcome, which may have remarks."""
+    """Classify `clients` with this outcome as served, failed or refused, for the detector."""
     label, *remarks = outcome.split(":")
     if Remark.STRANGER in remarks:
         return ClientCounts(place, 0, {}, {})

@@ -1,4 +1,4 @@
-"""What the rules for findings read."""
+"""The input of the monitoring rules: a snapshot of one node's state."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
@@ -16,11 +16,11 @@ if TYPE_CHECKING:  # Commands start sooner without these.
 
 
 JOINING_S: Final = 30.0
-"""How long a node that starts may be out of sync, and so without a majority, as a routine."""
+"""For this long after its start, a node may normally be out of sync and lack a majority."""
 
 
 class BackendFacts(NamedTuple):
-    """A backend of a pool in which some fail their checks."""
+    """The state of one backend, in a pool where some backends fail their health checks."""
 
     name: str
     is_healthy: bool
@@ -32,7 +32,7 @@ class BackendFacts(NamedTuple):
     is_standby: bool = False
     backup: int = 0
     role_known_s: float = 0.0
-    """How long it may be down before the check for standbys must have passed."""
+    """How long health checks need to tell a standby from a failed backend; 0 without standbys."""
 
     @property
     def has_failed(self) -> bool:
@@ -56,14 +56,14 @@ class RecentChange(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    """What findings are made from; of a node up to 0.2.0, only the first four parts are known."""
+    """The facts that rules judge. For a node up to 0.2.0, only the first four fields are known."""
 
     status: StatusView
     members: Sequence[MemberView]
     now: float = 0.0
     """The time in seconds of the wall clock."""
     unserved: Sequence[Finding] = ()
-    """The findings by the rules in `unserved`, from which the status has its sentences."""
+    """The findings that `rules.unserved` has already made for the status."""
     pools: Mapping[str, Sequence[BackendFacts]] = MappingProxyType({})
     """All backends of the pools in which some fail their checks."""
     certificates: Sequence["Lifetime"] = ()
@@ -71,7 +71,7 @@ class Evidence(NamedTuple):
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
     tls_files: Callable[[TrafficScope], Iterable[object]] = lambda place: ()
-    """The certificates, CAs and revocation lists on which the clients of a place depend."""
+    """Returns the certificates, CAs and revocation lists of a failing pool or listener."""
     changes: Sequence[RecentChange] = ()
     """The recent reloads, upgrades and overrides, oldest first."""
     panics: Sequence[tuple[str, str]] = ()
@@ -83,11 +83,11 @@ class Evidence(NamedTuple):
     unusable_stores: Sequence[str] = ()
     """The damaged stores that the node has set aside."""
     diagnoses: Sequence[Diagnosis] = ()
-    """The troubles of all live members."""
+    """The failing fitness checks of all live members."""
     has_stolen_secrets: bool = False
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
     lacks_new_secret: bool = False
-    """Whether that command has stopped half-way, or its note has outlived its secret."""
+    """Whether the secrets file has that command's `# Stolen` line, but not the new secret."""
     refused_credentials: Sequence["CredentialFile"] = ()
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()

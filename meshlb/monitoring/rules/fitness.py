@@ -15,18 +15,18 @@ from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.text.name_lists import some
 
 CONFIRMED_S: Final = 4.0
-"""How long a trouble that has moved no duty must last: until the next periodic evaluation."""
+"""The delay before a fault that has moved no duty is reported: about one periodic evaluation."""
 
 SICK: Final = Trouble("sick", WARNING, "{members} {part}", text="{symptom}", detail="{explanation}")
 
 
 class Symptom(NamedTuple):
-    """The words for a failing check. The checks of one `part` of a machine share a finding."""
+    """The wording for a failing check. Checks of one `part`, such as "disk", share a finding."""
 
     part: str
     severity: str
     text: str
-    """The sentence, which has no running figures because it is the label of a metric."""
+    """The finding's text. It becomes a metric label, so it must have no changing numbers."""
     remedy: str
     measure: str = ""
 
@@ -135,7 +135,7 @@ SYMPTOMS: Final = {
         "raise its LimitNOFILE, and check fs.file-max",
     ),
 }
-"""Of several failing checks of one part, the first is shown."""
+"""The wording of each check. If several checks of one part fail, the first listed is shown."""
 
 CAUSE_OF: Final = {
     Check.DISK_FAILED: "disk",
@@ -144,7 +144,7 @@ CAUSE_OF: Final = {
     Check.BACKEND: "backends_down",
     Check.RESOLVER: "outdated",
 }
-"""The checks for which the sick node usually has a finding already, and its kind."""
+"""For these checks, the kind of finding that the sick node usually reports already."""
 
 TAKEN_OVER: Final = {
     Duty.SLOTS: "agree on new sessions without it",
@@ -156,7 +156,7 @@ TAKEN_OVER: Final = {
 
 
 def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Finding]:
-    """Return the `others`, and each trouble of a member: as their cause, or else as a finding."""
+    """Add each diagnosis to `others`: as the cause of a related finding, or as a new finding."""
     found = list(others)
     for alike in _by_part(_paired(evidence.diagnoses)):
         worst, finding = alike[0], _finding(alike)
@@ -188,7 +188,7 @@ def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
 
 
 def _paired(diagnoses: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
-    """Yield the diagnoses; two members that only know that they miss each other get one."""
+    """Yield the diagnoses, merging those of two members that merely cannot reach each other."""
     unsure: dict[tuple[Check, str], list[Diagnosis]] = {}
     for each in diagnoses:
         if RULES[each.check].is_shown_unproven and not each.given_up:
@@ -213,7 +213,7 @@ def _by_part(diagnoses: Iterable[Diagnosis]) -> Iterator[list[Diagnosis]]:
 
 
 def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
-    """Return whether a trouble is that of a member which answers, and not common to all nodes."""
+    """Return whether its members are alive, and the fault is serious or not common to all."""
     alive = {each.name: each for each in evidence.members if each.state == "alive"}
     if not alive.keys() >= set(diagnosis.members):
         return False
@@ -254,7 +254,6 @@ def _finding(alike: Sequence[Diagnosis]) -> Finding:
 
 
 def _effect(given_up: Duty, *, is_line: bool) -> str:
-    """Return what the cluster does about a trouble."""
     if is_line:
         effect = "one of them has given up duties" if given_up else "both keep their duties"
         return f"either end may be at fault, and {effect}"

@@ -3,9 +3,9 @@
 An *override* is a state or weight that is set at run time, in place of the configured one. Suppose
 a rollout drains web1 and is then killed: web1 stays out of service, and no health check says so.
 
-An operator's own override is intended, and is not reported. These rules report one that a rollout
-or a drill has not undone by its end, including the weight of an unwatched canary, and one that may
-have passed to another machine with the same backend name.
+An operator's own override is intended, and is not reported. These rules report an override that a
+rollout or a drill has failed to undo, including the weight of an unwatched canary. They also report
+an override that a new machine may have inherited by reusing a backend's name.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -54,7 +54,7 @@ class LeftBehind:
         self._seen_at: dict[tuple[str, int], float] = {}
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
-        """Yield what commands have left that have ended, or no longer renew their records."""
+        """Yield the overrides left by rollouts and drills that have ended or stopped renewing."""
         now: float = evidence.status.uptime_s
         seen_at, self._seen_at = self._seen_at, {}
         held: set[tuple[str, str]] = set()

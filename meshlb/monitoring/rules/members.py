@@ -12,7 +12,7 @@ REFUTED_WITHIN_S: Final = 3.0
 """A younger suspicion is not a finding: a member that is being upgraded may miss a probe."""
 
 CLOCK_WRONG_S: Final = 10.0
-"""The difference of clocks that is a finding; a busy node's late report looks like a small one."""
+"""The clock skew that is reported. A smaller one may be just a busy node's late report."""
 
 CLOCKS_TO_COMPARE: Final = 2
 """With only this many clocks, it is impossible to tell which one is wrong."""

@@ -36,7 +36,7 @@ EXPLAINS: Final = {
     "members_missing": {Reason.NO_QUORUM},
     "disk": {Reason.DISK_FAILED},
 }
-"""Findings of these kinds may name no pool or listener; they explain these reasons."""
+"""The failure reasons that each kind of finding explains, if it names no pool or listener."""
 
 CLIENTS_FAIL: Final = Trouble(
     "errors",
@@ -88,7 +88,7 @@ def _subject(scopes: Sequence[TrafficScope]) -> str:
 
 
 def _common_place(outage: Outage) -> TrafficScope:
-    """Return the names that all failures have in common, except that of the node."""
+    """Return the listener, route, pool and backend, where all failures have the same one."""
     common = (names[0] if len({*names}) == 1 else "" for names in zip(*outage.places, strict=True))
     return TrafficScope(*common)._replace(node="")
 

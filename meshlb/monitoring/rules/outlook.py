@@ -1,6 +1,6 @@
 """The rules for findings about what will fail next: limits that are near, and lost redundancy.
 
-Only failures count. A design without redundancy, and what an operator has drained, is intended.
+Only redundancy lost to failures is reported, not a design without any or an operator's drain.
 """
 
 import os
@@ -18,7 +18,7 @@ NEAR_SHARE: Final = 0.2
 """A limit is near once no more than this share of it is left."""
 
 SPACE: Final = "bytes"
-"""The `limit` of the space on a disk."""
+"""The value of `Fill.limit` for disk space."""
 
 DISK_SHARE: Final = 0.1
 DISK_BYTES: Final = 2 << 30
@@ -27,7 +27,7 @@ DISK_INODES: Final = 100_000
 
 DOCTOR_SHARE: Final = 0.05
 DOCTOR_BYTES: Final = 1 << 30
-"""`meshlb doctor` warns unless both are left. A node, which raises alarms, may warn later."""
+"""`meshlb doctor` warns unless this share and this amount are free; nodes may warn later."""
 
 NEAR_LIMIT: Final = Trouble(
     "limits_near",
@@ -79,7 +79,7 @@ NO_HOLDER: Final = LAST_HOLDER.stage(WARNING, "No node can hold the floating add
 
 
 class Fill(NamedTuple):
-    """How much of something is used."""
+    """The usage of a limited resource, such as 900 `used` of at `most` 1,024 file descriptors."""
 
     limit: str
     where: str
@@ -127,7 +127,7 @@ def of_voters(
     abstainers: Collection[str] = (),
     unconnected: Collection[str] = (),
 ) -> Iterator[Finding]:
-    """Yield the voters that cannot vote, and whether the majority depends on all others.
+    """Yield findings for live voters that cannot vote, and for a majority with no spare voter.
 
     The `abstainers` have findings of their own, which say why they do not vote.
     """
@@ -142,7 +142,7 @@ def of_voters(
 
 
 def of_pools(evidence: Evidence) -> Iterator[Finding]:
-    """Yield what failures have left of each pool; a standby is a reserve."""
+    """Yield findings for pools down to one backend or to backups; a standby counts as a spare."""
     for pool, backends in evidence.pools.items():
         if not (failed := [each for each in backends if each.has_failed]):
             continue
@@ -161,7 +161,7 @@ def of_pools(evidence: Evidence) -> Iterator[Finding]:
 
 
 def of_address(address: str, able: Collection[str], failures: Sequence[str]) -> Iterator[Finding]:
-    """Yield a finding if `failures` have left only one node that is `able` to hold `address`."""
+    """Yield a finding if failures leave at most one node that can hold a floating address."""
     if len(able) == 1 and failures:
         yield LAST_HOLDER(address=address, able=min(able), why="; ".join(failures), after_s=LOST_S)
     elif not able:

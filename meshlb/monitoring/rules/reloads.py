@@ -7,7 +7,7 @@ from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.monitoring.rules.evidence import Evidence
 
 HALF_WAY_S: Final = 5.0
-"""How long `meshlb keys rotate --stolen` may take from its note to the new secret."""
+"""How long `keys rotate --stolen` may take between writing `# Stolen` and the new secret."""
 
 RELOAD_FAILED: Final = Trouble("reload_failed", WARNING, "The last reload failed", detail="{why}")
 UPGRADE_FAILED: Final = Trouble(

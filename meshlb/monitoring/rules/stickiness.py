@@ -55,11 +55,11 @@ SPLIT_S: Final = 10.0
 """How long connections may be at another backend than their pin, as during `drain --move`."""
 
 NOT_CLOSED_S: Final = 90.0
-"""How long connections may be apart despite `shared`, because a slow gRPC call may finish."""
+"""The same for a rule with `shared`, which closes them but lets a slow gRPC call finish."""
 
 
 def of_split_rooms(apart: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:
-    """Yield a finding for each pool with connections apart from pins that clients may share."""
+    """Yield a finding for each pool where clients that share a key may be on different backends."""
     found: dict[str, Finding] = {}
     for pool, rule, count in apart:
         if rule.is_shared:

@@ -17,7 +17,7 @@ PINS_AT_BOUND: Final = "pins that the disk has room for"
 PIN_LIMIT_REACHED: Final = Trouble(
     "limits_reached", WARNING, "{limit}", text=LIMIT_REACHED.text, detail="{beyond}"
 )
-"""The finding for those two limits. They follow the free space, so its id leaves out the figure."""
+"""The finding for the two pin limits. They vary with free disk space, so its id omits the value."""
 
 
 def of_clients(evidence: Evidence) -> Iterator[Finding]:

@@ -1,6 +1,6 @@
 """Explains which clients are not served, and why: what an operator has to see first.
 
-The sentences in `unserved` of the status and of a pool are those of these findings.
+The sentences of these findings also appear in the `unserved` fields of the status and of pools.
 """
 
 import time

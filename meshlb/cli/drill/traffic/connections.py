@@ -1,7 +1,4 @@
-"""Opens a session's connections: from its source address, with TLS, and through a forward proxy.
-
-Must not know what is sent over them.
-"""
+"""Opens a session's connections: from its source address, with TLS, and through a forward proxy."""
 
 import re
 import socket

@@ -44,7 +44,7 @@ async def _exchange(plan: DrillOptions, stream: trio.abc.Stream, session: DrillS
 async def _stay_open(
     plan: DrillOptions, stream: trio.abc.Stream, session: DrillSession, seconds: float
 ) -> None:
-    """Read for a while, then repeat the exchange: a machine that loses power closes nothing."""
+    """Read for a while, then repeat the exchange to detect a peer that died without closing."""
     with trio.move_on_after(seconds):
         async for _ in stream:
             pass

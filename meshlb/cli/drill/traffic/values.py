@@ -1,6 +1,6 @@
 """Writes a value at the Redis port of one node, and reads it back at the next.
 
-Each session counts up under a key of its own, which expires after the drill. It touches no other.
+Each session increments its own key, which expires after the drill. No other key is touched.
 """
 
 import ssl
@@ -21,7 +21,7 @@ TTL_S: Final = 7_200
 
 
 class WrittenValue:
-    """The writes of one session, and so the values that it may read; 0 stands for none."""
+    """Tracks one session's writes, to know which values it may read back; 0 means no value."""
 
     def __init__(self) -> None:
         self.loss = ""

@@ -25,7 +25,7 @@ from meshlb.text.terminal import legible
 USER_AGENT: Final = "meshlb-drill"
 
 SERVED: Final = 200
-"""The status of a good response in a protocol that has none."""
+"""The status that is recorded for a good response in protocols without status codes."""
 
 RESPONSE_BYTES_MAX: Final = 2**18
 """How much of a stream, or of a probe's output, is searched for the expected bytes."""
@@ -80,7 +80,7 @@ class SessionResponse:
 
     status: int
     backend: str
-    """What the backend calls itself; empty where it does not say so."""
+    """The backend's name as the response gives it; empty if it gives none."""
     stay: Callable[[float], Awaitable[None]]
     """Waits this many seconds with the connection open; raises one of `FAILURES` if it is lost."""
     loss: str = ""
@@ -92,7 +92,7 @@ Visit = Callable[[httpx.URL, DrillSession], AbstractAsyncContextManager[SessionR
 
 
 def filled(text: bytes, session: DrillSession) -> bytes:
-    """Return `text` with the session's key in place of its placeholder, which a URL may escape."""
+    """Replace `{session}` in `text`, also if it is percent-encoded, with the session's key."""
     key = session.issued_key or session.name
     text = text.replace(quote(SESSION).encode(), quote(key, safe="%:=+").encode())
     return text.replace(SESSION.encode(), key.encode())
@@ -108,7 +108,7 @@ def _is_opening(plan: DrillOptions, session: DrillSession) -> bool:
 
 
 def examine(plan: DrillOptions, session: DrillSession, response: bytes) -> str:
-    """Keep the key that a response issues, and return the name that its backend gives, if any.
+    """Check a response, store any session key in it, and return the backend's name, or "".
 
     Raises:
         WorseResponseError: the response lacks something that the options ask for.
@@ -142,14 +142,14 @@ def _found(pattern: re.Pattern[bytes] | None, response: bytes) -> str:
 async def receive_expected(
     plan: DrillOptions, session: DrillSession, receive: Callable[[], Awaitable[bytes | bytearray]]
 ) -> str:
-    """Call `receive` until the response is as expected, or ends; return what `examine` does."""
+    """Call `receive` until the response matches or ends; return the result of `examine`."""
     received = b""
     with trio.move_on_after(plan.timeout_s) as waiting:
         while len(received) < RESPONSE_BYTES_MAX and (more := await receive()):
             received += more
             if not _lacking(plan, session, received):
                 return examine(plan, session, received)
-    # The beginning of a good response, such as a greeting, was cut short rather than wrong.
+    # A prefix of the last good response, such as a greeting, is truncated rather than wrong.
     if (session.last_response or b"").startswith(received):
         raise trio.TooSlowError if waiting.cancelled_caught else trio.BrokenResourceError
     return examine(plan, session, received)

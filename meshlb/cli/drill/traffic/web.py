@@ -104,7 +104,7 @@ async def visit_websocket(
     async with open_socket(plan, trust, url, session, plan.websocket) as socket:
         backend = "".join(answered(socket, plan.backend_header.lower())[:1])
         if plan.connect is not None and plan.backend_header and not backend:
-            # Here the name replaces the pin, so there would be nothing to compare.
+            # No pin is looked up here, so only this header can identify the backend.
             raise WorseResponseError("a response without the header of --backend-header")
         if message := message_of(plan, session):
             text = message.decode(errors="replace")
@@ -143,7 +143,7 @@ async def receive_message(socket: Any) -> bytes:
 async def listen(
     socket: Any, timeout_s: float, seconds: float, replies: Mapping[str, str] | None = None
 ) -> None:
-    """Receive messages for a while, then ping: a machine that loses power closes nothing."""
+    """Receive messages for a while, then ping to detect a peer that died without closing."""
 
     async def take_messages() -> None:
         while True:  # Unread messages would hold up the answer to the ping.
