@@ -1,4 +1,4 @@
-"""The named tokens of the admin API, and their roles. Must not know what a role allows."""
+"""The named tokens of the admin API, and their roles."""
 
 from dataclasses import field
 from enum import StrEnum, auto

@@ -83,7 +83,7 @@ RESTART_STEPS: Final[Mapping[OptionPath, str]] = {
         " files of witnesses, stop all nodes, and start them"
     ),
 }
-"""How to make the changes that upgrades of one node after the other cannot."""
+"""Instructions for the changes that a rolling upgrade cannot apply."""
 
 OWN: Final[tuple[OptionPath, ...]] = (
     ("node", "name"),
@@ -110,8 +110,7 @@ class Difference:
 
     place: OptionPath
     what: str
-    """`added`, `removed`, or the old value and the new one; only `changed` if these may be
-    secrets."""
+    """`added`, `removed`, or a text such as `5s → 10s`; only `changed` for possible secrets."""
 
     def __str__(self) -> str:
         return f"{paths.show(self.place)}: {self.what}"
@@ -287,7 +286,7 @@ def _shown(name: str, value: Any) -> str:
 def may_be_absent(address: Address, old: Settings, new: Settings) -> bool:
     """Return whether a change of settings may bind `address` although the machine lacks it.
 
-    Any other absent address is probably mistyped, so the change is refused.
+    It must be floating, or its IP already bound. Any other absent address is probably a typo.
     """
     return new.floats(address) or any(
         each.host == address.host and not old.floats(each) for each, _ in binds_of(old)

@@ -35,7 +35,7 @@ class Checkout:
                 table.setdefault(key, [bind] if place == ("dns",) else bind)
 
     def other_faults(self, faults: list[str], document: object, directory: Path) -> list[str]:
-        """Return the faults that are not about an absent file."""
+        """Return `faults` without those about unreadable files, which are added to `absent`."""
         named = {directory / text for text in paths.texts(document) if "\0" not in text}
         others = []
         for fault in faults:

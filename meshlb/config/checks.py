@@ -181,7 +181,7 @@ def _pool_or_split(document: Document) -> Iterator[str]:
 
 
 def _recognized_by(pool: object) -> str:
-    """Return how a pool's sticky rules find keys, in a form that can be compared."""
+    """Describe a pool's sticky rules as comparable text, such as `app-cookie SID, source-ip`."""
     described = []
     for rule in map(_keys, _list(_keys(pool).get("sticky"))):
         regex = f" with regex '{rule['regex']}'" if "regex" in rule else ""
@@ -281,9 +281,9 @@ def _takes_all(route: Mapping[str, Any]) -> bool:
 
 
 def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
-    """Yield the hosts and paths that include this one.
+    """Yield each (host, path prefix) that covers a route: `/a` gives the prefixes "" and `/a`.
 
-    For a pattern these are only whole hosts, as it also matches capital letters.
+    A path pattern ignores case, so only the empty prefix covers it.
     """
     text = f"{path}/"
     for end, letter in enumerate(text):
@@ -596,7 +596,7 @@ def _delegated_names(document: Document) -> Iterator[str]:
 
 
 def _floating_addresses(document: Document) -> Iterator[str]:
-    """Check that each is named once, and is not an address that the node needs at all times."""
+    """Check that no floating address is listed twice, or bound by anything but a listener."""
     floating = set()
     for place, listed in paths.find(document, "cluster.addresses"):
         for index, raw in enumerate(_list(listed)):
@@ -732,7 +732,7 @@ def _forward_access(place: OptionPath, listener: Mapping[str, Any]) -> Iterator[
 
 
 def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
-    """Return the names of the pools whose backends accept connections, as a listener opens some."""
+    """Return the names of the pools that any listener other than a UDP one uses."""
     return frozenset(
         name
         for _, listener in paths.find(document, "listener.*")
@@ -742,7 +742,6 @@ def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
 
 
 def _pools_of(listener: Any) -> frozenset[str]:
-    """Return the names of the pools that serve the clients of `listener`."""
     splits = (_keys(split) for at in SPLITS for _, split in paths.find(listener, at))
     return frozenset(
         str(name)

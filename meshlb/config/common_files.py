@@ -24,7 +24,7 @@ OWN_KEYS: Final = ("cluster.tls.cert", "cluster.tls.key", "admin.tls.cert", "adm
 """The options that name a machine's own certificates and keys, wherever they are set."""
 
 REDIS_KEYS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
-"""All machines share these, unless they are set in the `own_file`."""
+"""The Redis port's certificate and key; shared by all machines unless set in the `own_file`."""
 
 NOT_PUSHED: Final = (
     *("node.own_file", "admin.token_file", "cluster.secrets_file"),
@@ -96,7 +96,7 @@ def beside(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:
 
 
 def needed_by(config: Path) -> list[str]:
-    """Return the files in the folder of `config` that it includes or names, as paths from there.
+    """Return the relative paths of the files in its folder that `config` includes or names.
 
     Included files are listed even if one of them is broken.
     """
@@ -112,7 +112,7 @@ def needed_by(config: Path) -> list[str]:
 
 
 def own_keys(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) -> set[str]:
-    """Return the certificates and keys in `folder` that belong to one machine, as paths from there.
+    """Return the relative paths of the certificates and keys in `folder` that are per machine.
 
     `own` is the document of its `own_file`. A file that pushes carry belongs to all machines.
     """

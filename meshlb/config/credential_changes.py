@@ -98,7 +98,6 @@ def _content(path: Path) -> bytes:
 
 
 def _own_cas(path: Path, content: bytes) -> list[bytes]:
-    """Return the certificates in a file as PEM, if meshlb has made all of them."""
     from meshlb.config.certificates.issuer import own_authorities
 
     return own_authorities(path, content)
@@ -107,7 +106,7 @@ def _own_cas(path: Path, content: bytes) -> list[bytes]:
 def changed_files(
     before: CredentialFile, after: CredentialFile, coming: bytes = b""
 ) -> dict[Path, NewFile]:
-    """Return the files to write for `after`; clients should trust a `coming` CA too.
+    """Return the files that change `before` into `after`; `ca.pem` also gets the CA `coming`.
 
     Raises:
         ValueError, OSError: one of them cannot keep its owner, or cannot be found.
@@ -148,11 +147,11 @@ def after_theft(
 ) -> tuple[dict[Path, NewFile], list[str]]:
     """Return the files that replace all credentials at once, and a line about each credential.
 
-    Machines with the same `seed` get the same credentials, so nothing has to travel. Tokens that
-    differed between them still do. A second call with that seed changes nothing.
+    Machines with the same `seed` derive the same credentials, so none is sent. Tokens that differed
+    between machines still differ. A second call with that seed changes nothing.
 
-    `replaces_code` says that the files are from another seed, which not all machines have got. A
-    new token then follows from the stolen one, as it does at those machines.
+    Set `replaces_code` if the files were derived from an earlier seed that some machines never got.
+    Each new token is then derived from the stolen token, as on those machines.
 
     Raises:
         ValueError: a file cannot be read.
@@ -190,7 +189,7 @@ def _derived(file: CredentialFile, seed: bytes, *, replaces_code: bool) -> Crede
 
 
 def with_history(file: CredentialFile, more: Sequence[Replacement]) -> CredentialFile:
-    """Add replacements to the history of a file. One that was finished stays so."""
+    """Add replacements to a file's history; a finished one never goes back to `overlap`."""
     known = {each[:2]: each for each in file.history}
     for each in more:
         if each.is_finished or each[:2] not in known:

@@ -25,7 +25,7 @@ CA: Final = "ca"
 """The labels of credentials, as `meshlb keys rotate` takes them; a named token is `token NAME`."""
 
 HISTORY_MAX: Final = 256
-"""How many replacements are remembered. An older credential is taken for a node's own."""
+"""How many rotations the history keeps. An older credential is taken for a node's own."""
 
 REVOKED_FILE: Final = "revoked"
 """The file in `data_dir` that lists revoked credentials, as a tool may delete their histories."""
@@ -55,7 +55,7 @@ class CredentialFile:
 
     @classmethod
     def read(cls, label: str, path: Path) -> Self:
-        """Read a file, which may be kept or a draft; raise `ValueError` if that fails."""
+        """Read a file, also through a `KeptPath` or `DraftPath`; raise `ValueError` on failure."""
         return cls(label, Path(str(path)), read_content(path), read_history(path))
 
     @property
@@ -70,7 +70,7 @@ class CredentialFile:
 
     @property
     def earlier(self) -> bytes | None:
-        """The digest of the credential that works in addition; an edit of the file ends that."""
+        """The digest of the old credential during an overlap; editing the file ends the overlap."""
         digest = self.digest
         return next(
             (it.old for it in self.history if it.new == digest and not it.is_finished), None
@@ -78,7 +78,7 @@ class CredentialFile:
 
 
 def credential_paths(settings: Settings) -> Iterator[tuple[str, Path]]:
-    """Yield the label and the file of each credential; the two ports may have a CA each."""
+    """Yield (label, file) for each credential; the admin and Redis ports may each have a CA."""
     admin, redis = settings.admin, settings.redis_clients
     if admin.token_file is not None:
         yield TOKEN, admin.token_file

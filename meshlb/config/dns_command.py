@@ -69,7 +69,7 @@ def check_push(before: Settings, after: Settings, config: Path, written: Iterabl
     brought = set(map(_real, written))
     deciding = {_real(each) for each in (config, former, own, program) if each is not None}
     for path in sorted({*_access_logs(before), *_access_logs(after), *brought}):
-        # The journal of drafts could have any file renamed to the `own_file`.
+        # A forged journal (see `drafts`) could rename any file to the `own_file`.
         is_special = path.name.endswith((*LEFT_OVER, *CODE_ENDINGS))
         if path in deciding or is_special or path.parent == _real(Path(sys.executable).parent):
             raise ConfigError(
@@ -85,7 +85,7 @@ def _refuse_damage(before: Settings, after: Settings, folder: Path, brought: set
     for path in sorted(logs):
         is_used = os.path.isfile(path) and os.path.getsize(path) > 0
         is_settings = path.suffix == ".toml" or path.name.startswith(".")
-        # The folders that also hold the configuration say nothing about this file.
+        # Ignore the configuration's own folder and its parents: their names prove nothing.
         folders = {each.name for each in path.parents if not folder.is_relative_to(each)}
         is_hidden = any(name.startswith(".") for name in folders)
         is_log = path.name.endswith(LOG_ENDINGS) or not folders.isdisjoint(("log", "logs"))

@@ -18,10 +18,10 @@ from meshlb.files.foreign_paths import is_trusted, open_to_read, target_to_write
 
 NEW: Final = ".meshlb-new"
 DRAFT: Final = f".{os.urandom(4).hex()}{NEW}"
-"""The suffix of all drafts, and that of this process's drafts, which tells them from leftovers."""
+"""All drafts end in `NEW`. This process's end in `DRAFT`, which tells them from leftovers."""
 
 GONE: Final = f".gone{DRAFT}"
-"""The ending of an empty draft, which says that its file will be set aside."""
+"""The suffix of an empty marker, which says that its file will be renamed (see `SetAside`)."""
 
 JOURNAL: Final = ".meshlb-files"
 """The ending of the journal's name; it lists which drafts are about to replace which files."""
@@ -43,7 +43,7 @@ class NewFile(NamedTuple):
 
     @classmethod
     def in_place_of(cls, path: Path, content: bytes, *, mode: int | None = None) -> "NewFile":
-        """Return it with the mode and owner of the existing file, or else with the given mode."""
+        """Return a `NewFile` with the mode and owner of `path`, or with `mode` if it is missing."""
         try:
             about = path.stat()
         except FileNotFoundError:
@@ -92,16 +92,15 @@ class Drafts:
     """The drafts of some files; see `drafts`."""
 
     def __init__(self, first: Path, files: Mapping[Path, FileChange]) -> None:
-        """Write nothing yet."""
+        """Prepare to change `files`; the journal will be written next to `first`."""
         self._first, self._files = first.absolute(), files
         self._folders: list[Path] = []
-        """Folders that were created for them, the innermost last."""
+        """The folders that were created for the drafts, the innermost last."""
         self._places: dict[str, str] = {}
         """The file that each draft replaces. Links are followed only once, as they may change."""
         self._set_aside: dict[str, str] = {}
 
     def __bool__(self) -> bool:
-        """Return whether there are any."""
         return bool(self._files)
 
     def write(self) -> None:
@@ -121,7 +120,7 @@ class Drafts:
                 draft = Path(_beside(place, DRAFT))
                 self._places[str(draft)] = place
                 for left in draft.parent.glob(f"{escape(draft.name.removesuffix(DRAFT))}.*{NEW}"):
-                    if str(left) not in self._places:  # That of `token.old` matches `token` too.
+                    if str(left) not in self._places:  # The glob for `token` finds `token.old` too.
                         left.unlink(missing_ok=True)
                 write_new(draft, new)
             except OSError as error:
@@ -159,7 +158,7 @@ class Drafts:
         recover(self._first)
 
     def clean_up(self) -> None:
-        """Remove the remaining drafts; if some have replaced their files, let the others follow."""
+        """Finish a commit that has begun, then remove the remaining drafts and empty folders."""
         with suppress(OSError):
             recover(self._first)
         for draft in (*self._places, *(_beside(each, GONE) for each in self._set_aside)):
@@ -174,7 +173,7 @@ class Drafts:
 def drafts(first: Path, files: Mapping[Path, NewFile]) -> Iterator[Drafts]:
     """Yield drafts of `files`, which are removed at the end unless `commit` was called.
 
-    `first` is the file by which `recover` finds the others.
+    The journal is written next to `first`, where `recover(first)` finds it.
 
     Raises:
         OSError: one of them cannot be written; then there are none.
@@ -190,8 +189,8 @@ def drafts(first: Path, files: Mapping[Path, NewFile]) -> Iterator[Drafts]:
 def recover(first: Path) -> None:
     """Complete a `commit` that was interrupted, if there was one.
 
-    Root leaves that of another user alone: its journal could name any files. That user can also
-    rename a file of root to the journal, so only files with a draft are touched.
+    Root ignores another user's journal, which could name any files. That user could also rename one
+    of root's files to the journal, so only files with a draft are touched.
 
     Raises:
         OSError: this has failed.
@@ -233,7 +232,6 @@ def write_new(path: Path, new: NewFile) -> None:
 
 
 def _beside(place: str, ending: str) -> str:
-    """Return the name of a hidden file next to `place`."""
     folder, name = os.path.split(place)
     return os.path.join(folder, f".{name}{ending}")
 

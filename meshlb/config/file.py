@@ -36,7 +36,7 @@ class ConfigFile:
     """
 
     def __init__(self, path: Path) -> None:
-        """Read nothing yet."""
+        """Remember `path`; `load` reads it."""
         self.path = path
         self.digest = self._read = b""
         self.tables = self._tables_read = dict[str, bytes]()
@@ -55,14 +55,14 @@ class ConfigFile:
                     self.replace(content)
 
     def _keep_repair(self, spare: bytes) -> None:
-        """Copy a file that somebody may have repaired since the `spare` copy was written."""
+        """Back up the file if an operator may have repaired it after the spare copy was written."""
         with suppress(OSError, ValueError):
             is_newer = self.path.stat().st_mtime > self._pending.stat().st_mtime
             if is_newer and not self.has(spare) and document_of(read_content(self.path)):
                 self.back_up(0, self._pending.parent)
 
     def pending(self, content: bytes) -> dict[Path, NewFile]:
-        """Return a file to commit together with included files, before `replace(content)`.
+        """Return the spare copy to commit with the included files, before `replace(content)`.
 
         It lets `recover` finish the replacement. Otherwise a power cut could leave files that do
         not fit together. The file itself cannot be among the drafts, as it may be a mount.
@@ -139,7 +139,7 @@ class ConfigFile:
         self._drop_spare()
 
     def _replace_in_place(self, target: Path, content: bytes) -> None:
-        """Overwrite the file; a spare copy stays for `recover` unless the file is whole."""
+        """Overwrite the file. If a failure leaves it damaged, a spare copy stays for `recover`."""
         was_whole, before = not self._pending.exists(), target.read_bytes()
         spare = {self._pending: NewFile(content, 0o600)}
         with suppress(OSError), drafts(self._pending, spare) as made:

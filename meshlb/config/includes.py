@@ -28,7 +28,7 @@ class IncludedFile(NamedTuple):
     path: Path
     text: str
     origins: dict[str, str]
-    """The place of each route and pool in this file, by its place in the merged document."""
+    """Maps each route's or pool's path in the merged document to its path in this file."""
 
 
 def find(patterns: Iterable[str], folder: Path) -> list[str]:

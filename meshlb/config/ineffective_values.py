@@ -159,7 +159,7 @@ def _of_headers(headers: HeaderSettings) -> Mistakes:
 
 
 def _of_names(option: str, names: tuple[str, ...], *, has_any: bool = False) -> Mistakes:
-    """Find patterns among names of headers; `has_any`: a `*` on its own stands for all."""
+    """Find `*` in header names; with `has_any`, a lone `*` is allowed."""
     for index, name in enumerate(names):
         if "*" in name and not (has_any and name == "*"):
             yield (option, index), _NO_WILDCARD
@@ -228,7 +228,7 @@ def _of_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
 
 
 def _needs_credentials(route: RouteSettings) -> bool:
-    """Return whether `route` matches a cookie or a field that a page sets, as no preflight has."""
+    """Return whether `route` needs a cookie or a script's header, which CORS preflights lack."""
     names = (name for name, _ in (*route.header, *route.header_regex))
     is_of_page = re.compile(r"(?i)authorization|content-type|x-(?!forwarded-).+").fullmatch
     return bool(route.cookie or route.cookie_regex) or any(map(is_of_page, names))

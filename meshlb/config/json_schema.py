@@ -19,7 +19,7 @@ from meshlb.config.values.kinds import ValueKind
 FILE_NAME: Final = "meshlb.schema.json"
 
 LINK: Final = f"#:schema ./{FILE_NAME}\n"
-"""The first line of a configuration next to which the schema lies, as Taplo and Tombi read it."""
+"""The comment at the top of a configuration that points Taplo and Tombi to the schema."""
 
 Schema = dict[str, Any]
 

@@ -91,7 +91,7 @@ def with_contents(settings: Settings, contents: Mapping[Path, bytes]) -> Setting
 
 
 def kept_if_needed(settings: Settings) -> Settings:
-    """Return `settings` with the present contents of their files, if one may change alone."""
+    """Return `settings` with `KeptPath`s if one of its files may be replaced without a reload."""
     may_rotate = settings.cluster is not None and any(credential_paths(settings))
     if not (may_rotate or settings.node.watch_certificates):
         return settings

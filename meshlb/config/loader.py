@@ -68,7 +68,7 @@ def load(
         content: the content to use instead of that of the file.
         guarded: whether other users must not choose which files are parsed; see `foreign_paths`.
         also: finds further faults, which are reported together with the others.
-        checkout: notes absent files, which are then no faults.
+        checkout: if given, it records missing files, and they are not reported as faults.
 
     Raises:
         ConfigError: the file has faults; the error has all of them, with their lines.
@@ -186,7 +186,7 @@ def _lay_own_file(
     open_file: OpenFile,
     checkout: "Checkout | None" = None,
 ) -> OwnFile | None:
-    """Merge the file that `document` names for the node's own settings into it, if there is one."""
+    """Merge the `node.own_file` of `document` into it, if it names one."""
     dns_command.refuse_in_common(document)
     node = document.get("node")
     named = node.get("own_file") if isinstance(node, dict) else None
@@ -247,7 +247,7 @@ def _settings(
 
 
 BLOCKS: Final = (b"", b"!", b"*")
-"""The first byte, if there is one, of a hash that no password matches; as in shadow(5)."""
+"""How the hash of a blocked user begins, as in shadow(5); an empty hash blocks too."""
 
 
 def read_token(path: Path, open_file: OpenFile = _open) -> str:
@@ -334,7 +334,6 @@ def read_folder(path: Path) -> None:
 
 
 def _read(path: Path, open_file: OpenFile = _open) -> str:
-    """Return the text of a small file; a ValueError names the file and the reason."""
     return text_of(path, read_content(path, open_file))
 
 

@@ -17,10 +17,7 @@ from meshlb.config.values.kinds import ValueKind
 LEFT_OUT: Final = "(left out)"
 
 HIDDEN_CHARACTERS_MIN: Final = 6
-"""The shortest part of a removed text that is searched for elsewhere.
-
-A removed text may have parts that are not secret, and shorter ones are common words.
-"""
+"""The shortest piece of a redacted value to search for elsewhere; shorter ones are common words."""
 
 _logins = re.compile(r"(?<=://)[^/\s\"']*@")
 _queries = re.compile(r"(?<=\S)[?#][^\s\"'?#]+")

@@ -31,7 +31,7 @@ _VALUES_SINCE_0_5_1: Final = (
 )
 
 VALUES_UNKNOWN_TO: Final = dict.fromkeys(("0.4.1", "0.5.0", "0.5.1"), _VALUES_SINCE_0_5_1)
-"""The values that a release refuses, of options that it has."""
+"""Release -> the (option, value) pairs where it knows the option but refuses the value."""
 
 UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.4.1": (

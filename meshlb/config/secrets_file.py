@@ -28,7 +28,7 @@ class Theft(NamedTuple):
 
     new_id: KeyId
     members: tuple[NodeName, ...] = ()
-    """The members that need the new secret before the others go; empty for all."""
+    """The members that must have the new secret before the stolen ones are dropped; () is all."""
 
     def __str__(self) -> str:
         return " ".join((f"# Stolen, except for {self.new_id.hex()}. Waiting for:", *self.members))
@@ -43,7 +43,7 @@ def comments_in(path: Path | None) -> list[str]:
 
 
 def theft_in(path: Path | None) -> Theft | None:
-    """Return the note in a file, if it has one."""
+    """Return the note that `keys rotate --stolen` has left in a file, or None."""
     for found in filter(None, map(_THEFT.fullmatch, comments_in(path))):
         return Theft(KeyId(bytes.fromhex(found[1])), tuple(map(NodeName, found[2].split())))
     return None
@@ -62,9 +62,10 @@ def update(
     is_over: Callable[[Theft], bool],
     note_for: Callable[[tuple[bytes, ...]], Theft | None],
 ) -> tuple[bytes, ...]:
-    """Apply `change` to the secrets in the file, which may have some that await a reload.
+    """Replace the file's secrets, some of which may await a reload, with `change(secrets)`.
 
-    The note of a theft that `is_over` stays as long as `note_for` returns it for the new secrets.
+    If the file has a note from `keys rotate --stolen`, write nothing until `is_over(note)` is true.
+    Then `note_for(new_secrets)` returns the note to keep, or None to remove it.
 
     Returns:
         The secrets in the file. It stays as it is if its mode is read-only, or during a theft.

@@ -77,7 +77,7 @@ def _options(table: type[Table], key: str) -> dict[str, _Option]:
 
 
 def _table(table: type[Table], stated: Mapping[str, Any], key: str) -> dict[str, Any]:
-    """Return the essence of those options of a table that do not have their defaults."""
+    """Return a table's options, normalized by `_essence`, without those at their defaults."""
     options, found = _options(table, key), {}
     for name in sorted(stated.keys() & options):
         kind, many, default = options[name]
@@ -89,7 +89,7 @@ def _table(table: type[Table], stated: Mapping[str, Any], key: str) -> dict[str,
 
 
 def _fixed_part(route: object) -> list[str]:
-    """Return the host and the path, unless they are patterns; order matters only among equals."""
+    """Return a route's sort key: [host, path], with "" for patterns. Ties keep their order."""
     texts = [str(route.get(key, "")) for key in ("host", "path")] if isinstance(route, dict) else []
     return ["" if "*" in text else text for text in texts]
 

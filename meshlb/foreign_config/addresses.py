@@ -11,8 +11,7 @@ from meshlb.model import Address, UnixAddress
 from meshlb.text.host_port import split_port
 
 PORTS_MAX: Final = 100
-"""The most ports in one range, because each becomes a listener. A longer range is left out with a
-note."""
+"""The most ports in a range, as each becomes a listener. A longer one is left out with a note."""
 
 _HIDDEN: Final = re.compile(r"/(tmp|var/tmp|home|root|run/user)/")
 """Folders that systemd hides from a service with `PrivateTmp` or `ProtectHome`; see

@@ -37,7 +37,7 @@ TUNNEL_IDLE_S: Final = 3_600.0
 """How long listeners wait by default for a silent connection, and for a silent tunnel."""
 
 HASHED_TTL_S: Final = 86_400.0
-"""How long to remember a client that the old proxy recognised by a hash, and so for ever."""
+"""The `ttl` of a sticky rule that replaces the old proxy's hash, which never expired."""
 
 KEY_FORM: Final = ("shared", "ignore_case")
 """The options in which rules with the same pins must agree."""
@@ -114,9 +114,9 @@ class PoolDraft:
     def stick(self, rules: Sequence[Options]) -> None:
         """Recognise clients by `rules`, in the order in which the old proxy tried them.
 
-        If two rules use the same session key, the first one is kept. Rules for parts of one value
-        come before that for the whole, and all compare keys alike, because they share their pins.
-        Every client has an address, so rules after one for the address would never be tried.
+        Duplicate rules are dropped. Rules that read the same value share their pins, so they get
+        the same `KEY_FORM` options, and those with a `regex` go first. Rules after `source-ip` are
+        dropped, because every client has an address.
         """
         sources: dict[object, list[Options]] = {}
         for rule in rules:
@@ -204,7 +204,7 @@ class Draft:
         members: the addresses of the machines that share them, for `join`, if they are known.
         defaults: the advice for each default of the old proxy that meshlb does not share.
         mapped: the IPv4 addresses whose clients the old proxy accepts on an IPv6 socket.
-        is_part: whether the routes will join others at a listener, so that each has to stay whole.
+        is_part: it is for an Ingress snippet, so route options must not move to the listener.
     """
 
     has_files: bool = False
@@ -327,7 +327,7 @@ class Draft:
             del pool.options["sticky"]
 
     def _finish_old_hash(self, pool: PoolDraft) -> None:
-        """Let `old_proxy` hash IPv4 addresses in the form that the pool's listeners gave them."""
+        """Set `old_proxy.mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
         if "hash" not in (old := pool.options.get("old_proxy", {})) or old.get("hash_of") == "key":
             return
         forms = {
@@ -417,10 +417,7 @@ class Draft:
                 listener.options.pop(option, None)
 
     def _close_without_backend(self, route: Row) -> bool:
-        """Make a route answer 503 if its pool or its login service has no backend.
-
-        Returns whether that was so.
-        """
+        """Make a route answer 503, and return True, if its pool or login service has no backend."""
         options = route.options
         if "pool" in options and options["pool"] not in self.pools:
             shown = f"{options.get('host', '')}{options.get('path', '')}"
@@ -472,7 +469,7 @@ class Draft:
                 tls["certificates"] = [row.options for row in usable[1:]]
 
     def _check_client_files(self, listener: ListenerDraft, tls: Options, directory: Path) -> None:
-        """Write the listener as a comment if it lacks a file without which it admits too many."""
+        """Comment out the listener if its `client_ca` or `client_crl` cannot be read."""
         for option, read, what in (
             ("client_ca", read_certificates, "certificate authority"),
             ("client_crl", read_revocation_lists, "revocation list"),
@@ -487,11 +484,7 @@ class Draft:
                 self.notes.add(listener.place, f"{what} of clients {tls[option]}", instead)
 
     def _finish_protocols(self) -> None:
-        """Resolve conflicts with HTTP/2 to backends.
-
-        Pools of TCP and UDP listeners do without it, because these pass bytes on as they are; other
-        pools do without the PROXY header.
-        """
+        """Drop `h2` from pools of TCP and UDP listeners, and the PROXY header from `h2` pools."""
         passed = {
             name for each in self.listeners if each.protocol != "http" for name in pools_of(each)
         }
@@ -620,7 +613,7 @@ def fits(place: str, value: object) -> bool:
 
 
 def source_of(rule: Options) -> tuple[str, str]:
-    """Return the value that a sticky rule reads; a pool has only one cookie of its own."""
+    """Return (by, name) of a sticky rule; no name for meshlb's cookie, as a pool has only one."""
     name = "" if rule["by"] == "cookie" else rule.get("name", "")
     return rule["by"], name.lower() if rule["by"] == "header" else name
 

@@ -55,7 +55,7 @@ _TRACKING: Final = {
     "track_script": "a node gives up its addresses if it cannot serve its clients, whatever a "
     f"script reports; {_DRAIN}",
 }
-"""The blocks of an instance, or of a group of instances, that list what it depends on."""
+"""The advice for each `track_*` block of a VRRP instance or sync group."""
 
 _INSTANCE: Final = table(
     """

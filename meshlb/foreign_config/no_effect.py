@@ -107,7 +107,7 @@ NO_EFFECT: Final = {
 
 
 def has_no_effect(kind: SourceKind, text: str) -> bool:
-    """Return whether the list has a line, given as its words with single blanks between them."""
+    """Return whether `NO_EFFECT` lists a line; `text` has single spaces between its words."""
     return _pattern(kind).match(text) is not None
 
 

@@ -20,7 +20,7 @@ FILE_SHOWN_MAX: Final = 4_096
 _EXPOSED: Final = "OPEN NOW: "
 
 NOT_STICKY: Final = "NOT STICKY: "
-"""The beginning of an advice on a line that has kept clients at a server, and no longer does."""
+"""The prefix of the advice for a line whose session affinity is lost."""
 
 _ONLY_STICKS: Final = re.compile(
     r"(?:use-server|persist|balance rdp-cookie"  # HAProxy
@@ -56,8 +56,7 @@ class Note:
 class Notes:
     """All notes of one import. Options with the same advice share a note.
 
-    Whether clients get in that the old proxy refused is known only once the new file is complete;
-    `is_open` is whether it lets anybody in at all.
+    `is_open` says whether the finished file admits any client; if not, no note says `OPEN NOW`.
     """
 
     is_open: bool = True
@@ -83,15 +82,15 @@ class Notes:
         self.add(line.place, line.text, instead, exposes=exposes)
 
     def unsticks(self, line: SourceText, instead: str) -> None:
-        """Add a note on a line that has kept clients at a server, and no longer does."""
+        """Add a `NOT STICKY` note: the session affinity of this line is lost."""
         self.about(line, NOT_STICKY + instead)
 
     def urgent(self) -> Iterator[str]:
-        """Yield the lines about lost stickiness, and the `warnings`."""
+        """Yield the notes that say `NOT STICKY` or `OPEN NOW`."""
         return (line for line in self.lines() if NOT_STICKY in line or _EXPOSED in line)
 
     def warnings(self) -> Iterator[str]:
-        """Yield the lines about what the old proxy refused and meshlb lets through."""
+        """Yield the `OPEN NOW` notes: meshlb admits requests that the old proxy refused."""
         return (line for line in self.lines() if _EXPOSED in line)
 
     def each(self) -> Iterator[tuple[SourceLine, str, bool]]:
@@ -161,11 +160,10 @@ def unset(proxy: str, *variables: str) -> str:
 
 
 def table(read: str, noted: Mapping[str, str]) -> dict[str, str]:
-    """Return the advice for each keyword of another proxy's manual; empty if nothing is lost.
+    """Return {keyword: advice} for another proxy's keywords.
 
-    `read` lists the keywords that other modules read, and `noted` has the advice for others. A
-    keyword in neither gets a note too, unless `no_effect` lists it. Several keywords in one text
-    are separated by blanks.
+    `read` lists the converted keywords, whose advice is empty. `noted` has the advice for others.
+    Both separate keywords by spaces. Unlisted keywords get a note too, unless `no_effect` has them.
     """
     found = dict.fromkeys(read.split(), "")
     return found | {word: instead for words, instead in noted.items() for word in words.split()}

@@ -21,9 +21,9 @@ SEVERAL_ADDRESSES: Final = (
 def follow_cookie(
     pool: PoolDraft, rule: Options, values: Sequence[str], *, part: str, attributes: str = "Path=/"
 ) -> bool:
-    """Let `pool` follow the cookie that `rule` stands for; return False if that cannot be written.
+    """Record the cookie of `rule` in the pool's `old_proxy`; return False if it is invalid.
 
-    A load-balancer cookie gets another name in any case, so that it does not replace the old one.
+    Either way, meshlb's own cookie is renamed to `NAME-meshlb`, so it cannot overwrite the old one.
     """
     old = {"cookie": rule["name"], "part": part, "attributes": attributes}
     if rule["by"] == "cookie":
@@ -39,7 +39,7 @@ def follow_cookie(
 
 
 def list_servers(pool: PoolDraft, servers: Sequence[Options]) -> None:
-    """Write the old proxy's `servers`, unless the pool's backends say the same."""
+    """Set `old_proxy.server`, unless the list would only repeat the pool's backends."""
     old = pool.options.get("old_proxy", {})
     listed = [{"name": server["name"]} for server in servers]
     for row, server in zip(listed, servers, strict=True):

@@ -81,7 +81,7 @@ class ForeignKey:
         return self.by == "url-path" or (self.by == "header" and self.is_decoded)
 
     def noting(self, note: str) -> "ForeignKey":
-        """Return the key with a note, unless it has one on lost stickiness."""
+        """Return the key with `note`; an existing `NOT STICKY` note takes precedence."""
         return self if self.note.startswith(NOT_STICKY) else replace(self, note=note)
 
     def caseless(self) -> "ForeignKey":
@@ -127,8 +127,7 @@ class ForeignKey:
 
 
 Keys = Sequence[ForeignKey]
-"""The places that a key may come from, in the order in which they are tried; a constant has
-none."""
+"""The request parts that a key may come from, in the order tried; empty for a constant."""
 
 UNKNOWN: Final = ForeignKey("", note=KNOWN_BY)
 PATH: Final = ForeignKey("url-path")
@@ -147,8 +146,7 @@ def either(keys: Iterable[ForeignKey]) -> Keys:
 def overridden(old: Keys, new: Keys, *, if_found: bool | None) -> Keys:
     """Return the keys of a variable that gets a `new` value under a condition.
 
-    `if_found` says whether the condition is that a value is there, or that it is missing; None
-    stands for any other condition.
+    `if_found` is True for "if a value is present", False for "if it is missing", otherwise None.
     """
     if if_found is None and old and {*new} - {*old}:
         new = [each.noting(IN_ORDER) for each in new]
@@ -158,7 +156,7 @@ def overridden(old: Keys, new: Keys, *, if_found: bool | None) -> Keys:
 def joined(parts: Sequence[Keys], *, has_text: bool = False) -> Keys:
     """Return the keys for a text made of `parts`; `has_text` if it also has constant text.
 
-    Clients that agree on the whole text agree on each part, so the last one keeps them together.
+    A rule reads only one part, preferably the last. Clients with equal texts still stay together.
     """
     parts = [each for each in parts if each]
     keys = [key for part in reversed(parts) for key in part]

@@ -58,7 +58,7 @@ class UnreadableError(MeshlbError):
 
 @dataclass(frozen=True, slots=True, order=True)
 class SourceLine:
-    """A line of a file, which has the name that people gave."""
+    """A position in a file, whose name is spelt as the user gave it."""
 
     file: str
     line: int
@@ -68,10 +68,9 @@ class SourceLine:
 
 
 def copies_of(name: str, directory: Path) -> Iterator[Path]:
-    """Return where a file may be if a copy of a configuration refers to it by its old place.
+    """Return where to look in `directory` for a file that a copied configuration names.
 
-    For `/config/nginx/proxy.conf` these are `nginx/proxy.conf` and `proxy.conf` in `directory`,
-    next to the copy.
+    For `/config/nginx/proxy.conf` these are `nginx/proxy.conf` and `proxy.conf`.
     """
     path = Path(name)
     parts = path.parts[2:] if path.is_absolute() else ()

@@ -1,7 +1,7 @@
 """Writes a draft as the text of a configuration file.
 
 The schema determines the order of the options, their units and ranges, and the defaults, which are
-left out. Text from the old file only becomes strings and comments, and cannot end them.
+left out. Text from the old file is escaped, so it cannot break out of a string or comment.
 """
 
 import re
@@ -64,7 +64,6 @@ def _pool(pool: PoolDraft) -> Iterator[str]:
 
 
 def _from(item: ListenerDraft | PoolDraft) -> str:
-    """Return the comment that refers to the old file."""
     place = item.place
     return f"# {printable(item.title)} ({printable(Path(place.file).name)}, line {place.line})"
 

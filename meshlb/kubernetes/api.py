@@ -1,7 +1,7 @@
 """Talks to the API server of Kubernetes: lists, watches, patches, creates and deletes objects.
 
-Owns the address and the credentials, paging, the format of a watch, and the errors. Must not know
-what any kind of object means. See https://kubernetes.io/docs/reference/using-api/api-concepts/.
+This handles credentials, paging and errors for objects of any kind. See
+https://kubernetes.io/docs/reference/using-api/api-concepts/.
 """
 
 import json
@@ -38,8 +38,7 @@ ANSWER_S_MAX: Final = 30.0
 """How long the API server may take to accept a connection, and to answer."""
 
 WATCH_S: Final = 60
-"""The server is asked to end each watch after once to twice this time. If it does not, the
-connection has died silently."""
+"""The server is asked to end each watch after 1 to 2 times this; a longer silence is a failure."""
 
 RETRY_AFTER_S_MAX: Final = 120
 """The longest pause that the server can ask for; a wrong value must not end all updates."""
@@ -51,7 +50,7 @@ REASON_CHARACTERS_MAX: Final = 500
 """How much of the server's reason is shown; a webhook can send any text."""
 
 _UNREADABLE: Final = (ValueError, LookupError, TypeError, AttributeError)
-"""The errors that an answer of another form causes."""
+"""The errors that parsing a malformed response raises."""
 
 
 class ApiError(MeshlbError):
@@ -60,7 +59,7 @@ class ApiError(MeshlbError):
     Attributes:
         status: the status of its answer; 0 if there was none.
         retry_after_s: how long it has asked clients to wait; 0 if it has not.
-        causes: its names for what is wrong, such as `NamespaceTerminating`.
+        causes: the server's reason codes, such as `NamespaceTerminating`.
     """
 
     def __init__(
@@ -96,7 +95,7 @@ class Api:
     async def list(
         self, path: str, query: Mapping[str, str], keep: Callable[[Object], Kept]
     ) -> tuple[Sequence[Kept], str]:
-        """Return what `keep` makes of each object of a collection, and the version of the list."""
+        """Return `keep(object)` for each object of a collection, and the list's resourceVersion."""
         kept: list[Kept] = []
         paging, retries = {"limit": str(PAGE_OBJECTS)}, 0
         while True:
@@ -109,7 +108,7 @@ class Api:
                 if "continue" not in paging or retries > PAGE_RETRIES_MAX:
                     raise
                 if error.status == HTTPStatus.GONE:
-                    # The earlier pages have expired, and so might those of another attempt.
+                    # The paging token has expired and could expire again, so list without paging.
                     kept.clear()
                     paging = {}
                 elif not error.retry_after_s:
@@ -163,7 +162,7 @@ class Api:
     async def patch(self, path: str, changes: Object) -> Object:
         """Merge `changes` into an object (RFC 7386), and return the result.
 
-        With a `resourceVersion` among them, it fails with status 409 if the object has another.
+        If `changes` has an outdated `resourceVersion`, the request fails with status 409.
         """
         merges = {"Content-Type": "application/merge-patch+json"}
         async with self._request("PATCH", path, json=changes, headers=merges) as response:
@@ -237,7 +236,7 @@ class Api:
 
 
 def timestamp() -> str:
-    """Return the present time as objects have it."""
+    """Return the current time in Kubernetes' format, such as `2026-01-31T12:00:00Z`."""
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 

@@ -30,8 +30,8 @@ class IngressCertificates:
     """The `tls` of one Ingress.
 
     Attributes:
-        files: for the file of each Secret, its name and the hosts that a note is about.
-        named: the files by the hosts of their entries; those without hosts are under the empty one.
+        files: maps each Secret's file to (the Secret's name, its hosts as text for notes).
+        named: maps each host to its files; entries without hosts are under "".
         notes: a note for each Secret that has no file.
     """
 
@@ -60,7 +60,7 @@ class IngressCertificates:
         return made
 
     def naming(self, host: str) -> Iterator[Path]:
-        """Yield the files of the entries that are meant for `host`."""
+        """Yield the files of the `tls` entries that name `host`, its wildcard, or no host."""
         for key in (host, f"*.{host.partition('.')[2]}", ""):
             yield from self.named.get(key, ())[:CANDIDATES_MAX]
 
@@ -133,7 +133,7 @@ class CertificateChecks:
         return faulty
 
     def check_trust(self, sites: Sites) -> None:
-        """Read the new CAs and revocation lists of `sites`, and forget those that they lack."""
+        """Read the new CAs and revocation lists of `sites`, and forget those no longer in use."""
         found = {}
         for site in sites.special.values():
             if site.client_check is not None and site.client_check.client_ca is not None:
@@ -151,7 +151,7 @@ class CertificateChecks:
         return [*certificates.notes, *found]
 
     def keep_only(self, used: Collection[Path]) -> None:
-        """Forget all other files."""
+        """Forget the results and queued checks of all files that are not in `used`."""
         self.lifetimes = {path: each for path, each in self.lifetimes.items() if path in used}
         self.issuers = {path: each for path, each in self.issuers.items() if path in used}
         self.faults = {path: each for path, each in self.faults.items() if path in used}

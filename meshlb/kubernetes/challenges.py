@@ -32,7 +32,7 @@ def is_challenge(route: RouteSettings) -> bool:
 
 
 def is_solver(host: str, part: HostIngress) -> bool:
-    """Return whether an Ingress asks for nothing but tokens at a host."""
+    """Return whether an Ingress serves only ACME challenge paths at `host`."""
     if not host or "*" in host or part.spec["tls"] or "defaultBackend" in part.spec:
         return False
     asked = (key.rpartition("/")[2] for key in part.annotations if key.startswith(PREFIXES))

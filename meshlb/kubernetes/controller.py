@@ -84,7 +84,7 @@ class IngressController:
 
     Attributes:
         routes: the latest translation.
-        findings: what became of the objects in it.
+        findings: which objects are rejected or only partly applied, and why.
         gateway_summary: the same in short, for the objects of the Gateway API.
         certificates: what is known about the certificates in it.
         applied: set once the node has routes for the objects.
@@ -125,7 +125,7 @@ class IngressController:
         places = _places(self._settings)
         if (service := self._settings.status_service) is not None:
             places.append((SERVICES, service.partition("/")[0]))
-        # Both may belong to the old controller, and go when that is uninstalled.
+        # The IngressClass and the ConfigMap may vanish when the old controller is uninstalled.
         mirror.retained.add((INGRESS_CLASSES, Name("", self._settings.ingress_class or "")))
         if self._settings.config_map is not None:
             name = Name(*self._settings.config_map.split("/"))
@@ -156,7 +156,7 @@ class IngressController:
         return "; ".join(sorted(faults))
 
     def complete(self, settings: Settings) -> Settings:
-        """Return the `settings` of the file with `routes`, and follow a change of its pools."""
+        """Return the file's `settings` plus `routes`; retranslate if its pool names changed."""
         if (names := frozenset(settings.pools)) != self._file_pools:
             self._file_pools = names
             self._changed.set()
@@ -189,7 +189,7 @@ class IngressController:
         self._unlisted_policies = unlisted
 
     def _is_default_class(self) -> bool:
-        """Return whether to serve objects without a class; a deleted default yields to another."""
+        """Return whether our class is the default; if it was deleted, only while no other is."""
         own = Name("", self._settings.ingress_class or "")
         defaults = {name for name, each in self._mirror.all(INGRESS_CLASSES) if each["is_default"]}
         is_deleted = (INGRESS_CLASSES, own) in self._mirror.deleted

@@ -321,7 +321,7 @@ def _own_secret(ingress: HostIngress, secret: str) -> tuple[Name, Object | None]
 def _routes_of(
     draft: HostDraft, faulty: dict[Name, Finding]
 ) -> tuple[list[IngressEntry], list[IngressEntry]]:
-    """Return the plain and the secure routes; add to `faulty` whose values the schema refuses."""
+    """Return the (HTTP, HTTPS) routes; add objects whose values the schema refuses to `faulty`."""
     secure = {id(each.options): _route_of(each.options) for each in draft.secure}
     lists: tuple[list[IngressEntry], list[IngressEntry]] = [], []
     for routes, drafts in zip(lists, (draft.plain, draft.secure), strict=True):
@@ -349,9 +349,9 @@ def _fault_in(error: ValidationError) -> tuple[str, str, str]:
 
 
 def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSettings) -> None:
-    """Add a pool. If there is one of that name, it stays.
+    """Add a pool, or merge it into the existing pool of that name.
 
-    It then waits as long as either would, and its cookie is valid for the paths of both.
+    The existing settings win, but the longer time-outs apply; differing cookie paths become `/`.
     """
     known = pools.setdefault(name, pool)
     for timeout in ("connect_timeout_s", "response_timeout_s"):
@@ -447,7 +447,7 @@ class _TlsEntries:
 
     @cached_property
     def _certified(self) -> dict[str, Object]:
-        """The entries by the names in their certificates, which few objects need to have read."""
+        """The entries by the names in their certificates. Few objects need this, so it is lazy."""
         from meshlb.config.certificates.loading import names_in
 
         found: dict[str, Object] = {}

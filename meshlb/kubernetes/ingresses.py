@@ -170,7 +170,7 @@ class IngressTranslator:
     """Translates the objects that have changed. Its methods block.
 
     Attributes:
-        objects: all objects; whoever changes them says so in `changed`.
+        objects: all objects; the caller must add the names of those it changes to `changed`.
         gateway: takes the objects of the Gateway API.
         checks: the certificates of the objects that are served.
     """
@@ -226,7 +226,7 @@ class IngressTranslator:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the last `translate` has left hosts for the next one."""
+        """Whether the last `translate` call has left work in the queue."""
         return bool(self._due)
 
     @property
@@ -261,7 +261,7 @@ class IngressTranslator:
             self._make_due(host, "")
 
     def translate(self, routes_max: float = float("inf")) -> None:
-        """Bring `routes` and `findings` up to date, or about `routes_max` routes nearer to that.
+        """Update `routes` and `findings`, but stop after about `routes_max` routes.
 
         Namespaces take turns, so that a change does not wait for thousands in another one.
 
@@ -363,7 +363,7 @@ class IngressTranslator:
         return name in self._left_out.get(name.name.namespace, ())
 
     def _read_ingress(self, name: Name) -> None:
-        """Split an object into its hosts, and make those due whose part has changed."""
+        """Split an Ingress into one part per host, and queue its old and new hosts."""
         kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
         services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
         if kept is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
@@ -392,7 +392,7 @@ class IngressTranslator:
         self._due.add(namespace, self._translate_host, host)
 
     def _note_new_objects(self, key: str, namespace: str) -> None:
-        """Make a site due whose objects have changed, and the sites that depend on them."""
+        """Queue a site whose objects have changed, and the sites that depend on them."""
         self._make_due(key, namespace)
         if not self._shares_hosts:
             self._note_wildcard(key, namespace)
@@ -402,7 +402,7 @@ class IngressTranslator:
             self._due.add(namespace, self._make_others_due, (key, namespace))
 
     def _make_others_due(self, cause: tuple[str, str]) -> int:
-        """Have the names below a wildcard looked at again, as their owner may have changed."""
+        """Queue the hosts below a wildcard, as the namespace that owns them may have changed."""
         key, namespace = cause
         scope, host = split_key(key)
         others = (*self._hosts_of.keys, *self._aliases.keys, *self.gateway.sites_of.keys)
@@ -479,7 +479,7 @@ class IngressTranslator:
 
     def _translate_host(self, key: str) -> int:
         """Make the sites of a host from objects of both kinds; return the number of its routes."""
-        # Each kind has its own spelling of a wildcard, and so its own site.
+        # A wildcard has two sites: `*.example.com` for Ingresses, `**.example.com` for routes.
         of_ingresses, of_routes = hostname_of(key), host_of(key)
         count = self._translate_ingresses(of_ingresses, self._owner_of(of_ingresses))
         count += self._translate_routes(of_routes, self._owner_of(of_routes))
@@ -515,7 +515,7 @@ class IngressTranslator:
             return 0
         paths = ingresses.made.entries if ingresses else ((), ())
         tables = gateway_sites.tables_of(key, scope, routes, paths, may_follow)
-        if guard:  # Authorities ask by plain HTTP.
+        if guard:  # ACME challenges arrive by plain HTTP.
             tables = tables._replace(challenges=Site(tables.challenges.plain))
         is_excluded = any(
             self.gateway.excluding(key, e.name.namespace, has_tls=True) for e in parts
@@ -545,7 +545,7 @@ class IngressTranslator:
     def _refusals_at(
         self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, guard: str
     ) -> dict[ObjectId, Fault]:
-        """Return why some routes may not use a site; `guard` is a reason for all but solvers."""
+        """Return the routes refused at a site. A non-empty `guard` refuses all but ACME solvers."""
         unserved = gateway_sites.unserved_guards(self._kept_out(hostname_of(key)) if routes else ())
         refusals = {}
         for each, route in routes.items():
@@ -561,7 +561,7 @@ class IngressTranslator:
     def _why_guarded(self, key: str, route: ObjectId) -> str:
         """Return why a route may not take its host from an alias or a wildcard; empty if it may.
 
-        Of other namespaces only older objects count, or a new guard would win them running hosts.
+        Another namespace's Ingress must be older, or a new access rule could steal a live host.
         """
         if split_key(key)[0] or not (host := hostname_of(key)) or self._claimed(host):
             return ""
@@ -593,7 +593,7 @@ class IngressTranslator:
         return None if known is None or known.has_only_solvers else known
 
     def _kept_out(self, host: str) -> list[HostIngress]:
-        """Return the Ingress objects that may not use a host, and so do not close their paths."""
+        """Return the Ingress objects barred from a host; their paths do not even answer 503."""
         served = {each.name for each in self._hosts[host].parts} if host in self._hosts else ()
         names = sorted(self._hosts_of.keys.get(host, ()))
         parts = (self._ingresses[name].parts[host] for name in names if name not in served)
@@ -669,7 +669,7 @@ class IngressTranslator:
             return self._translator.translate(host, parts)
         except OSError:
             raise
-        except Exception as error:  # Nobody who may write an Ingress may end all nodes with it.
+        except Exception as error:  # One tenant's Ingress must not crash every node.
             log.exception("cannot translate the Ingress objects of a host", host=host)
             closed = [RouteSettings.model_construct(host=host or None, refuse=503)]
             reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
@@ -694,12 +694,12 @@ class IngressTranslator:
         return min(allowed or ages)[1].namespace if ages else ""
 
     def _site_of(self, key: str) -> Site | None:
-        """Return the site that objects of both kinds give a host."""
+        """Return the site for a host, combined from its Ingress objects and Gateway routes."""
         site, other = self._ingress_site_of(key), self._gateway_hosts.get(host_of(key))
         known = self._claimed(key)
         if other and (of_routes := other.tables.site):
             if site is None or (known is None and (of_routes.plain or of_routes.secure)):
-                # An alias takes no host from a route.
+                # A route's host wins over an Ingress's alias of the same name.
                 site = of_routes if key == host_of(key) else None
             elif known and not (
                 site.client_check
@@ -731,7 +731,7 @@ class IngressTranslator:
         return site
 
     def _pool_of(self, name: PoolName) -> PoolSettings | None:
-        """Return a pool as all hosts that use it want it; see `add_pool`."""
+        """Return a pool with the settings of all its users merged by `add_pool`, oldest first."""
         merged: dict[PoolName, PoolSettings] = {}
         keys = sorted(self._pools_of.keys.get(name, ()))
         hosts = filter(None, map(self._hosts.get, keys))
@@ -791,14 +791,13 @@ class IngressTranslator:
         for kind, name in (each for names in self._left_out.values() for each in names):
             if kind == _INGRESS:
                 found.rejected[name] = _LEFT_OUT.message
-        # Hosts that are still due may have the faults of objects that are gone.
+        # Hosts that are still queued may hold the faults of deleted objects.
         found.rejected = {n: why for n, why in found.rejected.items() if n in found.objects}
         found.notes = {n: list(notes) for n, notes in merged.items() if n in found.objects}
         self.findings = found
 
 
 def _missing(parts: Iterable[HostIngress]) -> list[str]:
-    """Return a note for each Service or port that an object names, and that does not exist."""
     notes: dict[str, None] = {}
     for part in parts:
         for name, port in dict.fromkeys(services_in(part.spec)):
@@ -818,7 +817,7 @@ def _paths_in(ingress: Object | None) -> int:
 
 
 def _rivals_of(key: str) -> set[str]:
-    """Return the sites whose oldest object decides to which namespace this one belongs."""
+    """Return the sites, such as covering wildcards, whose oldest object decides who owns `key`."""
     scope, host = split_key(key)
     if host in ("", ANY_HOST):
         hosts = {"", ANY_HOST}
@@ -839,12 +838,11 @@ def _why_foreign(host: str, name: Name, owner: str) -> str:
 
 
 def _claim(host: _Host | None) -> object:
-    """Return what decides whether the aliases of a host keep other namespaces from these names."""
+    """Return a host's age and names; if these change, its aliases may get another owner."""
     return host and (host.age, set(host.sites))
 
 
 def _sites(host: str, made: HostRoutes, objects: Sequence[_Ingress]) -> dict[str, Site]:
-    """Return the sites of a host and of its aliases."""
     routes: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}
     for side, listed in enumerate((made.plain, made.secure)):
         for route in listed:

@@ -1,7 +1,7 @@
 """Splits the API server's answers into objects while they arrive.
 
 A page of a list may have hundreds of megabytes. Parsing it in one call would stop the node, and
-take that memory. Must not know where the bytes come from, nor what the objects mean.
+take that memory.
 """
 
 import codecs

@@ -28,7 +28,7 @@ _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 _SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth", "ca.crt", "ca.crl")
 _HASH_CHARACTERS_MAX: Final = 256
-"""More than the longest hash of a password has in Base64."""
+"""A longer Base64 value in a Secret cannot be a password hash."""
 
 
 class Name(NamedTuple):
@@ -240,5 +240,5 @@ GATEWAY_KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
 
 @cache
 def config_map_named(name: str) -> Kind:
-    """Return the kind of the ConfigMaps with one name, so that a role need not allow others."""
+    """Return a `Kind` that selects ConfigMaps by name, so the RBAC role need not allow others."""
     return Kind("/api/v1", "configmaps", _config_map, {"fieldSelector": f"metadata.name={name}"})

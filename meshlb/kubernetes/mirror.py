@@ -53,9 +53,11 @@ SAVE_EVERY_S: Final = 1.0
 """The shortest time between two saves."""
 
 LOOK_EVERY_S: Final = 10.0
-"""How often a node asks for GatewayClasses while they are not defined, or may not be read, and for
-BackendTLSPolicies once it sees a Gateway. It asks for other optional kinds once in `WATCH_S`, but
-often for this long after any kind has appeared."""
+"""The polling interval for GatewayClasses while their CRD is missing or forbidden.
+
+It also applies to BackendTLSPolicies once there is a Gateway. Other optional kinds are polled every
+`WATCH_S`, but rapidly for this long after any kind has appeared.
+"""
 
 UNDEFINED_S_MIN: Final = 30.0
 """How long a kind must be undefined before its objects are dropped: an API server that is starting
@@ -93,7 +95,7 @@ class MirroredCollection:
         known: set once there are objects, from a list or a saved copy, or the node does without.
         saved: its copy on the disk; None if the node has no folder for it.
         group: the version of the API that has answered the latest list.
-        absence: the refusal because of which the node does without an optional kind.
+        absence: the 403 or 404 after which an optional kind is treated as having no objects.
         undefined_at: since when an API server that is otherwise working has not known the kind.
     """
 
@@ -242,7 +244,7 @@ class Mirror:
                 self._unsaved.discard(collection)
 
     async def wait_for(self, places: Iterable[WatchScope]) -> None:
-        """Follow these collections, and wait until each is listed, or a saved copy has to do."""
+        """Follow these collections, and wait for their lists, or else for their saved copies."""
         collections = self.follow(places)
         with trio.move_on_after(FRESH_S_MAX):
             for each in collections:
@@ -305,7 +307,7 @@ class Mirror:
                 pause_s = min(2 * pause_s, pause_s_max)
 
     async def _wait_for_tls_policies(self, config_maps: MirroredCollection) -> None:
-        """Do without ConfigMaps until a policy may name one: a cluster has many large ones."""
+        """Delay listing ConfigMaps until a BackendTLSPolicy exists: there are many large ones."""
         if policies := self.covering(BACKEND_TLS_POLICIES, config_maps.namespace):
             await policies.known.wait()
             await policies.tried.wait()
@@ -328,7 +330,7 @@ class Mirror:
         kind, asked_at = collection.kind, time.time()
 
         def keep(whole: Object) -> tuple[Name, Object]:
-            # Comparing here, between the pieces of the answer, keeps that step short.
+            # Compare while the list streams in, so that the final replacement is quick.
             name, now = Name.of(whole), kind.reduce(whole)
             before = collection.objects.get(name)
             return name, before if before is not None and before == now else now
@@ -343,7 +345,7 @@ class Mirror:
                 if error.status != HTTPStatus.NOT_FOUND or group == groups[-1]:
                     raise
         collection.group, collection.version, collection.undefined_at = group, version, None
-        if collection.absence is not None:  # Definitions and rights come several at a time.
+        if collection.absence is not None:  # CRDs and RBAC rules tend to arrive together.
             collection.absence = None
             self._appeared.set()
             self._appeared, self._appeared_at = trio.Event(), trio.current_time()
@@ -386,8 +388,8 @@ class Mirror:
         """Record a failed request, which changes no object; return the shortest pause after it."""
         was_watch = bool(collection.version)
         if error.status != HTTPStatus.TOO_MANY_REQUESTS:
-            # A server whose database was restored from a backup would accept the old version, and
-            # never send an event. One that is overloaded is spared the list.
+            # List again: a server restored from a backup would accept the old version and never
+            # send an event. An overloaded server is spared the list.
             collection.version = ""
         if error.status == HTTPStatus.GONE and was_watch:  # That only asks for a new list.
             return error.retry_after_s
@@ -431,8 +433,7 @@ class Mirror:
     def _can_start_without(self, collection: MirroredCollection) -> bool:
         """Return whether other namespaces can be served, though this collection is refused.
 
-        A node that is refused a kind in all namespaces must not become ready: it would replace
-        one that works.
+        If all namespaces are refused, the node stays unready so as not to replace a working one.
         """
         kind = collection.kind
         return (kind, collection.namespace) in self.lasting and (
@@ -497,7 +498,7 @@ class Mirror:
     def _take_unsaved(self) -> list[Snapshot]:
         """Return a snapshot of each collection whose copy is outdated.
 
-        A copy is made whole when the node stops or loses the API server, for a downgrade.
+        If the node stops or loses the API server, each copy becomes one file, to allow a downgrade.
         """
         unsaved, self._unsaved, self._has_unsaved = self._unsaved, set(), trio.Event()
         used = self._used_secrets

@@ -1,7 +1,7 @@
 """The pods of Services, from their EndpointSlices.
 
-Owns how a port of a Service leads to the ports of its pods; `terminating_pods` decides which of
-them get sessions. Implements `meshlb.upstream.discovery.pod_source.PodSource`; must not know pools.
+This maps a Service's port to the ports of its pods; `terminating_pods` decides which pods get
+sessions. It implements `meshlb.upstream.discovery.pod_source.PodSource`.
 
 A pod is reached by IPv4, or by IPv6 if it has only that. If an EndpointSlice has no port of the
 Service's name for it, the number in `targetPort` applies.
@@ -29,7 +29,7 @@ class _Port(NamedTuple):
     target: int | None
 
     def number_in(self, ports: Mapping[str, int | None]) -> int | None:
-        """Return the port of the pods in a slice; one written by hand may name it otherwise."""
+        """Return the pods' port among a slice's `ports`; a manual slice may use another name."""
         if number := ports.get(self.name):
             return number
         if self.name or self.target in ports.values():
@@ -90,7 +90,7 @@ class ServicePods:
         return _serving(slices.values(), self._port(source))
 
     def standing(self, source: ServicePort) -> tuple[float | None, str]:
-        """Return how long ago the pods were known to be current, and what is wrong."""
+        """Return (seconds since the pods were last known to be current, or None; fault or "")."""
         both = self.mirror.follow(_places([source]))
         fault = next((each.fault for each in both if each.fault), "")
         times = [each.heard_at for each in both if each.heard_at is not None]

@@ -42,7 +42,7 @@ def name_of(place: Sequence[str], pool: RemotePoolSettings) -> PoolName:
 def other_names(service: Name, ports: Sequence[str], pool: PoolSettings) -> list[Related]:
     """Return the names that a sticky pool has with these spellings of its port."""
     rule, key = pool.sticky[0], _key_of(pool)
-    # Any other key costs a look-up for each name, whenever a session begins.
+    # For keys other than cookies, each related pool costs a look-up per new session.
     protocols = _PROTOCOLS if rule.by is KeySource.COOKIE else [_protocol_of(pool)]
     return [
         (_joined(*service, port, *key, *protocol), rule.key_name)

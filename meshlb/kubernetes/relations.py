@@ -18,7 +18,7 @@ class Relation(Generic[K, V]):
         self.keys: dict[V, set[K]] = {}
 
     def relate(self, key: K, values: Collection[V]) -> set[V]:
-        """Give `key` these values in place of its earlier ones, and return both."""
+        """Replace the values of `key`, and return the union of its old and new values."""
         before = self.values.pop(key, ())
         for value in before:
             self.keys[value].discard(key)

@@ -38,14 +38,13 @@ REPEAT_S_MAX: Final = 30.0
 """The longest pause before a write is repeated; it doubles from `REPORT_EVERY_S`."""
 
 REPEATS_MAX: Final = 10
-"""How many writes are repeated in a round, as a role may refuse thousands. The others wait, unless
-repeated writes succeed."""
+"""The most retries per round, as RBAC may refuse thousands. Each successful retry allows more."""
 
 REQUESTS_MAX: Final = 8
 """How many writes are under way at once; further namespaces wait."""
 
 _OF_THE_SERVER: Final = (0, HTTPStatus.UNAUTHORIZED, HTTPStatus.TOO_MANY_REQUESTS)
-"""The statuses that any other write would get too, so that all of them pause."""
+"""Statuses that concern the whole API server (0: no response), so they pause all writes."""
 
 log = structlog.get_logger()
 
@@ -55,7 +54,7 @@ class Write(NamedTuple):
 
     Attributes:
         addresses: the status of an Ingress.
-        digest: stands for the status of any other kind, so that a new one is a first attempt.
+        digest: a hash of any other kind's status, so that a new status resets the back-off.
     """
 
     about: ObjectId
@@ -86,7 +85,7 @@ class IngressReports:
     """Writes to the API server.
 
     Attributes:
-        in_force: the findings of the routes that clients get, so that no status runs ahead of them.
+        in_force: the findings of the applied routes; a status must not report unapplied ones.
     """
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings, node: str) -> None:

@@ -25,7 +25,7 @@ CHANGES_MAX: Final = 100
 """The most objects in the file of changes; with more, all are written again."""
 
 CHANGES_SHARE_MAX: Final = 0.1
-"""The same as a share of all objects, as a small collection is written quickly."""
+"""The limit on changed objects as a share of all, as a small collection is rewritten quickly."""
 
 _log = structlog.get_logger(__name__)
 
@@ -50,7 +50,7 @@ class SavedCopy:
 
     def load(self) -> tuple[dict[Name, Object], float] | None:
         """Return the objects, and when they were current; None if there is no usable copy."""
-        # In this order, a process that saves meanwhile cannot make the result older.
+        # Read the changes first, so that a concurrent save cannot make the result older.
         changes, whole = self._read(self._changes_path), self._read(self._path)
         if whole is None:
             return None
@@ -116,7 +116,7 @@ def _encode(name: Name, kept: Object | None) -> bytes:
 
 
 def _stamp_of(path: Path) -> tuple[int, int] | None:
-    """Return what differs once a file has been replaced; None if there is no such file."""
+    """Return (inode, mtime), to detect that a file was replaced; None if it is missing."""
     try:
         found = path.stat()
     except FileNotFoundError:

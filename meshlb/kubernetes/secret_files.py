@@ -37,7 +37,7 @@ class SecretFiles:
     """The files of all Secrets that are in use. Its methods block."""
 
     def __init__(self, folder: Path) -> None:
-        """Write nothing yet."""
+        """Use `folder`, which is created at the first write."""
         self._folder = folder
         self._written: dict[tuple[Name, str], tuple[Object, Path]] = {}
         """The latest file of each kind for each Secret; thousands of objects may name one."""

@@ -47,8 +47,8 @@ def _listeners_at(
 ) -> list[ListenerSettings]:
     """Return a listener for each IP address at which the file serves Ingress objects.
 
-    It admits the same clients as the file's listener, and has its limits and logs. It has none of
-    its routes, pools or certificates: these are not for whoever may write a Gateway.
+    Each copies the access rules, limits and logs of the file's listener, but not its routes, pools
+    or certificates, which the author of a Gateway must not get.
     """
     config = replace(config, values={**config.values, "hsts": "false"})
     made: dict[str, ListenerSettings] = {}
@@ -113,10 +113,10 @@ class ServingListeners:
         return listener.model_copy(update={"headers": headers, "first_route_wins": True})
 
     def sites_for(self, settings: Settings, sites: Sites) -> Sites:
-        """Return `sites`, but refuse TLS clients of those that would replace a `client_ca`.
+        """Return `sites`, with 503 for HTTPS where a site's CA would replace a `client_ca`.
 
-        A handshake has one set of CAs. Those of the site would let its clients past the guard of
-        the listener, and those of the listener would let others into the site.
+        A handshake has one set of CAs. Using the site's would bypass the listener's check of client
+        certificates, and using the listener's would bypass the site's.
         """
         closed: dict[str, Site] = {}
         for tls in (each.tls for each in settings.listeners if each.ingress):
@@ -148,13 +148,13 @@ class IngressRoutes:
     gateways: Mapping[Name, Gateway] = field(default_factory=dict)
 
     def add_to(self, settings: Settings) -> Settings:
-        """Return `settings` with these sites, and with their pools unless the file has these."""
+        """Return `settings` plus these sites and pools; the file's pool wins if names collide."""
         if not any(each.ingress for each in settings.listeners):
             return settings
         pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
         serving = settings.model_copy(
             update={"listeners": self.listeners.of(settings, self.gateways)}
         )
-        # The very same sites would ask for a whole reload, though only a Gateway has changed.
+        # Copy: the identical `Sites` object would turn a Gateway's change into a full reload.
         sites = replace(self.sites) if self.gateways else self.sites
         return serving.with_sites(self.listeners.sites_for(settings, sites), pools)

@@ -36,7 +36,7 @@ class _Affinity(NamedTuple):
 
 
 class ServiceAffinities:
-    """For each port of a Service, as it is spelt, the oldest object with such affinity."""
+    """For each Service and port, the sticky settings of the oldest Ingress that passes any on."""
 
     def __init__(self) -> None:
         """Begin without objects."""

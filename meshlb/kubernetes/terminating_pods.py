@@ -1,13 +1,9 @@
 """Which sessions a pod gets while it is ready, and while it terminates.
 
-Owns these rules:
-
 - A pod that is ready gets new sessions at once, as Kubernetes has probed it.
 - A pod that is terminating keeps its sessions for as long as it serves, and gets no new ones.
 - If all pods are terminating, they get new sessions too.
 - Any other pod is not a backend.
-
-Must not know pools, or how EndpointSlices are watched.
 """
 
 from collections.abc import Iterable, Mapping

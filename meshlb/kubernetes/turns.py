@@ -16,7 +16,7 @@ class Turns:
     """The steps that are due, by the namespace that has caused them."""
 
     def __init__(self, *steps: Step) -> None:
-        """Take the steps in order: a namespace does one only when no earlier one is due."""
+        """Take the kinds of steps by priority: a namespace runs the earliest kind it has queued."""
         self._steps = steps
         self._due: dict[str, dict[Step, dict[Hashable, None]]] = {}
 

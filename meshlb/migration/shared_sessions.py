@@ -23,7 +23,7 @@ _IN_SPLIT: Final = (
 
 
 def share_sessions(draft: Draft) -> None:
-    """Set `sessions_of` in the pools of a finished draft, or note that they are apart now."""
+    """Set `sessions_of` in a finished draft's pools, or add a note where they cannot share."""
     versions = {
         name
         for each in draft.listeners
@@ -51,8 +51,8 @@ def share_sessions(draft: Draft) -> None:
 
 
 def _ties(pool: PoolDraft) -> list[object]:
-    """Return what a pool must have in common with another one to find the same sessions."""
-    # The address leads to one machine in two pools only by a hash, or by a common table.
+    """Return a pool's stick tables and (key, host) pairs; pools with one in common may share."""
+    # A source IP picks the same machine in two pools only through a hash or a shared table.
     keys = [key for key in _keys(pool) if key[0] != "source-ip" or _is_hashed(pool)]
     places = [*map(_host, _machines(pool))] or [pool.options["discover"]]
     return [*sorted(pool.tables), *((key, place) for key in keys for place in places)]
@@ -118,7 +118,7 @@ def _were_together(pool: PoolDraft, other: PoolDraft) -> bool:
 
 
 def _old_hash(pool: PoolDraft) -> list[object]:
-    """Return all that decided to which machine the old proxy's hash led an address."""
+    """Return the inputs of the old proxy's hash; pools with equal inputs chose the same machine."""
     if "hash" not in (old := pool.options.get("old_proxy", {})):
         return []
     backends = [row.options for row in pool.backends]

@@ -22,16 +22,16 @@ SOON: Final = timedelta(days=14)
 """How long before its expiry a certificate causes a warning."""
 
 SHORT_LIVED: Final = timedelta(hours=12)
-"""Nobody renews by hand what is valid for at most this long."""
+"""A certificate or token with at most this lifetime is assumed to be renewed automatically."""
 
 SOON_SHARE: Final = 0.2
-"""The last part of a lifetime, by which a renewal is overdue; most happen when a third is left."""
+"""A renewal is overdue once only this share of the lifetime is left; most happen at a third."""
 
 
 def notice(lifetime: timedelta, *, is_renewed: bool, share: float = SOON_SHARE) -> timedelta:
-    """Return how long before its end something causes a warning.
+    """Return how long before its expiry an item causes a warning.
 
-    `is_renewed`: it is known to be renewed regularly, and must cause none if that happens in time.
+    An item that is renewed regularly (`is_renewed`) warns only once its renewal is overdue.
     """
     return min(SOON, lifetime * share) if is_renewed or lifetime <= SHORT_LIVED else SOON
 

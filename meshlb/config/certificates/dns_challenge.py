@@ -36,7 +36,7 @@ def record_name(host: str, alias: str | None) -> str:
 
 
 def record_text(digest: bytes) -> str:
-    """Return the text of that record, from the digest of the key authorization."""
+    """Return the value of the TXT record, from the digest of the key authorization."""
     return urlsafe_b64encode(digest).decode().rstrip("=")
 
 

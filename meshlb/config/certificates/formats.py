@@ -285,9 +285,9 @@ def _instead(content: bytes, blocks: list[_Block]) -> str:
 
 
 def _quoted(path: Path, ending: str = "") -> str:
-    """Return `path` for a shell; with `ending`, a new file next to it.
+    """Quote `path` + `ending` for a shell command in an error message.
 
-    A file of a push that is refused (see `drafts`) exists only in the operator's own folder.
+    A pushed file (see `drafts`) is shown as `./NAME`: once refused, only the operator has it.
     """
     is_pushed = os.fspath(path) != str(path)
     return shlex.quote(f"./{path.name}{ending}" if is_pushed else f"{path}{ending}")

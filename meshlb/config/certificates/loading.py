@@ -91,10 +91,10 @@ def load_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> C
 
 
 def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> Certificates:
-    """Do as `load_certificate`, for a file with a chain and its key that no operator has written.
+    """Load a chain and its key from one untrusted file, such as a Kubernetes Secret.
 
-    Without a `context` it is only checked. OpenSSL takes long, so then it is asked only about
-    chains that it may find too weak.
+    Without a `context` the file is only checked. OpenSSL is slow, so that check uses it only for
+    chains that may be too weak. Errors are those of `load_certificate`.
     """
     try:
         chain, private = _read_pair(path, path)
@@ -174,7 +174,7 @@ class Authorities:
         self.has_root = any(map(is_root, self.certificates))
 
     def load(self, context: ssl.SSLContext) -> None:
-        """Make `context` trust them.
+        """Make `context` trust these CAs.
 
         Raises:
             ValueError: OpenSSL refuses one of them; the message names the path.
@@ -264,7 +264,7 @@ def _read(path: Path, bytes_max: int = PEM_BYTES_MAX) -> bytes:
 
 
 def _chain(found: Certificates, key: Any = None) -> Certificates:
-    """Order `found`: the holder of `key`, or else the end entity; its issuers; all others."""
+    """Sort `found` into a chain: the leaf (which matches `key`), its issuers, then the rest."""
     rest = list(dict.fromkeys(found))
     issuers = {issuer_of(each) for each in rest if not is_root(each)}
 
@@ -308,9 +308,9 @@ def leads_to(chain: Certificates, authorities: Certificates) -> bool:
 
 
 def usable_until(chain: Certificates) -> datetime:
-    """Return when the first certificate expires, or before it the intermediate that has issued it.
+    """Return when the leaf or its issuing intermediate expires, whichever comes first.
 
-    Those further up do not matter: clients skip an expired cross-signature if they have a root.
+    Higher CAs do not matter: clients skip an expired cross-signature if they have a root.
     """
     own, *others = chain
     issuers = [each for each in others if subject_of(each) == issuer_of(own) and not is_root(each)]

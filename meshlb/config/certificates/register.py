@@ -2,7 +2,7 @@
 
 It finds them in every table of the settings by the names of their options, so a new table is
 covered at once. A test fails for a file option whose name is not listed here, and for a module that
-loads certificates in another way. Must not know the time.
+loads certificates in another way.
 """
 
 import os
@@ -44,7 +44,7 @@ CONTENTS: Final[Mapping[str, Content | None]] = {
     **dict.fromkeys(("authorization_file", "url_file"), Content.TOKEN),
     **dict.fromkeys(("access_log", "data_dir", "directory", "files", "own_file")),
 }
-"""What the file of each option holds; None if that has no date."""
+"""What the file of each option holds; None if nothing in it expires."""
 
 _EXPIRING: Final = {option: content for option, content in CONTENTS.items() if content}
 _OF_TRACING: Final = {"CERTIFICATE": Content.AUTHORITIES, "CLIENT_CERTIFICATE": Content.CHAIN}

@@ -56,14 +56,14 @@ class Replacements:
         now: datetime,
         former_roots: Collection[str] = (),
     ) -> None:
-        """Take the `contents`; the `renamed` files have arrived whole, by a rename or a link."""
+        """Take the new `contents`. The `renamed` files arrived atomically, so they are complete."""
         self.accepted = dict(contents)
         self.refused: dict[Path, str] = {}
         self.former_roots = set(former_roots)
         self._contents, self._renamed, self._now = contents, renamed, now
 
     def judge(self, settings: Settings) -> None:
-        """Refuse files until the rest fits `settings`, whose paths have the contents in use."""
+        """Move unusable files from `accepted` to `refused`; `settings` has the contents in use."""
         checks, count = list(self._checks(settings)), 0
         while count != len(self.accepted):  # Tables may share a file that one of them refuses.
             count = len(self.accepted)
@@ -80,7 +80,7 @@ class Replacements:
                 _fault_of(partial(self._take_revocations, crl, checks))
 
     def _take_revocations(self, crl: Path, checks: list[_Check]) -> None:
-        """Accept from a refused file the lists of each CA that fit and revoke something new."""
+        """From a refused CRL file, accept each CA's lists if they are valid and add revocations."""
         offered = loading.intact_lists_in(self._contents[crl])
         for issuer in dict.fromkeys(each.issuer for each in offered):
             in_use = loading.revocation_lists_in(self._new(crl))
@@ -94,7 +94,7 @@ class Replacements:
                 self.accepted = before
 
     def _try_alone(self, group: set[Path], checks: list[_Check]) -> None:
-        """Accept these refused files if they fit without the other refused ones."""
+        """Accept the refused files in `group` if they pass the checks on their own."""
         self.accepted |= {path: self._contents[path] for path in group}
         is_bad = any(_fault_of(check) for files, check in checks if group.intersection(files))
         for path in group:
@@ -154,7 +154,7 @@ class Replacements:
         return [each for each in Authorities(ca).certificates if not self._date_fault(ca, [each])]
 
     def _check_authorities(self, ca: Path) -> None:
-        """Refuse to lose a CA by accident: a bundle that ends after any of its CAs looks whole."""
+        """Refuse a bundle that may have lost a CA by accident: a truncated one can look valid."""
         Authorities(self._new(ca)).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         old, new = self._valid(ca), self._valid(self._new(ca))
         roots = (each for each in old if loading.is_root(each) and each not in new)

@@ -243,7 +243,7 @@ def _pools_are_known(document: Document) -> Iterator[str]:
 
 
 def _optional_pair(place: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
-    """Do the same as `_pair`, for tables whose schema does not require a certificate."""
+    """Check `cert` and `key` in a table that may have both or neither."""
     for option, other in (("cert", "key"), ("key", "cert")):
         if option not in table and other in table:
             yield f"{paths.show(place, option)}: required together with `{other}`"

@@ -39,16 +39,16 @@ class _Policy(NamedTuple):
 
 
 class TlsTerms(NamedTuple):
-    """What both allow; `ciphers` is an OpenSSL cipher string with the security level."""
+    """What meshlb and the machine both allow; `ciphers` is an OpenSSL cipher string."""
 
     ciphers: str
     versions: tuple[ssl.TLSVersion, ...]
 
 
 def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = False) -> Context:
-    """Apply `allowed_terms` to a new context, and return it; raises `ValueError` like that.
+    """Apply `allowed_terms` to a new context and return it; `ValueError` if nothing is allowed.
 
-    A client that connects `to_node` gets the stricter terms of a server, which every node meets.
+    Set `to_node` for a client of a meshlb node: it then gets the stricter terms of a server.
     """
     is_server = to_node or context.protocol == ssl.PROTOCOL_TLS_SERVER
     terms = allowed_terms(min_version, is_server=is_server)
@@ -58,7 +58,7 @@ def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = Fa
 
 
 def trial_context() -> ssl.SSLContext:
-    """Return a context that only tries whether a certificate is strong enough."""
+    """Return a throwaway context for testing whether a certificate is strong enough."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.set_ciphers(_with_level(CLIENT_CIPHERS))
     return context
@@ -93,7 +93,7 @@ def allowed_terms(min_version: str = "1.2", *, is_server: bool) -> TlsTerms:
             f"expected a cipher of TLS 1.3{older}, but this machine's policy allows none; change"
             " that in openssl.cnf, or with `update-crypto-policies`"
         )
-    # A site may have lowered the level for an old backend, and has no other way to reach that.
+    # Clients respect a lowered security level, which may be the only way to reach an old backend.
     level = SECURITY_LEVEL_MIN if is_server else context.security_level
     # OpenSSL refuses an empty list, even if TLS 1.2 is off.
     return TlsTerms(_with_level(ciphers or own, level), versions)

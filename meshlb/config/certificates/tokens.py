@@ -16,7 +16,7 @@ READ_BYTES_MAX: Final = 16 << 10
 """How much of a file is searched for tokens; few servers accept a longer header field."""
 
 SOON_SHARE: Final = 0.1
-"""The last part of a renewed token's lifetime; Kubernetes renews when about a fifth is left."""
+"""A renewed token warns with this share of its lifetime left; Kubernetes renews at a fifth."""
 
 _claims_in = re.compile(r"\.(e[wy][\w-]+)=*\.", re.ASCII).findall
 

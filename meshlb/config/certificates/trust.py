@@ -23,24 +23,24 @@ class TrustWarning(NamedTuple):
     is_error: bool
     thing: str = ""
     ends: datetime | None = None
-    """If it is about a date: what expires, and when. Both stay the same once it has expired."""
+    """The expiry date of `thing`, if the warning has one. Neither field changes at the expiry."""
 
     def __str__(self) -> str:
         return f"{self.path}: the {self.what}; {self.remedy}"
 
 
 class TrustPeriods(NamedTuple):
-    """When the certificates, or the complete lists, of one CA are valid; one has to be."""
+    """The validity periods of one CA's certificates, or of its complete CRLs (`of_lists`)."""
 
     path: Path
     authority: str
     periods: Sequence[Period]
     of_lists: bool
     is_needed: bool
-    """Whether it is an error if none is valid; a CA that has expired may only be left over."""
+    """Whether having no valid period is an error; an expired CA may just be a leftover."""
 
     def warning(self, now: datetime) -> TrustWarning | None:
-        """Return a warning if none is valid at `now`, or if the last one expires soon."""
+        """Return a warning if no period covers `now`, or if the last one ends soon."""
         begins, ends = max(self.periods, key=lambda period: period[1])
         soon = notice(ends - begins, is_renewed=True) if self.of_lists else SOON
         is_valid = any(start <= now < end for start, end in self.periods)

@@ -1,7 +1,7 @@
 """Finds the dates of CAs and revocation lists, and the lists that OpenSSL cannot use.
 
-Owns the conditions of RFC 5280 6.3.3 that the files alone decide. A list of an unknown CA is not a
-mistake, because clients may send that CA as an intermediate. Must not know the time.
+It checks those conditions of RFC 5280 6.3.3 that need only the files. A list of an unknown CA is
+not a mistake, because clients may send that CA as an intermediate.
 """
 
 from collections.abc import Iterator, Sequence
@@ -69,7 +69,7 @@ def read_trust(ca: Path, crl: Path | None) -> list[TrustFact]:
 
 
 def read_issuers(cert: Path) -> list[TrustFact]:
-    """Return `issuers_of` the chain in a file; nothing if it cannot be read."""
+    """Return the dates of the CAs in a chain file (see `issuers_of`); none if it is unreadable."""
     try:
         return issuers_of(cert, read_certificates(cert))
     except ValueError:
@@ -112,7 +112,7 @@ def _of_lists(path: Path, lists: Sequence[_List], authorities: Certificates) -> 
         yield TrustPeriods(path, name, known, of_lists=True, is_needed=True)
     covered = {ca for _, cas, _ in periods for ca in cas}
     lacking = [subject_of(ca).rfc4514_string() for ca in authorities if ca not in covered]
-    # These are the intermediates that clients send, if they have only a delta list.
+    # Issuers include intermediates that only clients send, which may have just a delta list.
     issuers = {each.issuer.rfc4514_string() for each in lists}
     for name in sorted(issuers.difference(name for name, *_ in periods).union(lacking)):
         what = f"CA {name} has no complete revocation list that can be used"

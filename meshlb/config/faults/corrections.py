@@ -90,10 +90,9 @@ def with_wildcard(kind: ValueKind, raw: Any) -> str:
 
 
 def as_table(table: type[Table], raw: Any, *, name: str) -> str:
-    """Return the table that `raw` most likely means, written in TOML as an inline table.
+    """Guess the inline table that the string `raw` stands for; empty if that is not possible.
 
-    `raw` has to be one of the required options, and `name` may be another one. If there are further
-    required options, their values cannot be guessed, and the result is empty.
+    For a backend, "10.0.0.7:80" becomes `{ name = NAME, address = "10.0.0.7:80" }`.
     """
     written: dict[str, str] = {}
     rest = raw if isinstance(raw, str) else None
@@ -128,7 +127,7 @@ def _candidates(raw: Any, *, is_list: bool) -> Iterator[Any]:
 
 
 def _spellings(raw: Any) -> Iterator[Any]:
-    """Yield the same as text, as a number, as a flag, in another case, with another unit."""
+    """Yield other spellings of `raw`: as text, number or flag, or in another case or unit."""
     text = str(raw).strip()
     word = text.lower()
     yield word if isinstance(raw, bool) else text
@@ -152,7 +151,6 @@ def _spellings(raw: Any) -> Iterator[Any]:
 
 
 def _network(text: str) -> Iterator[str]:
-    """Yield the network that an address with a prefix length belongs to."""
     with contextlib.suppress(ValueError):
         yield str(ipaddress.ip_network(text, strict=False))
 

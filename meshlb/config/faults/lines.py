@@ -31,10 +31,9 @@ _SHOWN_PLACE: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
 
 
 def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list[str]:
-    """Add the line number to each fault that begins with a place in `text`, and sort by it.
+    """Prefix each fault with the line of its option in `text`, and sort by line.
 
-    For a missing option this is the line of its table. A fault of the file that was merged into
-    `text` also gets the name of that file, and comes last.
+    A missing option gets the line of its table. Faults in `own` get its file name, and come last.
     """
     if own is not None:
         in_own = [fault for fault in faults if own.place_of(place_of(fault)) is not None]
@@ -49,7 +48,7 @@ def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list
 
 
 def _in_own_file(faults: list[str], own: OwnFile) -> list[str]:
-    """Do the same for faults of the node's own file, with their places in that file."""
+    """Prefix faults with the name of the node's own file, and their line in it."""
     stated = []
     for fault in faults:
         shown = place_of(fault)
@@ -58,7 +57,7 @@ def _in_own_file(faults: list[str], own: OwnFile) -> list[str]:
 
 
 def place_of(fault: str) -> str:
-    """Return the place that a fault begins with, in its displayed form, or an empty string."""
+    """Return the option path, such as `pool.app.sticky[0]`, that a fault begins with, or ""."""
     found = _SHOWN_PLACE.match(fault)
     return "" if found is None else found[0]
 

@@ -15,7 +15,7 @@ _SUBJECT: Final = re.compile(rf'{_ROUTE}|pool\.(?:"[^"]*"|[\w-]+)|')
 """The route or the pool with which a line begins, if any."""
 
 Origins = Mapping[str, tuple[str, str]]
-"""The file and the place of each included route and pool, by its place in the merged document."""
+"""Maps the merged path of each included route or pool to (its file, its path in that file)."""
 
 
 def origins_of(files: Iterable[IncludedFile]) -> Origins:
@@ -58,7 +58,7 @@ def in_file(file: IncludedFile, faults: list[str]) -> list[str]:
 
 
 def _relocate(line: str, origins: Origins) -> tuple[str, str]:
-    """Return the included file that a line is about, or "", and the line with its places."""
+    """Return (the included file that a message is about or "", the message with local paths)."""
     subject = _SUBJECT.match(line)
     assert subject is not None
     file, place = origins.get(subject[0], ("", subject[0]))

@@ -127,7 +127,6 @@ def _is_table(place: OptionPath) -> bool:
 
 
 def _correction(place: OptionPath, given: Any) -> str:
-    """Return a proposal for the value, if there is one."""
     # Imported here, as it is needed only for a fault.
     from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
 

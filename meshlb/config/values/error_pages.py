@@ -1,8 +1,7 @@
 """The option `error_pages`: the files that it names, read together with the configuration.
 
-The pages are part of the settings. So a reload changes all of them or none, and a worker has the
-content that its member has read. `core.protocols.http.error_pages` decides which page a client
-gets.
+The pages are part of the settings. So a reload changes all or none, and workers get the content
+that the main process read. `core.protocols.http.error_pages` chooses a client's page.
 """
 
 import html
@@ -22,8 +21,7 @@ from meshlb.core.protocols.http.error_pages import (
 )
 
 RESPONSE: Final = ".http"
-"""The ending of a file with a complete HTTP response, as for HAProxy's `errorfile`: its body is the
-page."""
+"""The suffix of a whole HTTP response, as for HAProxy's `errorfile`; its body is the page."""
 
 PAGE_BYTES_MAX: Final = 256 << 10
 """The largest file that is accepted.

@@ -13,8 +13,8 @@ from meshlb.config.values.kinds import public_kind
 def _read(raw: Any, directory: Path) -> str:
     """Return a pattern in its shortest form.
 
-    A push sets aside the files that match and that it lacks. The ending and the folder keep a
-    pattern from matching the node's other files, and the copies that editors and pushes leave.
+    A push renames matching files that it does not carry. Requiring `.toml` and a subfolder keeps a
+    wildcard from matching the node's other files, or the backups of editors and pushes.
     """
     if not isinstance(raw, str) or not raw.isprintable() or not raw.endswith(".toml"):
         raise ValueError("not the path of a TOML file")

@@ -96,8 +96,7 @@ OWN_HEADERS: Final = frozenset(
         "upgrade",
     )
 )
-"""Header fields that belong to the proxy: those that define where a message ends or what happens to
-its connection, and those with cookies."""
+"""Headers that only the proxy may set: those for framing, connection control and cookies."""
 
 HOST_HEADERS: Final = frozenset(
     ("access-control-allow-origin", "host", "origin", "referer", "x-forwarded-host")
@@ -191,8 +190,7 @@ class ValueKind:
     """A kind of value. The functions and constants below create or are the available kinds."""
 
     allowed: str
-    """The values that the option accepts, including the range and an example: completes the
-    sentence "expected …"."""
+    """The text that follows "expected" in an error, such as `a duration from 1s to 7d`."""
     read: Callable[[Any, Path], Any]
     """The function that converts a value from TOML; paths are relative to the directory.
 
@@ -350,7 +348,7 @@ PERCENTAGE: Final = public_kind(
     _read_percentage,
     lambda share: f'"{100 * share:g}%"',
 )
-"""Its values are shares, from 0 to 1."""
+"""A percentage, read as a fraction: "50%" is 0.5."""
 
 
 def choice(words: Iterable[str], become: type[str] = str) -> ValueKind:
@@ -382,11 +380,11 @@ def text(pattern: str, allowed: str, *, is_public: bool = False) -> ValueKind:
 
 
 public_text = functools.partial(text, is_public=True)
-"""Return such a kind for the name or the place of something, which is not a secret."""
+"""Like `text`, for values that are never secret, such as names and paths."""
 
 
 def host_text(pattern: str, allowed: str) -> ValueKind:
-    """Return such a kind for a host or a URL; `pattern` sees the host name in ASCII."""
+    """Return a public `text` kind for a host or a URL; `pattern` sees the host name in ASCII."""
     read = text(pattern, allowed).read
     return public_kind(allowed, lambda raw, directory: read(_with_host(raw), directory))
 
@@ -412,10 +410,10 @@ def _read_path(raw: Any, directory: Path) -> Path:
 
 
 FILE_PATH: Final = public_kind("a path, absolute or relative to this file", _read_path)
-"""Reading the value does not open the file."""
+"""The path of a file, which is not opened here."""
 
 COMMON_FILE: Final = public_kind(FILE_PATH.allowed, _read_path, is_common=True)
-"""Such a path to a file whose content is the same on all nodes."""
+"""The path of a file whose content is the same on all nodes."""
 
 
 def _read_address(raw: Any, port_least: int = 1) -> Address:
@@ -516,7 +514,7 @@ HOST_PORT: Final = public_kind(
     'such as "10.0.0.7:9001" or "[::1]:9001"',
     _read_host_and_port,
 )
-"""A name is resolved when it is used, not here."""
+"""A host and a port. A name is resolved when it is used, not here."""
 
 
 def _read_backend(raw: Any, directory: Path) -> Address:
@@ -552,7 +550,7 @@ NETWORK: Final = public_kind(
     'a network or an address, such as "10.0.0.0/8" or "::1"',
     lambda raw, directory: network_text(_text(raw)),
 )
-"""Bits to the right of the mask are refused, not dropped."""
+"""An IP network. Host bits, as in `10.0.0.1/8`, are refused and not dropped."""
 
 RECENT_NETWORK_LISTS_MAX: Final = 16
 """The most lists of networks that are remembered, because the next routes often repeat them."""
@@ -576,7 +574,7 @@ NetworkList = Annotated[tuple[Annotated[str, NETWORK], ...], WrapValidator(_read
 
 
 def _fault(reason: str) -> PydanticCustomError:
-    """Return the fault of a value with parts: it names the faulty part, not all that is allowed."""
+    """Return an error that is shown as `reason`, in place of the usual "expected …"."""
     return PydanticCustomError(FAULTY_PART, "{reason}", {"reason": reason})
 
 
@@ -754,8 +752,7 @@ INTERFACE_ADDRESS: Final = public_kind(
     'an IP address with a prefix length, such as "10.0.0.101/24" or "2001:db8::101/64"',
     _read_interface_address,
 )
-"""An address as it would be given to a network interface; without a prefix length it is its own
-network."""
+"""An interface address, such as `10.0.0.101/24`; the prefix length defaults to /32 or /128."""
 
 
 NAME_CHARACTERS_MAX: Final = 240

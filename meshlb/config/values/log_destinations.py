@@ -23,7 +23,7 @@ FACILITIES: Final = (
     *(f"local{number}" for number in range(8)),
 )
 SEVERITIES: Final = ("emerg", "alert", "crit", "error", "warn", "notice", "info", "debug")
-"""The names that nginx gives them, in the order of their codes (RFC 5424, 6.2.1)."""
+"""The facilities and severities as nginx names them, ordered by code (RFC 5424, 6.2.1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ def _read_server(text: str) -> Address:
 
 
 def looks_foreign(destination: LogDestination | None) -> bool:
-    """Return whether a file's name looks like another proxy's word for something else."""
+    """Return whether a file name, such as `console`, was probably not meant as a file."""
     return isinstance(destination, Path) and _looks_foreign(destination.name) is not None
 
 

@@ -35,9 +35,9 @@ class PoolWeights(tuple[tuple[PoolName, int], ...]):
 
 
 class FixedShares(PoolWeights):
-    """The weights of a Gateway API rule: a pool without backends keeps its share, and refuses it.
+    """The weights of a Gateway API rule: the share of a pool without backends gets errors.
 
-    No file can ask for these. They have the limits of that API, which their maker checks.
+    Only `kubernetes.gateway.backends` creates these, and it checks that API's limits.
     """
 
     __slots__ = ()

@@ -23,8 +23,7 @@ _REDUCED: Final = (
     *(("1&&1", "1"), ("[01]&&[01]", "0"), (r"(?<!&)0\|\|0(?!&)", "0")),
     (r"(?<!&)[01]\|\|[01](?!&)", "1"),
 )
-"""Rewriting rules that evaluate a condition in which 1 is true and 0 false; earlier rules bind
-tighter."""
+"""Rewrites that evaluate a condition such as `1&&!0`; earlier ones bind tighter."""
 
 _LOOKS_AT_VARIABLES: Final = re.compile(r"\$|defined\(|streq\(|strneq\(|strstr\(")
 
@@ -82,8 +81,7 @@ def lines_of(
             _set_variables(words, variables)
             if (at := _ADDRESSES.get(words[0], len(words))) < len(words):
                 words[at] = filled_in(words[at], variables)
-            # Elsewhere `${NAME}` usually is a placeholder that another tool fills in before HAProxy
-            # starts.
+            # Elsewhere, `${NAME}` is usually a placeholder that another tool fills in first.
             filled = tuple([filled_in(word, variables, _BRACED) for word in words])
             yield Line(line.place, filled, comment)
         else:

@@ -46,9 +46,9 @@ _EXPECT_OPTIONS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class ServerCheck:
-    """The options of a `server` line that concern its checks, and the port of its address.
+    """A checked `server` line: its parameters (`given`), and the port of its address.
 
-    `options` are those of the backend, or of the pool if the line stands for several backends.
+    `options` belong to its meshlb backend, or to the pool if the line stands for several backends.
     """
 
     given: Mapping[str, str]
@@ -70,7 +70,7 @@ class ServerCheck:
 
 
 def without_replaced_rules(inherited: Sequence[Line], own: Sequence[Line]) -> Sequence[Line]:
-    """Return the lines of `defaults`, without their rules for checks if a section has its own."""
+    """Return the lines `inherited` from `defaults`, minus check rules if `own` has any."""
     if any(_is_rule(line) or line.words[:2] == ("option", "httpchk") for line in own):
         return [line for line in inherited if not _is_rule(line)]
     return inherited

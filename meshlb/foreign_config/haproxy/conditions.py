@@ -95,8 +95,7 @@ _OF_REQUESTS: Final = re.compile(r"(?:req\.)?(?:cook|f?hdr|method|path|ur[il])")
 """Matches tests of HTTP requests, which never hold where HAProxy only passes bytes on."""
 
 _WIDE: Final = "::ffff:0:0/96"
-"""The IPv6 network of IPv4 addresses. Only in HAProxy do wide IPv6 networks include IPv4
-clients."""
+"""The IPv4-mapped range. In HAProxy, unlike meshlb, a network that covers it matches IPv4 too."""
 
 
 Acls = dict[str, list[Line]]
@@ -113,7 +112,7 @@ class ClientContext:
     users: UserLists | None = None
     """The sections `userlist`, if the rule may depend on a login."""
     rates: frozenset[str] = frozenset()
-    """The tests of request rates on which the rule may depend."""
+    """The rate tests that can become limits, such as `sc_http_req_rate(0) gt 100`."""
     knows_address: bool = True
     """Whether the address is still the client's own: no rule has replaced it."""
     is_http: bool = True
@@ -266,7 +265,7 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
 
 
 def _any(conditions: Iterable[Condition | None]) -> Condition | None:
-    """Do as `any_of`; None if routes cannot express one of `conditions`."""
+    """Return the OR of `conditions`; None if any is None, which means inexpressible."""
     found = list(conditions)
     return None if None in found else any_of(each for each in found if each is not None)
 
@@ -287,7 +286,7 @@ def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
         found = _any(compare(name, each, ignores_case=ignores_case) for each in values)
     except ExpressionError:
         return None
-    # A pattern that also matches an empty text does not match a missing sample here.
+    # Give up on a pattern that matches "": in HAProxy it does not match a missing sample.
     return found if found is not None and len(found) <= len(values) else None
 
 
@@ -399,8 +398,7 @@ def _paths(method: str, values: Sequence[str], *, ignores_case: bool) -> Conditi
 def _path_of(text: str, *, is_exact: bool, asked: str, ignores_case: bool) -> Criterion:
     """Return the criterion for a path.
 
-    Patterns ignore case and all other paths do not; where the old condition differs, the criterion
-    has a counterexample.
+    In routes only globs ignore case. If HAProxy's test differs, a `counterexample` is recorded.
     """
     has_letters = re.search("[A-Za-z]", asked) is not None
     is_same = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
@@ -439,7 +437,7 @@ def _patterns(method: str, value: str, *, ignores_case: bool) -> list[tuple[str,
 ALL: Final = range(200, 600)
 
 NAMED_MAX: Final = 20
-"""The most statuses that are listed one by one. A field for more of them becomes a note."""
+"""The most statuses that are listed singly. A header edit that needs more becomes a note."""
 
 _COMPARED: Final[dict[str, Callable[[int, int], bool]]] = {
     "eq": eq, "ge": ge, "gt": gt, "le": le, "lt": lt

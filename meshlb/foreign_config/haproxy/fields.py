@@ -52,7 +52,7 @@ def is_edit(line: Line) -> bool:
 
 
 def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | None:
-    """Return the action, the field and its value; None if meshlb needs no edit for this line."""
+    """Return an edit such as ("set_request", "X-Real-IP", "{client}"); None if none is needed."""
     match line.words:
         case ("http-request" | "http-response" | "http-after-response", verb, name, *rest) if (
             verb in _EDITS
@@ -99,12 +99,11 @@ _TAKEN_OFF: Final = re.compile(
 _PUT_BEFORE: Final = re.compile(r"(?P<before>/[^%]*)%\[pathq?\]")
 
 _REQUEST_LINE: Final = re.compile(r"\^\(\[\^ :?\]\* ?(?:\) |(?P<slash>/)\))")
-"""Matches the beginning of a pattern for the whole request line, as the old syntax changes
-paths."""
+"""Matches the start of a `reqrep` pattern, which changes a path by matching the request line."""
 
 
 def rewrite_of(line: Line) -> tuple[str, str] | None:
-    """Return the regular expression for a path and its replacement; None if no path changes."""
+    """Return a line's path rewrite as (regex, replacement), ("", "") if unsupported, or None."""
     match line.words:
         case ("http-request", "replace-path" | "replace-pathq" | "replace-uri", pattern, new, *_):
             return pattern, new

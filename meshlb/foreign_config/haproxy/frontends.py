@@ -1,6 +1,6 @@
 """Converts the sections `frontend` and `listen` of `haproxy.cfg` into a listener per address.
 
-Owns the settings that apply to a whole listener; `routes` converts the rules.
+This reads the settings that apply to a whole listener; `routes` converts the rules.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -91,7 +91,7 @@ def add_listeners(
 def _allow_pauses(
     draft: Draft, listener: ListenerDraft, own: ProxySection, led: Sequence[ProxySection]
 ) -> None:
-    """Let responses, tunnels and kept connections be silent as long as they could be in HAProxy."""
+    """Set the listener's idle time-outs from its own section and its backends' sections (`led`)."""
     timeouts = listener.options["timeouts"]
     # In HAProxy `timeout tunnel` belongs to the servers, and overrides `timeout client`.
     times = (last_seconds(each.lines, "timeout", "tunnel") for each in led)
@@ -149,10 +149,7 @@ def _client_of(
 
 
 def _route_connections(routes: ListenerRoutes, found: Iterable[tuple[Case, Target]]) -> None:
-    """Convert rules for a TCP listener, which has no routes.
-
-    It can refuse networks, and choose the pool by server name.
-    """
+    """Convert rules for a TCP listener, which can only refuse networks and choose pools by SNI."""
     options, names = routes.listener.options, dict[str, list[str]]()
     has_tls = "tls" in options or bool(routes.listener.certificates)
     for case, target in found:

@@ -40,7 +40,7 @@ _WHOLE_FIELDS: Final = "a route can only set or remove whole headers: see its `h
 
 
 def _with_values(read: str, noted: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
-    """Return the `table`, and the words that take a value, which are marked with a `=`."""
+    """Return ({keyword: advice}, the keywords that take a value); a final `=` marks these."""
     found = table(read, noted)
     values = frozenset(word[:-1] for word in found if word.endswith("="))
     advice = {word.rstrip("="): instead for word, instead in found.items()}

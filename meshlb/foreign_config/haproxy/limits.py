@@ -25,9 +25,9 @@ _FORWARDED: Final = ("x-forwarded-for", "x-real-ip")
 
 @dataclass(frozen=True, slots=True)
 class RateLimitDraft:
-    """A limit, with the options that a route or a listener has for it.
+    """A rate limit, as the `limit` options of a route or a listener.
 
-    `tracking` is the line by which clients are counted, from a section with `acls`.
+    `tracking` is the `track-sc` line that counts the clients; `acls` are the ACLs of its section.
     """
 
     options: Options
@@ -126,7 +126,7 @@ class StickTables:
 
 
 def _counted_by(line: Line) -> tuple[str, str] | None:
-    """Return the number and the key of the counter that a line uses; None if it uses none."""
+    """Return (counter, key) of a tracking line: ("0", "src") for `track-sc0 src`; else None."""
     for at, word in enumerate(line.words[1:3], 1):
         if match := _TRACKS.fullmatch(word):
             return match[1] or match[2] or "", "".join(line.words[at + 1 :][:1])

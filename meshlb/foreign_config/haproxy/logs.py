@@ -18,7 +18,7 @@ _NO_TARGET: Final = "expected stdout, stderr, or a syslog server for datagrams: 
 
 
 def log_options(lines: Sequence[Line], global_lines: Sequence[Line], notes: Notes) -> Options:
-    """Return the options for the log of a section with `lines`; `global` has the others."""
+    """Return the `access_log` options for a section; `log global` refers to `global_lines`."""
     targets: list[Line] = []
     switches: set[str] = set()
     for line in lines:

@@ -38,7 +38,7 @@ def follow_haproxy(
             pool.options.setdefault("old_proxy", {})["hash"] = "haproxy"
         elif rules and "old_proxy" not in pool.options:
             notes.about(balance if is_plain or kind is None else kind, NOT_KEPT)
-    # A server without a cookie stays out of the list if it can, so that no client may name it.
+    # Omit servers without a cookie, unless a hash needs them, so that no client can select one.
     lists_all = "hash" in pool.options.get("old_proxy", {})
     listed = [{**options, "cookie": values.get(given[""])} for given, options in servers]
     list_servers(pool, [each for each in listed if lists_all or each["cookie"]])
@@ -47,7 +47,7 @@ def follow_haproxy(
 def _read_cookie(
     pool: PoolDraft, lines: Sequence[Line], servers: Servers, rules: list[Options], notes: Notes
 ) -> dict[str, str]:
-    """Follow `cookie`, whose rule is the first; return the value of each server."""
+    """Put HAProxy's `cookie` (`rules[0]`) into `old_proxy`; return {server: cookie value}."""
     line, key = last_line(lines, "cookie"), last_line(lines, "dynamic-cookie-key")
     if line is None or not rules or rules[0].get("name") != line.value:
         return {}
@@ -72,7 +72,7 @@ def _read_cookie(
 def _read_routes(
     pool: PoolDraft, lines: Sequence[Line], rules: list[Options], notes: Notes
 ) -> dict[str, str]:
-    """Follow `use-server` by the end of a cookie; return the `jvmRoute` of each server."""
+    """Convert `use-server` rules that test a cookie's suffix; return {server: its `jvmRoute`}."""
     acls = {line.value: " ".join(line.words[2:]) for line in lines if line.words[0] == "acl"}
     routes: dict[str, str] = {}
     name = ""
@@ -111,7 +111,7 @@ _P4, _P5 = 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
 
 
 def _xxh64(text: bytes) -> int:
-    """Return XXH64 with the seed 0. A library would be installed at every node for this one use."""
+    """Return XXH64 with the seed 0. This one use does not justify a dependency."""
 
     def rotate(number: int, bits: int) -> int:
         return (number << bits | (number & _MASK) >> 64 - bits) & _MASK

@@ -1,6 +1,6 @@
 """Converts the servers of a `backend` or `listen` section into a pool.
 
-Owns `server`, `cookie`, `stick`, `balance`, the health checks and the time-outs towards servers.
+It reads `server`, `cookie`, `stick`, `balance`, health checks and server time-outs.
 """
 
 import os
@@ -123,8 +123,7 @@ class _Reader:
             elif line.words[0] == "server" and len(line.words) > 2:
                 servers.append((line, _with_defaults(common, parameters(line.words[3:]))))
             elif line.words[0] == "server-template" and len(line.words) > 3:
-                # HAProxy makes a server of each address of the name; in meshlb they are one
-                # backend.
+                # HAProxy makes a server of each address of the name; meshlb makes one backend.
                 words = ("server", line.words[1], *line.words[3:])
                 servers.append(
                     (Line(line.place, words), _with_defaults(common, parameters(line.words[4:])))
@@ -299,10 +298,7 @@ class _Reader:
         return "ssl" in given and given.get("verify", default) != "none"
 
     def _read_authority(self, line: Line, given: Mapping[str, str], tls: dict[str, Any]) -> None:
-        """Read the certificate authority of a server.
-
-        If one server is verified, its whole pool is.
-        """
+        """Read a server's `ca-file`. If one server is verified, its whole pool is."""
         tls["verify"] = True
         if "crl-file" in given:
             instead = "meshlb also accepts revoked certificates from backends"
@@ -367,8 +363,7 @@ class _Reader:
         if rules:
             self._follow_tables()
         self.pool.stick(rules)
-        # HAProxy moves clients off a backup unless a stick table or its own cookie binds them to
-        # it.
+        # HAProxy moves clients off a backup unless a stick table or its cookie binds them to it.
         binds = any(
             line.words[0] == "stick" or (line.words[0] == "cookie" and "dynamic" in line.words)
             for line in self.lines
@@ -496,7 +491,7 @@ class _Reader:
 
 
 def _is_learned(matched: str, stored: str) -> bool:
-    """Return whether the rule for the sample `matched` also pins the values of `stored`."""
+    """Return whether two samples use one name, like `req.cook(SID)` and `res.cook(SID)`."""
     one, other = (
         ("hdr" in each, re.sub(r".*?\(([^,)]*).*", r"\1", each).lower())
         for each in (matched, stored)

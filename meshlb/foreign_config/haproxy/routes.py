@@ -57,7 +57,7 @@ SENT_ELSEWHERE: Final = (
 )
 
 TOLD_CASES_MAX: Final = 10
-"""The most cases in the condition of one header field, because each of them adds to every route."""
+"""The most cases in the condition of a header edit, as each can multiply the later routes."""
 
 NO_ROUTES: Final = "a TCP listener has no routes: restrict the port with a packet filter"
 
@@ -65,8 +65,7 @@ PRIVATE: Final = (
     *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "127.0.0.0/8"),
     *("fc00::/7", "fe80::/10", "::1"),
 )
-"""Networks that may see the status page if HAProxy's had no password. Few people meant theirs to be
-public."""
+"""The only networks that see a stats page without a password; few are meant to be public."""
 
 _KEPT_PATH: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
@@ -122,7 +121,7 @@ class ListenerRoutes:
     is_open: Callable[[], bool]
     rules: OrderedRules[Target] = field(default_factory=OrderedRules[Target])
     rewrites: Sequence[Line] = ()
-    """Lines that change paths, and apply as if the sections with the servers had them."""
+    """The frontend's path rewrites, which are converted as if each backend had them."""
 
     @property
     def is_http(self) -> bool:
@@ -169,7 +168,6 @@ class ListenerRoutes:
         return [self._row(case, target, comments) for case, target in self.rules.routes]
 
     def _row(self, case: Case, target: Target, comments: Mapping[SourceLine, str]) -> Row:
-        """Return the route for a case."""
         for criterion in in_order(case):
             if criterion.counterexample:
                 self._note_capitals(criterion, target)
@@ -231,7 +229,7 @@ class ListenerRoutes:
         )
 
     def _note_capitals(self, criterion: Criterion, target: Target) -> None:
-        """Add a note if a route treats paths in other upper or lower case unlike the rule."""
+        """Add a note if the route and HAProxy's rule differ in a path's case sensitivity."""
         is_narrower = "*" not in criterion.value[:-1]  # Patterns ignore case.
         has_small_ones = (
             not is_narrower and criterion.counterexample == criterion.counterexample.lower()
@@ -244,7 +242,7 @@ class ListenerRoutes:
     # Answers ---------------------------------------------------------------------------------
 
     def _add_answers(self, section: ProxySection, first: Condition) -> None:
-        """Add the rules by which a section itself answers requests for which `first` holds.
+        """Add a section's denials, redirects and fixed responses, for requests matching `first`.
 
         `http-request allow` exempts requests from the later rules of its kind; for `tcp-request`,
         `accept` does.
@@ -331,7 +329,7 @@ class ListenerRoutes:
         return all_of([self._condition(line, section, client), *others])
 
     def _note_own_answer(self, target: Target, condition: Condition) -> None:
-        """Add a note on a page of HAProxy's own, which may have hidden the application."""
+        """Note an unconverted `http-request return`, which may have hidden the application."""
         is_page = all(any(each.is_exact for each in case) for case in condition)
         instead = "set the `answer` of a route to its text"
         if not is_page:
@@ -428,7 +426,7 @@ class ListenerRoutes:
         return () if looks or self.own.pool else changing
 
     def _note_rewrite(self, line: Line) -> None:
-        """Add a note that later rules used to see the changed path."""
+        """Note a frontend's rewrite that is left out, as other rules may depend on its result."""
         closes = any(
             self._looks_at_path(each, section) and self._refuses(each)
             for section in (self.own, *self.served.values())
@@ -453,7 +451,7 @@ class ListenerRoutes:
         )
 
     def _other_paths(self, served: ProxySection) -> Iterator[tuple[Case, TargetEdit]]:
-        """Yield the cases in which requests reach the servers of a section with another path."""
+        """Yield (case, edit) for each path rewrite on the way to the servers of `served`."""
         changing = [(line, served) for line in served.lines if rewrite_of(line) is not None]
         for line, section in (*((line, self.own) for line in self.rewrites), *changing):
             own = Target(served.name, title=line.text, place=line.place)

@@ -29,8 +29,7 @@ class RuleLogin:
     def without(self, criteria: Sequence[Criterion], realm: str) -> "RuleLogin":
         """Return the login after a rule that refuses clients for whom all `criteria` hold.
 
-        Each criterion has some users, and whether a client has to be one of them; `realm` is what
-        browsers show.
+        Each criterion says that a client is, or is not, logged in as one of a set of users.
         """
         named = NO_USERS.union(*(each.value for each in criteria))
 
@@ -53,7 +52,7 @@ EVERYBODY: Final = RuleLogin()
 
 @dataclass(frozen=True, slots=True)
 class RuleLimit:
-    """A limit on how often a client may come, and the line that enforces it."""
+    """A rate limit, and the line that enforces it."""
 
     place: SourceLine
     title: str
@@ -69,8 +68,8 @@ class Target:
         options: the options of a route that redirects, refuses or answers.
         path: options that change the path on the way to the servers; the first ones are in force.
         fields: header fields for the servers: an action of `headers`, a name and a value.
-        limits: the limits on how often clients may come.
-        login: the users who may come.
+        limits: the rate limits.
+        login: the users who are admitted.
         is_for_tls: whether clients without TLS are redirected to TLS.
         title: the line that leads there, or that asks for the `login`.
         place: the position of that line.
@@ -88,12 +87,12 @@ class Target:
 
     @property
     def refuses(self) -> bool:
-        """Whether it refuses everybody."""
+        """Whether it refuses all clients."""
         return "refuse" in self.options
 
     @property
     def is_closed(self) -> bool:
-        """Whether it refuses anybody."""
+        """Whether it refuses all clients, or requires a login."""
         return self.refuses or self.login.users is not None
 
 
@@ -115,9 +114,9 @@ def adding(part: str, value: Any) -> TargetEdit:
 
 
 def narrowed(closed_by: Target, criteria: Sequence[Criterion], realm: str) -> TargetEdit:
-    """Return a change that lets in only clients whom a rule about logins does not refuse.
+    """Return an edit that restricts a target to the users whom a login rule does not refuse.
 
-    If that leaves nobody, the target becomes `closed_by`.
+    If no user is left, the edit returns `closed_by`, the refusal of that rule.
     """
 
     def change(target: Target) -> Target:

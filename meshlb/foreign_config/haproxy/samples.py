@@ -28,9 +28,10 @@ from meshlb.foreign_config.session_keys import (
 )
 
 Stored = Mapping[str, Keys]
-"""The values that rules have stored, under `path`, `query`, `hdr NAME` and `var NAME`.
+"""Where the values that earlier rules have set come from in the request.
 
-`script` is there once a script may have stored anything."""
+The keys are `path`, `query`, `hdr NAME` and `var NAME`; `script` marks that a Lua action has run.
+"""
 
 _QUOTED: Final = r"""\"[^"]*"|'[^']*'"""
 _CALL: Final = re.compile(rf"([^,(]+)(?:\(((?:{_QUOTED}|(?!{_QUOTED})[^)])*)\))?")
@@ -86,7 +87,6 @@ def _at(place: str, stored: Stored) -> Keys:
 
 
 def _assigned(words: Sequence[str], stored: Stored) -> Stored:
-    """Return what an action stores."""
     match words:
         case ("set-header" | "add-header", name, text):
             return {f"hdr {name.lower()}": _of_format(text, stored)}
@@ -219,7 +219,7 @@ def _within(key: ForeignKey, regex: str) -> ForeignKey:
 
 
 def _field(key: ForeignKey, kind: str, index: int, marks: str, count: int) -> ForeignKey:
-    """Return the key for `count` fields, or all if that is 0. A `word` is never empty."""
+    """Apply the converter `field` or `word` (which skips empty fields); `count` 0 means all."""
     earlier = _LAST_GROUP.fullmatch(key.regex or "^(.*)")
     may_be_in_query = key.by == "target" and (marks, index) != ("?", 1) and {*marks} - {*"/?"}
     if earlier is None or not (index and marks) or may_be_in_query:

@@ -216,7 +216,7 @@ class _Reader:
 
 
 def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:
-    """Return each backend's `stored_by` results of its frontends; `""` is any computed name."""
+    """Map each backend to the values that its frontends set; "" stands for computed names."""
     found: dict[str, list[Stored]] = {}
     for section, lines in proxies:
         if section.kind != "backend" and _is_enabled(lines):

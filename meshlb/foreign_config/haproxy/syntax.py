@@ -1,7 +1,6 @@
 """Parses the syntax of `haproxy.cfg`: sections, lines, words and durations.
 
-See "Quoting and escaping" and "Time format" in HAProxy's configuration manual. Must not know what
-any keyword does.
+See "Quoting and escaping" and "Time format" in HAProxy's configuration manual.
 """
 
 import os
@@ -21,7 +20,7 @@ SECTIONS_WORDS: Final = """
 SECTIONS: Final = frozenset(SECTIONS_WORDS.split())
 
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", **{each: each for each in " #\\\"'$"}}
-"""What a backslash makes of the next character. All others keep it, as in regular expressions."""
+"""The backslash escapes. Before any other character, the backslash stays."""
 VARIABLE: Final = re.compile(
     r"\$(?:(?P<bare>[A-Za-z_]\w*)|"
     r"\{(?P<braced>[A-Za-z_]\w*)(?P<each>\[\*\])?(?:-(?P<default>[^}]*))?\})",
@@ -43,10 +42,7 @@ _SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0, "d
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A keyword and its arguments; `words` has at least one.
-
-    `comment` is the comment above the line.
-    """
+    """A keyword and its arguments (`words` is never empty), with the comment above them."""
 
     place: SourceLine
     words: tuple[str, ...]
@@ -173,8 +169,7 @@ def last_seconds(lines: Sequence[Line], *words: str) -> float | None:
 
 
 INSTALLED: Final = "/etc/haproxy/"
-"""The folder where packages install the configuration. If that is a copy, files in this folder are
-looked up next to the copy."""
+"""The usual folder. When a copy is imported, paths below it are looked up next to that copy."""
 
 map_lookup: Final = re.compile(
     r"%\[(?P<sample>.+),map(?:_(?P<method>str|beg|dom|end|reg|sub|ip))?"

@@ -17,7 +17,7 @@ _ENTRY: Final = re.compile(
     r"0x[0-9a-f]+: key=((?:[!-\[\]-~]|\\x[0-9A-Fa-f]{2}|\\[ \\=tnre])*)"
     r" use=\d+ exp=(\d{1,10})((?: [!-<>-~]+=[!-~]+)*)"
 )
-"""No two parts match the same text, so a bad line is refused in linear time."""
+"""Matches one entry. Its parts cannot overlap, so a bad line is refused in linear time."""
 _SERVER: Final = re.compile(r"\d+ \S+ (\d+) ([!-~]+) (\S+)(?: \d+){12}(?: \S+ (\d+))?")
 _ESCAPE: Final = re.compile(rb"\\(?:x(..)|(.))")
 _CONTROLS: Final = {b"t": b"\t", b"n": b"\n", b"r": b"\r", b"e": b"\x1b"}
@@ -37,7 +37,7 @@ class TableEntry(NamedTuple):
     """The server's name, or with `srvkey addr` its address; empty if HAProxy shows only the id."""
     server_id: str
     remaining_ms: int
-    """0 in a table without `expire`."""
+    """The time until the entry expires; 0 in a table without `expire`."""
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class TableDump:
     Attributes:
         missing: how many more entries the head announces than the text has.
         server_names: the name for each server id; empty if several backends disagree.
-        addresses: the same for the address and port of each name.
+        addresses: `HOST:PORT` for each server name; also empty if backends disagree.
     """
 
     name: str = ""

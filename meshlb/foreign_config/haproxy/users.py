@@ -76,7 +76,7 @@ class UserLists:
     def guarded(
         self, options: Options, users: Users, realm: str, place: SourceLine, draft: Draft
     ) -> Options:
-        """Return the `options` of a route for `users` only; without a file it refuses everybody.
+        """Return `options` with a login for `users`, or a 403 if no user file can be written.
 
         `draft` gets the file, and notes on users who cannot log in.
         """
@@ -152,7 +152,6 @@ def _read(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, set[str]]]:
 
 
 def _fault_of(user: User, hashed: str) -> str:
-    """Return why nobody can log in as this user; empty if somebody can."""
     if name := _unset_in(user.secret):
         return unset("HAProxy", name)
     if not user.name.isprintable() or ":" in user.name or user.name.startswith("#"):

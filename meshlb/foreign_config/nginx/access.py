@@ -40,12 +40,12 @@ def refused(rules: Iterable[Directive]) -> Condition | None:
 
 
 def allowed(rules: Iterable[Directive]) -> Condition | None:
-    """Return the same for clients that a list allows; those that it does not name are neither."""
+    """Return the condition for clients that an `allow` admits; None if it is inexpressible."""
     return _decided_by("allow", rules)
 
 
 def _decided_by(directive: str, rules: Iterable[Directive]) -> Condition | None:
-    """Return the condition that the first line with the client's address is this `directive`."""
+    """Return the condition that a client's first matching rule is `directive` (allow or deny)."""
     found = NEVER
     groups = [(name, [*group]) for name, group in groupby(rules, attrgetter("name"))]
     for name, group in reversed(groups):

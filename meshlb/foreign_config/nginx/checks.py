@@ -10,7 +10,7 @@ from meshlb.foreign_config.notes import Notes
 
 _INSTEAD: Final = "probes do without this: see `health` of the pool"
 _TIMEOUT: Final = "5s"
-"""nginx's default for `stream`. It gives a page a minute, but a start waits for all probes."""
+"""nginx's default for `stream`. Its minute for HTTP is too long: a start waits for all probes."""
 
 _NUMBERS: Final = {"fails": "fall", "passes": "rise", "port": "port"}
 

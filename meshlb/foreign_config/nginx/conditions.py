@@ -31,8 +31,7 @@ from meshlb.foreign_config.routing.criteria import (
 from meshlb.foreign_config.routing.expressions import hosts_of, is_found, paths_of, values_of
 
 CASES_MAX: Final = 1_000
-"""The most routes for one `if`, which may list some hundreds of bots. One that needs more becomes a
-note."""
+"""The most routes for one `if`, which may list hundreds of bots. With more it becomes a note."""
 
 METHODS: Final = (
     *("CONNECT", "COPY", "DELETE", "GET", "HEAD", "LOCK", "MKCOL", "MOVE", "OPTIONS", "PATCH"),
@@ -239,10 +238,9 @@ def _comparison(name: str, operator: str, value: str) -> Condition | None:
 
 
 def _entries(made: Directive, *, has_methods: bool) -> Iterator[tuple[tuple[str, str] | None, str]]:
-    """Yield the operator and the value of each line of a `map`, and the result of the line.
+    """Yield ((operator, pattern), result) for each line of a `map`, in nginx's order.
 
-    Lines that nginx tries first come first. None in place of operator and value stands for the
-    default.
+    The line `~^/api 1;` gives `(("~", "^/api"), "1")`, and `default 0;` gives `(None, "0")`.
     """
     lines = [(each.name, each.value) for each in made.block or ()]
     for name, value in lines:
@@ -256,7 +254,7 @@ def _entries(made: Directive, *, has_methods: bool) -> Iterator[tuple[tuple[str,
 
 
 def _networks(made: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
-    """Return the networks of a `geo`, smallest first; neighbours with one value are a group."""
+    """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value."""
 
     def addresses_left_out(line: tuple[str, str]) -> int:
         known = network(line[0])

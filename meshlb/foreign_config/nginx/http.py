@@ -55,8 +55,10 @@ from meshlb.model import Address
 from meshlb.records import dataclass
 
 ROUTES_MAX: Final = 200_000
-"""The most routes of one listener. Machines with thousands of sites need some tens of thousands; an
-import with more fails."""
+"""The most routes of one listener.
+
+Thousands of sites need some tens of thousands of routes; an import beyond the limit fails.
+"""
 
 _CLIENT_FIELDS: Final = ("forwarded", "proxy_protocol", "x-forwarded-for")
 _IN_ENVIRONMENT: Final = re.compile(r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]*)\})", re.ASCII)
@@ -125,8 +127,7 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
 def _filled_in(text: str, start: SourceLine, draft: Draft) -> str:
     """Return a template with its environment variables replaced, as nginx' Docker image does.
 
-    nginx has no variables in capitals, so they occur only in templates, whatever the name of the
-    file.
+    nginx has no upper-case variables, so any file that has them is taken for a template.
     """
 
     def value(match: re.Match[str]) -> str:
@@ -243,7 +244,7 @@ class _Http:
             raise UnreadableError(f"{socket.place}: {instead}") from None
 
     def _read_client_limits(self, server: Scope, listener: ListenerDraft) -> None:
-        """Give clients as much time and room as the most generous server of the listener did."""
+        """Use the longest client time-outs and largest header size of the listener's servers."""
         options = listener.options
         if seconds := seconds_of(server.value("client_header_timeout")):
             timeouts = options.setdefault("timeouts", {})
@@ -333,7 +334,7 @@ class _Http:
             self.notes.add(socket.place, f"listen {address} without a certificate", instead)
 
     def _read_clients(self, socket: ListenSocket, tls: Options) -> None:
-        """Read what the servers demand of clients; the default one also decides for other names."""
+        """Read each server's client certificate checks; the default server's cover other names."""
         serving = [each for each in socket.servers if not _is_closed(each)]
         demands = [demands_on_clients(each.scope, self.directory) for each in serving]
         is_default = bool(serving) and serving[0] is socket.servers[0]
@@ -380,10 +381,9 @@ _LAST: Final = (4, 0)
 
 
 def _lookup_order(host: str) -> tuple[int, int]:
-    """Return when nginx looks for a host, as a sort key.
+    """Return a sort key for the order in which nginx tries server names.
 
-    Exact names come first, then `*.name` and `name.*`, each with the longest ones first, and last
-    expressions.
+    Exact names come first, then `*.name`, then `name.*` (each longest first), then expressions.
     """
     if host.startswith("~"):
         return 3, 0
@@ -401,10 +401,7 @@ def _is_among(host: str, patterns: Iterable[str]) -> bool:
 
 
 def _needed(routes: Sequence[tuple[Case, RouteDraft]]) -> Sequence[tuple[Case, RouteDraft]]:
-    """Return the routes without each 404 for requests that no later route matches.
-
-    These get a 404 anyway.
-    """
+    """Drop each 404 route that shadows no later route, as unmatched requests get 404 anyway."""
     found: list[tuple[Case, RouteDraft]] = []
     later: dict[str, list[Case]] = {}
     for case, answer in reversed(routes):

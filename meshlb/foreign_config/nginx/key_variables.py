@@ -30,7 +30,7 @@ from meshlb.foreign_config.session_keys import (
 _VARIABLE: Final = re.compile(r"\$\{?(\d|\w+)\}?", re.ASCII)
 _WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$(?:args|query_string)\b")
 _CUT_NAME: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
-"""Matches `$cookie_connect.sid`, in which nginx does not see the name that was meant."""
+"""Matches `$cookie_connect.sid`, which nginx reads as `$cookie_connect` plus the text `.sid`."""
 
 _NAMED_GROUP: Final = re.compile(r"\(\?P?<(\w+)>")
 _TEST: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
@@ -48,7 +48,7 @@ _BUILT_IN: Final[Mapping[str, Keys]] = {
     "args": [QUERY],
     "query_string": [QUERY],
     "host": [HOST],
-    # These keep no clients together that a rule would separate.
+    # These are left out of keys: doing so separates no clients that nginx kept together.
     **dict.fromkeys(("proxy_host", "request_id", "scheme", "server_port"), ()),
 }
 _IN_CAPITALS: Final = ("jsessionid", "phpsessid")
@@ -75,7 +75,7 @@ class RequestVariables:
     """The variables of a request on its way through the blocks of a file."""
 
     def __init__(self, maps: Mapping[str, Directive]) -> None:
-        """Begin with the built-in variables, and the `maps` by the names of theirs."""
+        """Begin with the built-in variables; `maps` has the `map` block for each variable name."""
         self._maps = maps
         self._values: dict[str, Keys] = {}
 
@@ -169,7 +169,7 @@ class UpstreamKeys:
 
     @cached_property
     def _ways(self) -> Mapping[str, list[tuple[Directive, ...]]]:
-        """The nested blocks that lead to each upstream; under `$` if a variable names it."""
+        """The block chains (server, location, …) to each upstream; `$` if a variable names it."""
         found: dict[str, list[tuple[Directive, ...]]] = {}
         ways: list[tuple[Directive, ...]] = [(each,) for each in self._block.all("server")]
         for way in ways:

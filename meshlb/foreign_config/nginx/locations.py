@@ -42,7 +42,7 @@ class _Location:
     where: Condition
     inner: "Locations"
     is_last: bool = False
-    """Whether nginx tries no patterns after it."""
+    """Whether it has `^~`, so that nginx tries no regular expressions after it."""
 
 
 @dataclass(slots=True)
@@ -63,8 +63,8 @@ class Locations:
     ) -> Iterator[LocationRule]:
         """Yield the requests that each location answers, in the order in which nginx decides.
 
-        `around` is the condition of the location that has these. The patterns in `further`, which
-        belong to outer locations, are tried last.
+        `around` is the condition of the enclosing location. `further` has the regex locations of
+        outer blocks, which are tried last.
         """
         for text, scope in self.exact.items():
             yield LocationRule(all_of([around, _at(text)]), scope)

@@ -45,9 +45,9 @@ _PLACEHOLDERS: Final = {
     _HOST: "{host}",
     r"\$request_method\b": "{method}",
 }
-"""The variables in the address of a login, in the order in which they are replaced.
+"""Maps nginx variables in a login URL to placeholders, in the order of replacement.
 
-The value of a parameter is encoded, so that the client's own parameters stay a part of it.
+After `=`, the URL-encoded placeholders are used, so that the client's query stays in that value.
 """
 
 
@@ -135,7 +135,7 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
 
 
 def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:
-    """Yield each `proxy_set_header` that has a value of the login service, and its `fields`."""
+    """Yield (directive, `auth.fields` entry) for each header copied from the login service."""
     sent = {
         each.words[0]: match[1].replace("_", "-").title()
         for each in scope.group("auth_request_set")
@@ -195,7 +195,7 @@ def with_placeholders(address: str) -> str:
 
 
 def sign_in_of(address: str) -> str:
-    """Return the `sign_in` for an address with variables of nginx; empty if it has none."""
+    """Convert a URL with nginx variables to `sign_in`; empty if that is impossible."""
     address = with_placeholders(address)
     if "://" in address.partition("?")[0] and address.partition("?")[0].count("/") == 2:
         address = address.replace("?", "/?", 1) if "?" in address else f"{address}/"

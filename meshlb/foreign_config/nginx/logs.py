@@ -59,7 +59,7 @@ def read_log(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes) ->
 
 
 def _first_logged(http: Directive, variable: str) -> int | None:
-    """Return the status from which on a `map` makes `variable` true; None: it is not like that."""
+    """Return N if a `map $status` makes `variable` true exactly for statuses >= N; else None."""
     table = next((each for each in http.all("map") if each.words == ("$status", variable)), None)
     rows = {} if table is None else {row.name: row.value for row in table.block or ()}
     patterns = {key.lstrip("~*"): value for key, value in rows.items() if key.startswith("~")}

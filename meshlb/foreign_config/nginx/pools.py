@@ -101,7 +101,7 @@ def _follow_nginx(
                 if not _is_literal(row.options["address"]):
                     notes.add(row.place, f"server {row.options['address']}", SEVERAL_ADDRESSES)
         elif method.name == "sticky" and rules[0]["by"] == "cookie" and "name" in rules[0]:
-            # The module that has no word `cookie` makes its values in other ways.
+            # The third-party `sticky` module (no `cookie` argument) computes other values.
             values = [each["cookie"] for each in servers if method.words[:1] == ("cookie",)]
             flags = [each for each in method.words[2:] if not each.startswith("expires=")]
             flags += [f"Max-Age={rules[0]['ttl']:.0f}"] if "ttl" in rules[0] else []

@@ -73,8 +73,7 @@ from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
 
 HANDED_ON_MAX: Final = 10
-"""The most locations that pass a request on to each other; nginx stops after as many. A longer
-chain becomes a note, and is left out."""
+"""The most internal redirects in a row, as in nginx. A longer chain is noted and left out."""
 
 _STATIC: Final = (
     "set `files` of a route if the files are on this machine; if not, have a web server send "
@@ -303,10 +302,7 @@ class ServerRoutes:
         return False
 
     def _add_admitted(self, here: Condition, options: Options, *scopes: Scope) -> None:
-        """Add the route for clients that nothing refuses.
-
-        Clients for whom nobody asks for a login get a route without it.
-        """
+        """Add the route for admitted clients, after routes for those exempt from its login."""
         others = {key: options[key] for key in options if key not in LOGIN_OPTIONS}
         asking = _limits_with_login(scopes)
         for each in asking:
@@ -374,7 +370,7 @@ class ServerRoutes:
         return None
 
     def _note_unserved(self, scope: Scope) -> None:
-        """Add a note on a location that nobody answers any more."""
+        """Add a note on a location that meshlb cannot serve, such as one with `fastcgi_pass`."""
         location = scope.blocks[0]
         for each in location.all(*nginx_files.RUN):
             instead = (
@@ -460,7 +456,6 @@ class ServerRoutes:
         around: Scope,
         scope: Scope,
     ) -> None:
-        """Add the routes to one backend."""
         module = passed.name.removesuffix("pass")
         if module == "grpc_" and "://" not in target:
             target = f"grpc://{target}"
@@ -633,10 +628,7 @@ class ServerRoutes:
     def _set_upstream_host(
         self, scope: Scope, options: Options, upstream: str, module: str
     ) -> bool:
-        """Send the name of the `upstream` as the host, unless a directive sets the host.
-
-        Returns whether it does so.
-        """
+        """Set `Host` to the upstream's name unless a directive sets it; return whether it did."""
         orders = [each.value.lower() for each in scope.group(f"{module}set_header")]
         is_site = upstream not in self.http.upstreams and re.search(r"\.[A-Za-z]", upstream)
         if "host" in orders or (module == "grpc_" and not is_site):
@@ -661,15 +653,14 @@ def _strips(prefix: str) -> Options:
 
 
 def _path_of(case: Case) -> str:
-    """Return the path of the route for a case."""
     found = (str(each.value) for each in case if each.option == "path" and each.holds)
     return next(found, "/*")
 
 
 def _path_after(case: Case, begins: str) -> str | None:
-    """Return what follows `begins` in the path of a route; its stars become `{1}`, `{2}` and so on.
+    """Return a case's path after the prefix `begins`; None if it lacks that prefix.
 
-    None if the path begins otherwise.
+    Stars become placeholders: `/app/*.php` after `/app/` is `{1}.php`.
     """
     path = _path_of(case)
     numbers = count(1)
@@ -694,10 +685,7 @@ def _restrictions(scope: Scope) -> Restrictions:
 
 
 def _fields(scope: Scope, name: str) -> Sequence[Directive]:
-    """Return the directives of a name in force.
-
-    With `add_header_inherit merge`, those of all blocks are in force.
-    """
+    """Return the `name` directives in force; `add_header_inherit merge` adds all outer blocks'."""
     inherits = scope.value("add_header_inherit") if name == "add_header" else ""
     if inherits == "merge":
         return [each for block in reversed(scope.blocks) for each in block.all(name)]

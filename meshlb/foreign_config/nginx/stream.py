@@ -34,7 +34,7 @@ _SHARED: Final = (
     "another `server` already listens on this address, and gets all of its clients; left out"
 )
 _WHOLE: Final = 10_000
-"""All clients, in the hundredths of a percent of `split_clients`."""
+"""100 %, in the hundredths of a percent that `split_clients` uses."""
 _NO_ADDRESS: Final = "expected a host and a port, or an upstream; left out"
 
 

@@ -1,7 +1,6 @@
 """Parses the syntax of nginx: directives, blocks, and the files that they include.
 
-`ngx_conf_file.c` in nginx defines it. Must not know what any directive does, except for `include`
-and for blocks of Lua, whose braces are not those of nginx.
+`ngx_conf_file.c` in nginx defines it. Only `include` and Lua blocks get special treatment.
 """
 
 import glob
@@ -27,12 +26,10 @@ FILES_MAX: Final = 5_000
 sites; an import with more files fails."""
 
 DEPTH_MAX: Final = 50
-"""The deepest nesting of blocks and of included files; real files have about five levels. An import
-with more fails."""
+"""The deepest nesting of blocks and includes, or the import fails; real files have about five."""
 
 INSTALLED: Final = "/etc/nginx/"
-"""The folder where packages install the configuration. If that is a copy, files in this folder are
-looked up next to the copy."""
+"""The usual folder. When a copy is imported, paths below it are looked up next to that copy."""
 
 HARMLESS: Final = ("mime.types", "fastcgi.conf", "fastcgi_params", "scgi_params", "uwsgi_params")
 """Files that have nothing to import."""
@@ -56,10 +53,7 @@ _LUA_BRACE: Final = re.compile(r"""--[^\n]*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.
 
 @dataclass(frozen=True, slots=True)
 class Directive:
-    """A directive with its arguments; `block` has the directives in its braces.
-
-    `comment` is the comment above a block.
-    """
+    """A directive with its arguments, the directives in its braces, and a block's comment."""
 
     place: SourceLine
     name: str
@@ -67,7 +61,7 @@ class Directive:
     block: "tuple[Directive, ...] | None" = None
     comment: str = field(default="", compare=False)
     _places: dict[str, list[int]] = field(default_factory=dict, compare=False, repr=False)
-    """The positions of the directives in the block by name, once somebody has looked for one."""
+    """An index of `block`, from name to positions, built at the first look-up."""
 
     @property
     def text(self) -> str:
@@ -246,7 +240,7 @@ class Files:
 
 
 def _comments(text: str, first: int) -> Iterator[tuple[int, str]]:
-    """Yield the lines that have a comment above them, without disabled code and ornaments."""
+    """Yield (line number, the comment above it), skipping disabled code and separator lines."""
     above: list[str] = []
     for number, line in enumerate(text.split("\n"), first):
         comment = line.strip(" \t#=*-")

@@ -29,13 +29,13 @@ OF_HAPROXY: Final = {
     "ssl_c_der,sha2(256),hex,lower": "fingerprint",
     "ssl_c_der,base64": "base64",
 }
-"""The same for each sample with its converters, in lower case."""
+"""The name in `ClientIdentity` for each HAProxy sample with its converters, in lower case."""
 
 HAS_CERTIFICATE: Final = one_of([Criterion("certificate", "SUCCESS", "verify")])
 
 
 def equal_to(name: str, text: str, *, ignores_case: bool = False) -> Condition | None:
-    """Return the condition that a text of the certificate is `text`; see `matching`."""
+    """Return the condition that the certificate's field `name` equals `text`; see `matching`."""
     if name == "verify" and text == "SUCCESS":
         return HAS_CERTIFICATE
     exact = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text)
@@ -43,7 +43,7 @@ def equal_to(name: str, text: str, *, ignores_case: bool = False) -> Condition |
 
 
 def matching(name: str, pattern: str, *, ignores_case: bool = False) -> Condition | None:
-    """Return the condition that a text matches `pattern`; None if routes cannot test that text.
+    """Return the condition that the field `name` matches `pattern`; None if it is untestable.
 
     Raises:
         ExpressionError: RE2 does not accept the pattern.
@@ -52,6 +52,6 @@ def matching(name: str, pattern: str, *, ignores_case: bool = False) -> Conditio
         return None
     pattern = "(?i)" * ignores_case + pattern
     found = one_of([Criterion("certificate_regex", pattern, name)])
-    if expression_of(pattern).matches(b""):  # Elsewhere, a missing text is empty.
+    if expression_of(pattern).matches(b""):  # nginx treats a missing field as empty.
         return any_of([found, negated(one_of([Criterion("certificate", "*", name)]))])
     return found

@@ -139,7 +139,7 @@ def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
 
 
 def _is_matched(plain: Criterion, expression: Criterion) -> bool | None:
-    """Return whether an expression matches all that `plain` does, or nothing; None: unknown."""
+    """Return True if `expression` matches all that `plain` does, False if nothing, else None."""
     if not plain.holds or expression.option != f"{plain.option}_regex":
         return None
     if plain.option == "host" and "*" not in plain.value:
@@ -278,7 +278,7 @@ _RELATED: Final[dict[str, Callable[[Criterion, Criterion], list[Criterion]]]] = 
     "from": lambda one, other: _with_values(one, common(one.value, other.value)),
     "method": lambda one, other: _with_values(one, [*filter(other.value.__contains__, one.value)]),
 }
-"""Functions that return the criteria for what two criteria both match, by option."""
+"""For each option, the function that intersects two of its criteria."""
 
 
 def options_of(case: Case, lead: Options | None = None) -> Options:

@@ -20,7 +20,7 @@ from meshlb.foreign_config.routing.criteria import (
 from meshlb.records import dataclass
 
 WORDS_BYTES_MAX: Final = 200
-"""The longest list of words in a lookahead that is spelt out. A longer one becomes a note."""
+"""The longest word list in a `(?!a|b)` that is expanded for RE2. A longer one becomes a note."""
 
 _EVERY_PATH: Final = re.compile(r"\^?/?|\^?/?(?:\.\*|\(\.\*\))\$?")
 _LETTER: Final = r"(?:[\w/~-]|\\[./_-])"
@@ -119,7 +119,7 @@ def _flagged(text: str, *, ignores_case: bool) -> str:
 
 
 def _without_lookahead(text: str) -> tuple[str, list[str]]:
-    """Return an expression without its one `(?!…)`, and those for the paths that it excluded.
+    """Split an expression with one `(?!…)` into (expression without it, excluded expressions).
 
     An expression for which that would change the meaning is returned as it is.
     """

@@ -33,8 +33,7 @@ OWN: Final = frozenset(
 """Request fields that meshlb sets itself."""
 
 _NAME: Final = re.compile(r"\w+(?:[.-]\w+)*", re.ASCII)
-"""Matches the name of one field. Other characters, which HTTP allows, and a `-` at the end make it
-a pattern for several fields."""
+"""Matches a single header name; other characters, or a final `-`, are taken for a pattern."""
 
 _OF_HTTP: Final = re.compile(
     r"(?:accept|content|if|sec)-.+|accept|authorization|cache-control|cookie|date|expect|from|host|"
@@ -127,9 +126,8 @@ def edit(options: Options, action: str, name: str, value: str = "") -> bool:
 def withhold(options: Options, name: str, value: str) -> str:
     """Handle a request field whose `value` has variables that meshlb does not have.
 
-    The old proxy overwrote what clients sent, so that must not reach the application now. Fields
-    that HTTP or meshlb itself gives a meaning are the exception: there, the value of the client or
-    of meshlb is better than none.
+    The old proxy overwrote the client's value, so it is removed, or set to the client's address if
+    that was meant. Standard headers and meshlb's own stay, as any value is better than none.
 
     Returns:
         The advice for a note.
@@ -193,7 +191,6 @@ def edit_by_nginx(
 def _edit_field(
     options: Options, action: str, name: str, value: str, known: Mapping[str, str]
 ) -> str:
-    """Set or remove one field of `edit_by_nginx`."""
     lower = name.lower()
     if _is_placeholder(value):
         return LEFT_OUT  # nginx sends this text as it is.

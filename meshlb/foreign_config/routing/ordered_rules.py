@@ -84,7 +84,7 @@ class OrderedRules(Generic[Target]):
 
 
 def _in_capitals(case: Case) -> Case:
-    """Switch a case's exact paths to their other spelling, such as `/ADMIN` for `/admin`."""
+    """Swap the exact paths in `case` for their other spelling, such as `/ADMIN` for `/admin`."""
     return frozenset(
         replace(each, value=each.counterexample, counterexample=each.value)
         if each.holds and each.is_exact and each.counterexample
@@ -120,7 +120,7 @@ def _paths_around(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
 def _varied(
     case: Case, target: Target, changes: Sequence[tuple[Case, TargetChange[Target]]]
 ) -> list[tuple[Case, Target]]:
-    """Return the parts of a case with the targets that `changes` give them."""
+    """Split `case` by the conditions of `changes`; return each part with its changed target."""
     found = [(case, target)]
     for where, change in changes:
         others = []
@@ -137,10 +137,7 @@ def _varied(
 
 
 def _hosts_around(host: str) -> Iterator[str]:
-    """Yield the patterns that match everything that `host` does, the most specific first.
-
-    An empty one, for any host, comes last.
-    """
+    """Yield the wildcards that cover `host`, the most specific first, and last "" for any host."""
     stars, dot, name = host.rpartition("*.")
     if dot:
         if not stars:

@@ -10,13 +10,13 @@ STANDS_FOR_ANY: Final = "…"
 
 
 def sample_of(glob: str) -> str:
-    """Return a path that `glob` matches, and no pattern that is narrower."""
+    """Return a path that `glob` matches but no narrower glob does: `/app/…` for `/app/*`."""
     sample = re.sub(r"\*+", STANDS_FOR_ANY, glob)
     return sample if sample.startswith("/") else f"/{sample}"  # All paths do.
 
 
 def as_glob(text: str) -> str:
-    """Return a text as a pattern; one that is a prefix needs a second star to be a pattern."""
+    """Return `text` as a glob: `/app*` would be a plain prefix, so it becomes `/app**`."""
     return f"{text}*" if text.endswith("*") and not path_patterns.is_pattern(text) else text
 
 
@@ -30,7 +30,7 @@ def takes(glob: str, path: str) -> bool:
 def common(one: str, other: str) -> list[str]:
     """Return the patterns for what two patterns both match, in alphabetical order."""
     rests: dict[tuple[int, int], frozenset[str]] = {}
-    """The patterns for the rest of both from two positions on."""
+    """`rests[i, j]` has the globs for the intersection of `one[i:]` and `other[j:]`."""
 
     def prefixed_rests(letter: str, at: int, to: int) -> frozenset[str]:
         found = rests.get((at, to), frozenset())

@@ -44,17 +44,17 @@ _AFTER: Final = {
     "(/)?(.*)": 2,
     "(/?)(.*)": 2,
 }
-"""The same for endings after which the prefix may stop mid-segment, as in `/api(.*)`."""
+"""Like `_BELOW`, for endings that let the prefix stop mid-segment, as in `/api(.*)`."""
 
 _OPTIONAL: Final = {"*": 0, "?": 0, "?.*": 0, "?(.*)": 1}
-"""The same for endings that make the prefix's last character optional, as in `/api/?(.*)`."""
+"""Like `_BELOW`, for endings that make the last character optional, as in `/api/?(.*)`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """A path and all below it, or only the path itself; `rest` is the group for what is below.
+    """A path prefix, or an exact path, that was found in a regular expression.
 
-    With `is_beginning` the path may end within a segment.
+    `rest` numbers the group that captures the rest. With `is_beginning`, `/api` matches `/apix`.
     """
 
     path: str
@@ -93,7 +93,7 @@ def prefixes(pattern: str) -> list[Prefix]:
 
 
 def stripping(pattern: str, target: str) -> list[tuple[Condition, str]]:
-    """Return the prefixes to strip for a rewrite, each with its paths; empty: it does more."""
+    """Return (condition, prefix to strip) pairs for a rewrite; empty if it does more than strip."""
     found = [(_at(each), strip_by_groups(each, target)) for each in prefixes(pattern)]
     known = [(where, strip) for where, strip in found if strip is not None]
     return known if len(known) == len(found) else []

@@ -121,12 +121,12 @@ def _rule(action: str, tests: Sequence[AclTest]) -> Options:
 
 
 def has_networks(test: AclTest) -> bool:
-    """Return whether a test of `to` is about addresses; it then has no names."""
+    """Return whether a `to` test lists networks, and not names."""
     return AllowedDestination.parse(test.values[0]).network is not None
 
 
 def _local_networks(test: AclTest) -> Iterator[str]:
-    """Yield the entries that a file lists on purpose, and that `private` does not cover."""
+    """Yield a test's loopback and link-local networks, which `private = true` does not allow."""
     for entry in test.values:
         network = AllowedDestination.parse(entry).network
         if network is not None and (network.is_loopback or network.is_link_local):

@@ -72,7 +72,7 @@ class Acls:
         return reduce(and_, (self._named(line, name) for name in names), start)
 
     def allowed_by(self, lines: Sequence[SquidLine], *, skip: int = 0) -> RequestSet:
-        """Return the requests that a list allows, whose lines begin with `skip` other words."""
+        """Return the requests that an access list allows; `skip` words precede each action."""
         found = by_default(lines, skip=skip)
         for line in reversed(lines):
             matched = self.all_of(line, line.words[skip + 1 :])
@@ -80,7 +80,7 @@ class Acls:
         return found
 
     def asks_for_login(self, name: str) -> bool:
-        """Return whether an ACL that `all_of` has read answers 407 to clients without a login."""
+        """Return whether an ACL answers 407 without a login; call `all_of` for it first."""
         return name.removeprefix("!").lower() in self._with_login
 
     def _named(self, line: SquidLine, word: str) -> RequestSet:

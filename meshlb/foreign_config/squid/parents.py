@@ -126,7 +126,7 @@ def _taken_by(name: str, source: SquidFile, acls: Acls) -> RequestSet:
 
 
 def _destinations(requests: Alternatives, *, networks: bool) -> tuple[list[str], bool]:
-    """Return the alternatives that are plain lists of destinations, and whether all of them are."""
+    """Return the destinations that `requests` lists, and whether they describe it completely."""
     found, is_complete = list[str](), True
     for tests in requests:
         match tests:

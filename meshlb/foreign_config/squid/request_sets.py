@@ -27,7 +27,7 @@ class AclTest(NamedTuple):
 
 
 Alternatives = tuple[tuple[AclTest, ...], ...]
-"""The requests that pass all tests of any one alternative."""
+"""An OR of ANDs: a request matches if it passes all tests of any inner tuple."""
 
 _ALL: Final[Alternatives] = ((),)
 _NONE: Final[Alternatives] = ()
@@ -35,7 +35,7 @@ _NONE: Final[Alternatives] = ()
 
 @dataclass(frozen=True, slots=True)
 class RequestSet:
-    """A set that has all requests of `certain`, and none beyond `possible`."""
+    """A set of requests, known only by a lower bound (`certain`) and an upper one (`possible`)."""
 
     certain: Alternatives
     possible: Alternatives

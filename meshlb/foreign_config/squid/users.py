@@ -19,7 +19,7 @@ class SquidUsers:
     Attributes:
         file: the value for `users_file`; empty: nobody can log in.
         names: the users in that file.
-        locked_out: those whom Squid never found in it, because it put names into lower case.
+        locked_out: users with capitals, who could not log in because Squid lower-cased names.
     """
 
     def __init__(self, source: SquidFile, draft: Draft) -> None:

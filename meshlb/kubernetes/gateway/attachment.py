@@ -45,7 +45,7 @@ class Attachment:
 
 
 CHARACTERS_PER_MATCH: Final = 64
-"""An expression counts again for each piece of this length, as long ones compile slowly."""
+"""A regular expression costs one more match per this many characters: long ones compile slowly."""
 
 FILTER_CHARACTERS_PER_MATCH: Final = 1_024
 """Each match gets a copy of its rule's filters, and counts again per this many characters."""
@@ -57,7 +57,7 @@ def _weight_of_rule(rule: Object) -> int:
 
 
 def _weight_of(match: Object) -> int:
-    """Return how often a match counts: once more for each expression that has to be compiled."""
+    """Return a match's cost against the limits: 1, plus the cost of its regular expressions."""
     compiled = [each for key in ("headers", "queryParams") for each in match.get(key) or ()]
     for place in (match.get("path"), match.get("method")):
         if isinstance(place, dict) and (
@@ -89,10 +89,10 @@ class Scope(NamedTuple):
 
 
 def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
-    """Return the listeners that serve, by their scope.
+    """Return the listeners in use, grouped by `GatewayListener.scope`.
 
-    A listener that lacks its certificate serves nothing. It still keeps its host from a wider
-    listener that allows other namespaces.
+    A listener that lacks its certificate serves nothing. It is still included if its host would
+    otherwise fall to a wildcard listener that allows other namespaces.
     """
     scopes: dict[str, Scope] = {}
     for name, gateway in gateways.items():
@@ -130,7 +130,7 @@ def wider_hosts(host: str) -> Iterator[str]:
 
 
 def covers(wide: str, host: str) -> bool:
-    """Return whether all names of `host` are names of `wide` too."""
+    """Return whether the pattern `wide` matches every name that `host` matches."""
     return wide == host or (wide.startswith("**") and host.endswith(wide[2:]))
 
 

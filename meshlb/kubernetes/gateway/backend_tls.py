@@ -89,7 +89,7 @@ def _translate(policy: ObjectId, kept: Object, lookup: Lookup, files: SecretFile
 
 
 def _names(spec: Object) -> Options:
-    """Return the options with the names of the pods; raise `ValueError` for an invalid policy."""
+    """Return a policy's `server_name` and `alt_names`; raise `ValueError` if it is invalid."""
     asked = spec.get("validation") or {}
     unknown = [*(spec.keys() - {"targetRefs", "validation", "options"}), *(asked.keys() - _FIELDS)]
     if unknown := [*unknown, *(spec.get("options") or ())]:
@@ -117,7 +117,7 @@ def _names(spec: Object) -> Options:
 def _authorities(
     policy: Name, references: list[Object], lookup: Lookup, files: SecretFiles
 ) -> tuple[Path | None, Fault | None]:
-    """Return a file with the CAs of the valid references, and the fault of the first other one."""
+    """Return a file with the CAs of the valid references, and the first invalid one's fault."""
     texts, faults = [], []
     for each in references:
         name = Name(policy.namespace, each.get("name", ""))

@@ -171,8 +171,8 @@ def _pool_of(
     is_foreign = route.name.namespace != port.service.namespace
     if not (sticky or is_foreign or port.tls.options):
         return name, pool
-    # A pool has one set of options, which no other object may decide for this rule, nor this rule
-    # for others. Cookies keep the usual name, so sessions outlast a change of these options.
+    # Give the pool its own name, so that objects with other options do not share it. Cookies are
+    # still sealed with the usual name, so sessions survive a change of these options.
     wishes = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
     digest = hashlib.blake2b(wishes.encode(), digest_size=6).hexdigest()
     return PoolName(shortened(f"{name}_{digest}")), pool.model_copy(update={"seals_as": name})

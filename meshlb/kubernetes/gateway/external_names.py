@@ -45,7 +45,7 @@ def _service_beside_nodes(name: str, lookup: Lookup) -> Name | None:
 
 
 def _service_at(name: str, lookup: Lookup) -> Name | None:
-    """Return the Service with a DNS name; None outside the cluster, empty if it is not known."""
+    """Return the Service behind a DNS name; None if external, an empty `Name` if it may be any."""
     labels = name.lower().rstrip(".").split(".")
     if len(labels) == 1:  # Pools refuse the loopback themselves.
         return None if labels == ["localhost"] or ":" in name else Name("", "")

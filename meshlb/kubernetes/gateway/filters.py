@@ -45,7 +45,7 @@ class Filters:
     """What the filters of a rule ask for.
 
     Attributes:
-        options: those that depend neither on the match nor on the listener.
+        options: the route options that depend neither on the match nor on the listener.
         redirect: its `requestRedirect`; None: backends answer.
         path: the new path for the redirect or the backends; None: it stays.
         replaces_prefix: `path` replaces only the prefix of the match, and has no final slash.
@@ -91,7 +91,7 @@ def filters_of(entries: list[Any], where: str, *, only_headers: bool) -> Filters
 
 
 def headers_of(of_rule: Options, by_pool: Mapping[PoolName, Options]) -> HeaderSettings:
-    """Return the settings for the `headers` of a rule, and for those of all its pools."""
+    """Combine a rule's header edits with those of each of its backends, given in `by_pool`."""
     own = {pool: _combined(of_rule, each) for pool, each in by_pool.items()}
     if len(set(own.values())) < 2:
         return next(iter(own.values()), None) or _combined(of_rule)

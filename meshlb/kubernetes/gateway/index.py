@@ -51,11 +51,11 @@ class GatewayIndex:
 
     Attributes:
         gateways: those of the controller's classes. It is replaced, so another thread may read it.
-        scopes: their listeners that serve.
+        scopes: their listeners in use; see `scopes_of`.
         attachments: where each route is to be served.
         routes: the translations, which follow `attachments` once the limits have been checked.
         sites_of: the keys of their sites.
-        relabelled: the namespaces that have changed; whoever has followed them clears it.
+        relabelled: the namespaces whose labels may have changed; `ingresses` clears this set.
     """
 
     def __init__(self, settings: KubernetesSettings | None) -> None:
@@ -94,7 +94,7 @@ class GatewayIndex:
         return {*_certificates_of(self.gateways), *(each.file for each in policies if each.file)}
 
     def put(self, changed: ObjectId, kept: Object | None) -> None:
-        """Take the new version of an object of any kind; None if it is gone."""
+        """Store an object's new version (None if deleted), and mark its dependents as stale."""
         kind, name = changed
         if kind == "Namespace":
             self.relabelled.add(name.name)
@@ -124,7 +124,7 @@ class GatewayIndex:
             self._stale_parents.update(self._read_by_parents.keys_of(asked))
 
     def take_stale(self) -> tuple[set[str], set[ObjectId], set[ObjectId]]:
-        """Return what is due for `read_gateways`, for `attach` and for `translate`."""
+        """Return and clear the stale arguments for (`read_gateways`, `attach`, `translate`)."""
         stale = self._stale_namespaces, self._stale_parents, self._stale_rules
         self._stale_namespaces, self._stale_parents, self._stale_rules = set(), set(), set()
         return stale
@@ -139,7 +139,7 @@ class GatewayIndex:
                 new = gateways_of(namespace, lookup, files, self._settings)
         except OSError:
             raise
-        except Exception:  # Nobody who may write a Gateway may end all nodes with it.
+        except Exception:  # One tenant's Gateway must not crash every node.
             log.exception("cannot translate an object", object=f"the Gateways in {namespace}")
         self._read_by_gateways.relate(namespace, lookup.asked)
         for path, secret in _certificates_of(new).items():
@@ -184,7 +184,7 @@ class GatewayIndex:
                     new = translate_route(name, attachment, lookup, hosts)
             except OSError:
                 raise
-            except Exception as error:  # Nobody who may write a route may end all nodes with it.
+            except Exception as error:  # One tenant's route must not crash every node.
                 log.exception("cannot translate an object", object=str(name))
                 reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
                 fault = Fault("UnsupportedValue", reason)
@@ -202,7 +202,7 @@ class GatewayIndex:
         return self.routes[name].findings.kept["created"], name.name
 
     def oldest_at(self, key: str) -> tuple[str, Name] | None:
-        """Return the lowest `age` at a site. It is cached, as each host below a wildcard asks."""
+        """Return the `age` of a site's oldest route; cached, as hosts below a wildcard need it."""
         if key not in self._oldest and (names := self.claiming(key)):
             self._oldest[key] = min(map(self.age, names))
         return self._oldest.get(key)
@@ -228,7 +228,7 @@ class GatewayIndex:
         return listener
 
     def why_reserved(self, key: str, namespace: str) -> str:
-        """Return why a namespace may not take requests at a site from routes; empty if it may."""
+        """Return why `allowedRoutes` reserve a site against `namespace`; empty if they do not."""
         name, hostname = split_key(key)
         if name not in self.scopes or not self.scopes[name].is_restricted:
             return ""
@@ -244,7 +244,7 @@ class GatewayIndex:
         for has_tls in (False, True):
             if (listener := self.excluding(key, namespace, has_tls=has_tls)) is None:
                 continue
-            # A catch-all route at a listener without a host must not end all Ingress objects.
+            # A catch-all route at a listener without a host must not shut out all Ingress objects.
             widest = host_of(listener.hostname) if listener.hostname else host
             keys = (site_key(name, e) for e in (host, *wider_hosts(host)) if covers(widest, e))
             sides = (self.routes[n].sites[k] for k in keys for n in self.claiming(k))
@@ -277,7 +277,7 @@ class GatewayIndex:
         return self._findings
 
     def _findings_of(self, name: ObjectId) -> RouteFindings | None:
-        """Return the findings of a route; a parent refuses it if it gets none of its hosts."""
+        """Return a route's findings. A parent refuses the route if all its hosts are refused."""
         if (route := self.routes.get(name)) is None:
             return None
         faults: dict[Name, list[Fault | None]] = {}
@@ -293,7 +293,6 @@ class GatewayIndex:
 
 
 def _listeners_of(found: RouteFindings | None) -> set[tuple[Name, str]]:
-    """Return the listeners that have accepted a route."""
     parents = (each for each in found.parents if not each.refused) if found else ()
     return {(each.gateway, listener) for each in parents for listener in each.listeners}
 

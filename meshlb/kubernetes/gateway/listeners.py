@@ -71,8 +71,8 @@ class _GatewayReader:
     """Reads one Gateway.
 
     Attributes:
-        is_shared: it stands for the listeners of the file.
-        rank: the lowest ones are served at the limit; a Gateway that has an address keeps it.
+        is_shared: it is `kubernetes.gateway`, which uses the listeners of the node's file.
+        rank: its sort key for `gateways_per_namespace`: those with a Service first, then by age.
     """
 
     def __init__(
@@ -173,7 +173,7 @@ class _GatewayReader:
         return Fault("InvalidCertificateRef", fault) if fault else path
 
     def _within_ports(self, listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
-        """Return `listeners`, of which those at too many ports are refused."""
+        """Return `listeners`, with those beyond the limit on ports marked as refused."""
         accepted = [each for each in listeners if "Accepted" not in each.faults]
         if self.is_shared:
             ports = list({each.has_tls: each.port for each in reversed(accepted)}.values())
@@ -302,7 +302,7 @@ def _with_faults(listener: GatewayListener, **faults: Fault) -> GatewayListener:
 
 @lru_cache(_CHECKS_KEPT)
 def _certificate_fault(path: Path, secret: Name) -> str:
-    """Return why a file cannot be used; empty if it can. It is named after its content."""
+    """Return why a file is unusable, or "". Caching is safe: its name has a hash of its content."""
     checks = CertificateChecks()
     checks.add(path, secret)
     return checks.faults[path] if checks.check(1) else ""

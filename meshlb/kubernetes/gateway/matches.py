@@ -28,7 +28,7 @@ from meshlb.kubernetes.translation.objects import Options
 from meshlb.records import dataclass
 
 Precedence = tuple[int, ...]
-"""The match with the lower one is tried first."""
+"""The sort key of a match; the lowest is tried first."""
 
 _EXACT, _EXPRESSION, _PREFIX = range(3)
 
@@ -65,7 +65,7 @@ class Match:
 
 
 def match_of(raw: Any, where: str, *, is_grpc: bool) -> Match:
-    """Return the translation of a match, however faulty it is."""
+    """Translate a match. An invalid part sets `Match.fault` and does not raise."""
     match = Match()
     with _widening(match):
         own: dict[str, type] = {"method": dict}
@@ -111,7 +111,7 @@ def _widening(match: Match) -> Iterator[None]:
 
 def _add_path(match: Match, path: Any, where: str) -> None:
     text = path.get("value", "/") if isinstance(path, dict) else ""
-    if plain := _plain_beginning(str(text)):  # This place stays if the path is faulty.
+    if plain := _plain_beginning(str(text)):  # The fallback match if the path is invalid.
         match.place, match.rank = {"path": f"{plain[1]}*"}, (_PREFIX, -len(plain[1].rstrip("/")))
     kind = fields_of(path, where, type=str, value=str).get("type", "PathPrefix")
     if kind == _REGULAR:
@@ -184,7 +184,7 @@ def _literal(text: str) -> str:
 
 
 def _anchored(text: str) -> str:
-    """Return an expression for whole texts; without a group, routes skip it by its beginning."""
+    """Anchor an expression at both ends. Avoid a group, so routes can filter by literal prefix."""
     if "|" in text or "(?" in text or r"\Q" in text or re.match(r"\^[*+?{]", text):
         return f"^(?:{text})$"
     return f"^{text.removeprefix('^')}$"

@@ -87,7 +87,7 @@ class GatewayListener:
     Attributes:
         port: the port to which clients connect.
         hostname: as the object has it; empty for any host.
-        scope: names the sites that it serves; empty for those of the file's listeners. None: it
+        scope: its set of sites, `NAMESPACE_GATEWAY_PORT`; "" for the file's listeners. None: it
             serves nothing, but routes still attach to it.
         kinds: the kinds of routes that it accepts.
         namespaces: its `allowedRoutes.namespaces`.

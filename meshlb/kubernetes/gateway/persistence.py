@@ -45,7 +45,7 @@ _RESERVED_HEADERS: Final = frozenset(
     ("connection", "cookie", "date", "expect", "host", "keep-alive", "location", "set-cookie", "te")
 ) | {"trailer", "transfer-encoding", "upgrade"}
 _RESERVED_PREFIXES: Final = ("content-", "grpc-", "proxy-", "sec-websocket-")
-"""A session in one of these fields would break the messages that carry it."""
+"""Headers that cannot carry a session, because overwriting them would break the message."""
 
 _PARTS: Final = {
     "cookieConfig": ("lifetimeType",),
@@ -90,7 +90,7 @@ def _of_policy(spec: Object) -> tuple[StickyRules, Fault | None]:
 
 
 def rules_of_annotation(text: str) -> StickyRules:
-    """Do as `sticky_rules` for the value of `ANNOTATION`."""
+    """Return the sticky rules for an `ANNOTATION` value: `cookie`, `header`, or JSON."""
     if text.strip().lower() in ("cookie", "header"):
         return sticky_rules({"type": text.strip().capitalize()}, ANNOTATION)
     try:

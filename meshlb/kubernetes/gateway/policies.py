@@ -10,7 +10,7 @@ POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
 
 
 def services_of(policy: Name, kept: Object | None) -> set[str]:
-    """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` lists it there too."""
+    """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` indexes it by these."""
     return {f"{policy.namespace}/{each.get('name')}" for each in _targets(kept)} if kept else set()
 
 

@@ -41,7 +41,7 @@ class GatewayRoute:
     Attributes:
         findings: those that do not depend on other objects at its hosts.
         sites: see `Attachment`.
-        routes: by whether clients have TLS, and the port that they use.
+        routes: keyed by the listener's (has TLS, port), such as `(True, 443)`.
         pools: what its rules ask of each pool.
         is_solver: it asks for nothing but ACME challenges, at hosts without wildcards.
     """
@@ -55,7 +55,7 @@ class GatewayRoute:
 
 
 def refused(findings: RouteFindings, fault: Fault) -> RouteFindings:
-    """Return `findings` with no parent that accepts the route."""
+    """Return `findings` with `fault` as the refusal of each parent that had accepted the route."""
     parents = tuple(replace(each, refused=each.refused or fault) for each in findings.parents)
     return replace(findings, parents=parents, partly_invalid=None)
 
@@ -100,7 +100,7 @@ def translate_route(
 
 
 def _with_pause(pool: PoolSettings, pause_s: float | None) -> PoolSettings:
-    """Return a pool whose responses may be silent for this long; None leaves the default."""
+    """Return `pool` with `pause_s` as its `stream_timeout`; None leaves the default."""
     if pause_s is None:
         return pool
     least_s, most_s = kind_of(PoolSettings, "stream_timeout").between

@@ -63,7 +63,7 @@ class Rule:
 
     @property
     def needs_backends(self) -> bool:
-        """Whether `routes` uses its `target`."""
+        """Whether the rule forwards requests, as opposed to redirecting or answering 500."""
         return self.fault is None and self.filters.redirect is None
 
     @property
@@ -164,13 +164,12 @@ def _retry(raw: object, where: str) -> Options:
 
 
 def duration_ms(text: str, where: str) -> int:
-    """Return a duration of GEP-2257."""
+    """Parse a GEP-2257 duration, such as `1m30s`, into milliseconds."""
     if not re.fullmatch(f"(?:{_DURATION_PART}){{1,4}}", text):
         raise unexpected(where, "a duration, such as 500ms or 1m30s", text)
     return sum(int(count) * _UNITS_MS[unit] for count, unit in re.findall(_DURATION_PART, text))
 
 
 def _duration(option: str, text: str, where: str) -> str:
-    """Return a duration as the value of `option`."""
     total_ms = duration_ms(text, where)
     return accepted(option, f"{total_ms}ms" if total_ms % 1_000 else f"{total_ms // 1_000}s", where)

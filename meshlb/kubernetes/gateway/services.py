@@ -30,7 +30,7 @@ PORT_RESTS_S: Final = 3_600.0
 would send the clients of one Gateway to the other."""
 
 RESTING_PORTS_MAX: Final = 128
-"""A namespace with this many resting ports reuses them, so that it cannot exhaust the range."""
+"""A namespace reuses its own released ports once this many rest, so it cannot exhaust the range."""
 
 ROUND_EVERY_S: Final = 1.0
 """The shortest time between two rounds."""
@@ -56,7 +56,7 @@ _NOT_COPIED: Final = re.compile(
 _RESTRICTING: Final = re.compile(
     r"[-./](?:acl|firewall|security-groups?|allowed|source|subnet|network|vpc|vswitch)-[a-z]+$"
 )
-"""The annotations that are copied all the same, as they say who can reach a load balancer."""
+"""Annotations that are copied despite `_NOT_COPIED`, as they restrict access to a load balancer."""
 
 log = structlog.get_logger()
 
@@ -75,10 +75,10 @@ class PortChooser:
         """Choose among `ports`."""
         self.ports = ports
         self._resting: dict[int, tuple[str, float]] = {}
-        """The namespace that had each port and when it is free, the oldest first."""
+        """Released port -> (its last namespace, when it becomes free), the oldest first."""
 
     def release(self, port: int, namespace: str, now: float) -> None:
-        """Let a port rest that a Gateway of `namespace` has had."""
+        """Reserve a port for `PORT_RESTS_S` after a Gateway of `namespace` has stopped using it."""
         self._resting.pop(port, None)
         if port in self.ports:
             self._resting[port] = namespace, now + PORT_RESTS_S
@@ -104,7 +104,7 @@ class GatewayServices:
     """
 
     def __init__(self, mirror: Mirror, settings: Settings) -> None:
-        """Write nothing yet."""
+        """Start watching the namespace of `gateway_service`, the model for all these Services."""
         assert settings.kubernetes is not None
         self._mirror, self._settings = mirror, settings.kubernetes
         assert self._settings.gateway_service is not None

@@ -9,8 +9,8 @@ may add these, or paths of any host. With `shared_hosts` off, a host belongs to 
 at every Gateway, and only wildcards of that namespace and of the Gateway's follow it. A listener's
 `hostname` takes its names from Ingress objects with a wider host, or none.
 
-An Ingress without a host gets no requests for hosts that routes name. Only its guarded paths still
-come before routes without `hostnames`; they answer 403 there unless its namespace has such a route.
+An Ingress without a host gets no requests for hosts that routes name. Its paths with access rules
+still precede routes without `hostnames`; see `table.guards_among`.
 """
 
 from collections import Counter
@@ -70,7 +70,7 @@ class HostTables(NamedTuple):
 
 
 def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectId, Fault]:
-    """Return the routes that older ones keep from a site; `routes` has the oldest one first."""
+    """Return the routes that a site refuses because of older ones; `routes` is oldest first."""
     host, found, counts = split_key(key)[1], {}, Counter[str]()
     shown = hostname_of(host) or "any host"
     oldest: dict[bool, ObjectId] = {}
@@ -154,7 +154,7 @@ def tables_of(
 def https_notes(
     key: str, routes: Mapping[ObjectId, GatewayRoute], shared: Site, ingress: HostIngress
 ) -> Iterator[tuple[ObjectId, str]]:
-    """Yield the routes whose HTTPS would change without an Ingress, each with a note."""
+    """Yield (route, warning) for each route whose HTTPS depends on `ingress`."""
     from meshlb.config.certificates.loading import names_in
 
     host, depends = hostname_of(key), f"depends on the Ingress {ingress.name}; before you delete it"
@@ -234,7 +234,7 @@ def bypassed_guard(ingresses: Iterable[HostIngress], config: ControllerConfig) -
 
 
 def unserved_guards(rejected: Iterable[HostIngress]) -> dict[str, str]:
-    """Return why the routes of some namespaces may not stand in for their Ingress objects."""
+    """Map each namespace with a rejected, access-restricted Ingress to why its routes fail too."""
     return {
         each.name.namespace: f"it would bypass the access rule of the Ingress {each.name}, which is"
         " rejected; use another host, or delete that Ingress"

@@ -147,7 +147,7 @@ class StatusMerge:
         return changed
 
     def _shared(self, old: Iterable[Object], wanted: Iterable[Object], key: str) -> list[Object]:
-        """Return a list that has entries of several controllers, which `key` tells apart."""
+        """Replace our entries in a list that controllers share; the field `key` identifies each."""
 
         def identity(entry: Object) -> str:
             return repr(sorted(entry.get(key, {}).items()))

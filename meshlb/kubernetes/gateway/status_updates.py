@@ -1,9 +1,9 @@
 """Finds the objects of the Gateway API whose status is outdated, and updates one when asked.
 
-Owns the rules that prevent wrong and endless writes. A status is written only for the generation
-that was translated, and only over the version of the object that it was merged with. Whatever the
-API server makes of a write is accepted, as older definitions drop fields. Only objects that have
-changed are compared. `reports` decides when to write.
+To prevent wrong and endless writes, a status is written only for the generation that was
+translated, and only over the version of the object that it was merged with. A write is not repeated
+if the API server drops some fields, as it does with older CRDs. Only objects that have changed are
+compared. `reports` decides when to write.
 """
 
 from http import HTTPStatus
@@ -26,7 +26,7 @@ _WITH_STATUS: Final = ("GatewayClass", "Gateway", *ROUTE_KINDS, *POLICY_KINDS)
 
 
 class _Update(NamedTuple):
-    """The changes for a version of an object; `digest` stands for the status that is wanted."""
+    """A pending status patch: the object's version, a hash of the wanted status, the changes."""
 
     version: str
     digest: int

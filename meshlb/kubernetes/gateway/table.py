@@ -1,8 +1,9 @@
-"""Merges the routes of a host into the paths of its Ingress objects (decision 80).
+"""Builds one route table for a host that both Ingress objects and Gateway routes serve.
 
-Suppose an Ingress has `/` and an HTTPRoute `/api`. The route goes directly before the first path
-that covers it, here `/`, unless `_why_kept` objects; otherwise it goes last. So it takes requests
-from that one path only, and bypasses no access rule.
+Suppose an Ingress has `/` and an HTTPRoute `/api`. The route goes directly before the first Ingress
+path that covers it, here `/`, so it takes requests from that path only. It goes last if that path
+is in another namespace, restricts access, redirects, or is the same path; see `_why_kept` and
+decision 80.
 """
 
 import re
@@ -16,7 +17,7 @@ from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.objects import Options
 
 Notes = dict[ObjectId, dict[str, bool]]
-"""The notes for each object, in order, and whether each is about requests that have moved."""
+"""Object -> {note: whether it reports that a route takes requests from an Ingress}."""
 
 _plain_expression = re.compile(r"\(\?i\)\^([\w/.-]*)", re.ASCII).fullmatch
 
@@ -30,7 +31,7 @@ class RouteEntry(NamedTuple):
 
     @property
     def beginning(self) -> str:
-        """The text with which all of its paths begin."""
+        """The literal prefix of every path that it matches, such as `/api`."""
         if (path := self.settings.path) is None:
             return locations.plain_beginning((self.settings.path_regex or "").removeprefix("^"))
         if self.is_exact:
@@ -41,7 +42,7 @@ class RouteEntry(NamedTuple):
 def merged(
     paths: Sequence[IngressEntry], routes: Sequence[RouteEntry], notes: Notes
 ) -> tuple[RouteSettings, ...]:
-    """Return the table for plain or for secure requests, and note who gets what both ask for."""
+    """Return the merged table for HTTP or for HTTPS; record in `notes` who wins each overlap."""
     table = [(at, True, each.settings) for at, each in enumerate(paths)]
     refusals: list[tuple[int, str, str]] = []
     pattern = next((each for each in paths if "path_regex" in each.match), None)
@@ -83,7 +84,7 @@ def _covers(match: Options, route: RouteEntry, start: str) -> bool:
 
 
 def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
-    """Return why a path that covers `route` does not yield to it; empty if it does."""
+    """Return why an Ingress path keeps the requests that `route` matches; empty if it does not."""
     if entry.owner.namespace != route.owner.name.namespace:
         return "it is in another namespace"
     if entry.is_guarded:
@@ -98,9 +99,9 @@ def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
 def guards_among(
     paths: Sequence[IngressEntry], routes: Sequence[RouteEntry]
 ) -> Iterator[IngressEntry]:
-    """Yield the `paths` without a host that still apply at named hosts, as they guard `routes`.
+    """Yield the access-restricted `paths` of hostless Ingresses, which `routes` must not bypass.
 
-    A namespace without such a route has no claim to these requests, so its guards refuse them.
+    Such a path is served only if its namespace has one of `routes` with a pool; else it gets 403.
     """
     namespaces = {each.owner.name.namespace for each in routes if each.settings.pools}
     for each in paths if namespaces else ():

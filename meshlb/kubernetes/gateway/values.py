@@ -45,7 +45,7 @@ def fields_of(raw: object, where: str, /, **types: type) -> Object:
 def named_values(
     entries: list[Any], where: str, /, *, heeds_case: bool = False, **types: type
 ) -> Iterator[Object]:
-    """Yield the entries of a list, each with `name` and `value`; of one name, only the first."""
+    """Yield the checked `{name, value}` entries of a list, skipping repeated names."""
     names = set()
     for entry in entries:
         if not fields_of(entry, where, name=str, value=str, **types).keys() >= {"name", "value"}:

@@ -227,7 +227,7 @@ _DETAILS: Final = {
     "temporal-redirect": "temporal-redirect-code",
 }
 _SWITCHES: Final = {name: key.split() for key, names in _DETAILS.items() for name in names.split()}
-"""The annotations that only refine others, each with those of which it needs one."""
+"""Maps an annotation that only refines others to the annotations that enable it (any one will)."""
 
 _OUTRANKED_BY: Final = {
     "whitelist-source-range": "allowlist-source-range",

@@ -20,7 +20,7 @@ TOTAL_MIN: Final = 100
 """The least `canary-weight-total`; ingress-nginx uses it in place of a smaller one."""
 
 ROUNDING_MAX: Final = Fraction(1, 100)
-"""By which part of itself a share may be rounded without a note."""
+"""The relative error by which a canary's share may be rounded without a note."""
 
 _ALWAYS: Final = "^always$"
 _NEVER: Final = "^never$"

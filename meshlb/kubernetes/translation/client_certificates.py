@@ -67,7 +67,7 @@ class ClientCertificates:
             self._fields[_CERTIFICATE] = "{cert_pem}"
 
     def telling(self, route: Options) -> Options:
-        """Return `route` with the fields that describe a client's certificate to pods."""
+        """Return `route` with the `ssl-client-*` request headers added, if it leads to pods."""
         if "pool" not in route and "split" not in route:
             return route
         headers = dict(route.get("headers", {}))

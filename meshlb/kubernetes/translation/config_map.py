@@ -70,7 +70,7 @@ _ON_IN_MESHLB: Final = (
     *("use-http2", "keep-alive", "upstream-keepalive-connections", "enable-underscores-in-headers"),
     *("ssl-session-cache", "ssl-session-tickets", "allow-backend-server-header"),
 )
-"""The keys that ask for a change even if they are off."""
+"""Features that meshlb has on, so that a key which turns one off needs a note too."""
 
 _OFF: Final = ("false", "off", "0")
 

@@ -71,7 +71,7 @@ class HostObject:
     Attributes:
         snippets: the routes of its snippets, by annotation.
         inherited: the affinity that it gets from other objects, by Service and port.
-        is_unplaced: it is rejected, and not all of its paths can be closed one by one.
+        is_unplaced: it is rejected and some paths have no route, so unmatched requests get 503.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class HostObject:
         *,
         is_reviewed: bool = False,
     ) -> None:
-        """Take `rejected` if the object is already known to be faulty."""
+        """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty."""
         self.ingress, self.name, self.asked, self.rejected = ingress, ingress.name, asked, rejected
         self.paths = list(locations.paths_in(ingress.spec))
         self.policy = Policy()

@@ -16,7 +16,7 @@ from meshlb.kubernetes.translation.objects import Options, fault_of
 _OF_THE_SCHEME: Final = ("X-Forwarded-Scheme", "X-Scheme")
 
 _ORIGINAL: Final = {"X-Original-Forwarded-For": "{client}", "X-Original-Forwarded-Host": "{host}"}
-"""The fields in which ingress-nginx repeats what a proxy in front has said, or any client."""
+"""The headers in which ingress-nginx passes on the `X-Forwarded-*` values that it received."""
 
 
 def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = False) -> Options:

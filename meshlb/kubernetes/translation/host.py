@@ -35,10 +35,10 @@ PATHS_MAX: Final = 1_000
 """The most paths of one namespace at one host. Objects beyond it are rejected, newest first."""
 
 ALIASED_PATHS_MAX: Final = 5_000
-"""The same, counted again for each alias. Aliases beyond it are ignored."""
+"""The most paths times host names, including aliases. Aliases beyond it are ignored."""
 
 EXPRESSIONS_MAX: Final = 500
-"""The most paths of one namespace at one host that it asks to be regular expressions."""
+"""The most regular-expression paths of one namespace at one host."""
 
 NETWORK_USES_MAX: Final = 100_000
 """The most networks and values for CORS of one object at one host, counted again for each path."""

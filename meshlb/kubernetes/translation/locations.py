@@ -83,7 +83,7 @@ def regex_match(path: IngressPath, *, is_meant: bool) -> Options:
 
 
 def plain_beginning(text: str) -> str:
-    """Return a text with which all paths begin that match `text`, which need not be valid."""
+    """Return the literal prefix of a path expression, valid or not: `/api/` for `/api/(.*)`."""
     depth, is_escaped, is_in_class = 0, False, False
     for letter in text[:PATH_CHARACTERS_MAX]:
         if is_escaped or letter == "\\":

@@ -122,7 +122,7 @@ def login_service(host: str, asked: Annotations, config: ControllerConfig) -> Lo
 
 
 def _granted(text: str) -> list[str]:
-    """Return the fields that pods get from the service, and so never from a client."""
+    """Parse `auth-response-headers`, which pods get from the login service, never from a client."""
     names = list(dict.fromkeys(filter(None, map(str.strip, text.split(",")))))
     if len(names) > FIELDS_MAX:
         raise RejectedError("auth-response-headers", f"expected at most {FIELDS_MAX} names")

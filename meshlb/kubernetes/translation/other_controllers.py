@@ -65,7 +65,7 @@ _MORE: Final = re.compile(
 
 
 def why_open(name: str, value: str) -> str:
-    """Return the advice for an annotation that refused requests; empty if it refused none."""
+    """Return advice if ignoring an annotation may expose the application; otherwise ""."""
     text = value.strip().lower()
     is_off = text == "true" if name == "allow-http" else _is_off(text)
     if re.search("deny|black|block", name.lower()):

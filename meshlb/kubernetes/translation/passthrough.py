@@ -73,7 +73,7 @@ def _encrypt_again(host: Host, owner: HostObject) -> None:
 
 
 def misdirected(host: Host, secure: list[RouteDraft]) -> list[RouteDraft]:
-    """Return the routes for clients with TLS, given those without passthrough.
+    """Return the HTTPS routes `secure`, with a 421 in place of those of a passthrough host.
 
     A browser may reuse its connection to another host with the same certificate. After a 421,
     it opens a new one with the right server name.

@@ -73,8 +73,8 @@ def _locations_of(host: Host, each: HostObject) -> Iterator[Location]:
             yield Location(each, path, match, target)
             is_prefix = path.kind != EXACT and not each.wants_expression(path.text)
             if "path_regex" in match and is_prefix and each.guards and path.text[-1] != "/":
-                # ingress-nginx writes a prefix with a slash too. Tried by that length, the
-                # guard of `/api` is not hidden by `/(.*)`.
+                # ingress-nginx also emits `/api/` for the prefix `/api`. That longer path keeps
+                # `/(.*)` from hiding the access rule of `/api`.
                 below = path._replace(text=f"{path.text}/")
                 yield Location(each, below, {"path_regex": f"{match['path_regex']}/"}, target)
 
@@ -200,5 +200,4 @@ def _auth_of(host: Host, each: HostObject, service: LoginService) -> Options:
 
 
 def _below(match: Options) -> str:
-    """Return the text with which the paths below a prefix begin."""
     return f"{match.get('path', '')}/"

@@ -153,7 +153,7 @@ def _hash(asked: Annotations, *, is_reviewed: bool) -> Options:
 
 
 def _note_moves(asked: Annotations) -> None:
-    """Note the values that ask for other reasons to move a session than meshlb has."""
+    """Note annotations that ask to move, or not to move, sessions differently from meshlb."""
     if (mode := asked.text("affinity-mode")) == "balanced":
         asked.note("affinity-mode", "new pods get only new sessions, so that nobody loses one")
     elif mode not in ("", "persistent"):

@@ -26,14 +26,14 @@ from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
 from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
 
 HIDING_ROUTES_MAX: Final = 32
-"""With how many routes of a snippet each path is compared for a note, as that takes time."""
+"""How many snippet routes are checked for hiding a path. The check is slow, and only for a note."""
 
 TO_HTTPS: Final = "https://{host}"
 _TWIN: Final = "from-to-www-redirect"
 
 
 def add_routes(host: Host) -> bool:
-    """Make the routes of the draft; return False if that has rejected a further object."""
+    """Fill in the draft's routes. False means that an object was rejected, so call this again."""
     _close_neighbours(host)
     if host.passed_to is not None and host.passed_to.rejected is not None:
         host.draft.passthrough = ""
@@ -105,9 +105,9 @@ def _steps(
 def _kept_refusals(
     server: HostObject, waiting: Sequence[RouteDraft], location: Location, *, by_patterns: bool
 ) -> Iterator[RouteDraft]:
-    """Yield the `waiting` refusals of a snippet from which a longer path makes no exception.
+    """Yield the snippet's refusals among `waiting` that still apply to this longer path.
 
-    Only the snippet's own namespace can open what it has closed.
+    Only the snippet's own namespace may exempt a path from a refusal.
     """
     is_own = location.owner.name.namespace == server.name.namespace
     if is_own and (by_patterns or "path_regex" not in location.match):
@@ -210,7 +210,7 @@ def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
 
 
 def _close_neighbours(host: Host) -> None:
-    """Reject the objects through which clients could get around a rejected guard.
+    """Reject the objects through which clients could bypass a rejected object's access rule.
 
     Older objects of other namespaces stay: they do not lead to that namespace's Services.
     """

@@ -63,5 +63,5 @@ def _location_for(
 
 
 def _test_paths(routes: Sequence[Options]) -> bool:
-    """Return whether routes of snippets depend on the path, which they would see unchanged."""
+    """Return whether snippet routes depend on the path; they would see it before the rewrite."""
     return any(option in route for route in routes for option in (*_CONDITIONS, "rewrite"))

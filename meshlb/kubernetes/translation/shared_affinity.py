@@ -40,7 +40,7 @@ def share_affinity(host: Host) -> None:
 
 
 def _keep_replaced_pools(host: Host, each: HostObject) -> None:
-    """Take back inherited affinity that would lead an object away from its pool in the file."""
+    """Drop inherited affinity if the file defines the pool, as affinity would rename that pool."""
     for key in [*filter(None, each.inherited)]:
         if host.surroundings.is_replaced(each.ingress, *key, each.pool):
             del each.inherited[key]

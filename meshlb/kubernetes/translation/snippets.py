@@ -82,7 +82,7 @@ def routes_of(
     plain = _routes_for("http", name, ingress, asked, surroundings)
     if not _depends_on_scheme(asked.text(name)):
         return plain
-    # The reader takes such variables for constants of a listener.
+    # The nginx reader treats `$scheme` and the like as constants, so read once per scheme.
     secure = _routes_for("https", name, ingress, asked, surroundings)
     if secure == plain:
         return plain
@@ -197,7 +197,7 @@ def _leads_to_pods(route: Options) -> bool:
 
 
 def parted(snippet: list[Options]) -> tuple[list[Options], list[Options]]:
-    """Return the routes of a `server-snippet` before those for the host's paths, and the rest."""
+    """Split a `server-snippet`'s routes just before the first one that leads to the pods."""
     first = next((n for n, route in enumerate(snippet) if _leads_to_pods(route)), len(snippet))
     return snippet[:first], snippet[first:]
 
@@ -206,7 +206,7 @@ def preceding(routes: Sequence[Options], location: Location) -> set[int]:
     """Return the positions of those routes of a `server-snippet` that come before a location."""
     found: set[int] = set()
     for at, route in reversed(list(enumerate(routes))):
-        # No route may overtake a refusal, which may be its own guard.
+        # No route may overtake an earlier refusal, which may be what protects it.
         if _precedes(route, location) or (found and "refuse" in route):
             found.add(at)
     return found
@@ -240,7 +240,7 @@ def overlaps(route: Options, location: Location) -> bool:
 
 
 def hides(route: Options, path: str) -> bool:
-    """Return whether a route of a `server-snippet` is chosen by the path, and takes this one."""
+    """Return whether a `server-snippet` route matches by path, and would capture `path`."""
     is_by_path = "path_regex" in route or "*" not in route.get("path", "**/")[:-1]
     return is_by_path and route.keys().isdisjoint(("also", "unless")) and takes(route, path)
 

@@ -30,14 +30,14 @@ def cloud_of(class_name: str, annotations: YamlNode) -> str:
 
 
 def is_exact(path: YamlNode, cloud: str) -> bool:
-    """Return whether a cloud takes a path without a `*` and without a type for that very path."""
+    """Return whether a cloud defaults to an exact match for this path, which has no `*`."""
     text, is_typed = path["path"].text, path["pathType"].text in ("Exact", "Prefix")
     # For Azure `/` always is the whole site.
     return bool(cloud and text) and not is_typed and (text, cloud) != ("/", "Azure")
 
 
 def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
-    """Return the options of a route for an action, which rules name like a Service.
+    """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 
     None, with a note, if it has no counterpart.
     """

@@ -54,7 +54,7 @@ _LOSES_AFFINITY: Final = re.compile(
     r"|^\S*/\S*(?:sticky|persistence|affinity)|stickiness\.enabled=true"
     r"|^\S*/(?:load-balance|balance-algorithm|lb-method) (?:ip_hash|hash|hdr|source|ur[il])"
 )
-"""The findings that are `NOT_STICKY`: of ingress-nginx, and annotations of other controllers."""
+"""Matches the findings that mean lost stickiness, whose notes get the label `NOT_STICKY`."""
 
 SECRETS: Final = PurePath("/etc/meshlb/tls")
 """The folder where Secrets are mounted, each in a subfolder of its name."""
@@ -104,7 +104,6 @@ def _note_other(kind: str, other: YamlNode, notes: Notes) -> None:
 
 
 def _label_of(finding: Finding, value: YamlNode) -> str:
-    """Return `NOT_STICKY` if the subject of a finding has kept clients at a pod."""
     is_lost = _LOSES_AFFINITY.search(f"{finding.subject} {value.text} {finding.advice}")
     return NOT_STICKY if is_lost else ""
 
@@ -165,7 +164,7 @@ class _Reader:
         self.services, self.secrets = services, secrets
         self.objects: dict[Name, YamlNode] = {}
         self.places: dict[tuple[Name, str], YamlNode] = {}
-        """Where each object has the subject of a `Finding`."""
+        """Maps (Ingress, `Finding.subject`) to the YAML node whose line a note should name."""
         self.hosts: dict[str, list[HostIngress]] = {}
         self.mounted: dict[str, str] = {}
         """The namespace of the first Secret of each name."""
@@ -281,7 +280,7 @@ class _Reader:
         return hosts
 
     def _passing(self, host: str, part: HostIngress) -> HostIngress:
-        """Pass the TLS of a host on, and return its object for clients without TLS."""
+        """Record `host` for TLS passthrough, and return an Ingress that redirects HTTP to HTTPS."""
         backends = (p["backend"] for rule in part.spec["rules"] for p in rule["http"]["paths"])
         if service := next((each.get("service") for each in backends), None):
             try:
@@ -407,7 +406,7 @@ class _Reader:
     # Listeners -------------------------------------------------------------------------------
 
     def _rows(self, hosts: dict[str, list[RouteDraft]]) -> list[Row]:
-        """Return the routes of all hosts; those of a broader host do not apply to one of them."""
+        """Return all hosts' routes, with a 404 wherever one would fall through to a wider host."""
         by_name: dict[str, list[RouteDraft]] = {}
         owners: dict[str, str] = {}
         for host, routes in hosts.items():

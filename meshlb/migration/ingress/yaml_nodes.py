@@ -63,7 +63,7 @@ class YamlNode:
                 yield YamlNode(self._line(value), value)
 
     def lines(self) -> Iterator[tuple[SourceLine, str]]:
-        """Yield the lines of a text; only those of an indented block have lines of their own."""
+        """Yield (source line, text) for each line; only `|` and `>` blocks get distinct numbers."""
         is_indented = bool(self) and self.value.id == "scalar" and self.value.style in ("|", ">")
         for number, line in enumerate(self.text.splitlines(), self.place.line + 1):
             yield SourceLine(self.place.file, number if is_indented else self.place.line), line
