@@ -59,7 +59,7 @@ _LACKING: Final = {
     ),
     r"invalid escape sequence: \\Z": r"RE2 has no `\Z`; write `$`",
 }
-"""The syntax of PCRE that people use and RE2 lacks, by RE2's error."""
+"""Advice for PCRE syntax that RE2 lacks, by a pattern that matches RE2's error message."""
 
 _TOO_LARGE: Final = (
     f"expected a regular expression of at most {INSTRUCTIONS_MAX:,} instructions, but it is "
@@ -89,7 +89,7 @@ def _compile(source: bytes, memory_bytes: int) -> _Program:
 
 
 def _compile_directly(source: bytes, options: Any) -> _Program:
-    """Use the private binding: the imitation of `re` takes five times as long as a search."""
+    """Use RE2's private binding; its `re`-style wrapper takes five times as long as a search."""
     from re2._re2 import RE2
 
     compiled = RE2(source, options)
@@ -120,7 +120,6 @@ def _compile_publicly(source: bytes, options: Any) -> _Program:
 
 @cache
 def _has_binding() -> bool:
-    """Return whether the private binding is there, and works as expected."""
     import re2
 
     try:
@@ -181,7 +180,7 @@ class Expression:
         return path[: len(self.beginning)].lower() == self.beginning
 
     def search_path(self, path: bytes) -> Sequence[Span]:
-        """Do as `search` for a `compared_path`, whose escapes are read as the bytes they stand for.
+        """Like `search`, for a `compared_path`; its percent escapes are decoded first.
 
         Only `%2F` stays, because it separates no segments. The spans refer to `path` itself.
         """
@@ -203,7 +202,7 @@ class Expression:
 
 @lru_cache(1)  # Hundreds of expressions may read the same path, one after the other.
 def _decode(path: bytes) -> tuple[bytes, Sequence[int]]:
-    """Return `path` without its escapes, and where each byte was; then the end, and -1."""
+    """Percent-decode `path`; also return each byte's offset in it, then its length, and -1."""
     decoded, offsets = bytearray(), list[int]()
     at = 0
     for number, part in enumerate(_ESCAPE.split(path)):
@@ -231,7 +230,7 @@ def expression_of(text: str) -> Expression:
 
 
 def path_expression_of(text: str) -> Expression:
-    """Do as `expression_of` for paths, so that `%20` stands for a space as it does in them."""
+    """Like `expression_of`, for paths: an escape such as `%20` matches the decoded byte."""
     return expression_of(
         _PAIR_OR_ESCAPE.sub(lambda found: rf"\x{found[1]}" if found[1] else found[0], text)
     )
@@ -266,7 +265,7 @@ def _explained(error: str) -> str:
 
 
 def _with_fewer_groups(text: str) -> str:
-    """Return a valid expression in which no plain group behind the first `GROUPS_MAX` captures."""
+    """Make the unnamed groups after the first `GROUPS_MAX` non-capturing; `text` must be valid."""
     tokens, groups = _TOKEN.findall(text), 0
     for at, token in enumerate(tokens):
         if token == "(":
@@ -310,7 +309,7 @@ def _is_anchored(text: str) -> bool:
 
 
 def _beginning_of(text: str) -> bytes:
-    """Return the plain characters behind a `^` that applies to the whole of a valid expression."""
+    """Return the literal prefix in lower case, such as `/api/` for `^/api/.*`; empty if none."""
     found = _BEGINNING.match(text)
     if found is None or _has_alternatives(text):
         return b""

@@ -23,7 +23,7 @@ PAGE_BYTES: Final = 4 << 20
 """A page ends once it has so many keys or bytes."""
 
 CONTENT_BYTES_MAX: Final = 160 << 20
-"""The content of one key: more than the largest stream. A larger one is reported and left out."""
+"""The most content of one key, above the largest stream. A larger key is reported and left out."""
 
 PAGE_BYTES_MAX: Final = CONTENT_BYTES_MAX + 2 * PAGE_BYTES
 """A full page that ends with the largest key. Anything longer is refused unread."""
@@ -117,7 +117,7 @@ class SavedCluster(NamedTuple):
     orders: bytes
     """A batch of override messages."""
     cookie_keys: tuple[CookieKey, ...] = ()
-    """What opens the cookies of its clients in a cluster with other secrets."""
+    """The keys with which a cluster that has other secrets can decrypt this one's cookies."""
 
 
 CLUSTER: Final = PayloadCodec(SavedCluster)

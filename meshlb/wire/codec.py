@@ -1,8 +1,7 @@
 """Converts messages to bytes and back: MessagePack, strict in what it accepts.
 
 Owns batches, and the limits on what MessagePack may contain. The form of each message follows from
-the annotations in `messages`, through `schema`; the code has no second description of it. Must not
-know what a message means, or who sent it.
+the annotations in `messages`, through `schema`; the code has no second description of it.
 
 A batch is an array of messages. A message is an array `[type id, field, ...]` in the order of the
 dataclass. A nested value is an array of its fields without an id. Enums are sent by value. `decode`

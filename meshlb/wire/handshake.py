@@ -1,7 +1,7 @@
 """The handshake that opens a stream: each side says who it is, and proves that it holds a secret.
 
-Owns both sides as pure state machines. Must not know sockets, time-outs or the members: the node
-decides whether to let a proven peer in. The fresh X25519 key of each side is passed in as bytes.
+Both sides are pure state machines. The node decides whether to let a proven peer in. The fresh
+X25519 key of each side is passed in as bytes.
 
     initiator                                responder
         HELLO  ────────────────────────────▶            versions, key ids, label, who, public key

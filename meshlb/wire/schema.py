@@ -79,7 +79,7 @@ ValueWriter = Callable[[Any], tuple[Any, ...]]
 """Converts a value into what msgpack writes."""
 
 NAMES_REMEMBERED_MAX = 4_096
-"""The names of nodes that are remembered as valid."""
+"""The most node names whose validity is cached."""
 
 _COUNT_MAX: dict[object, int] = {
     MemberUpdate: MEMBERS_PER_MESSAGE_MAX,
@@ -193,7 +193,7 @@ def read(value):
         return "read"
 
     def reader(self, cls: type[Any], *, skipped: int = 0) -> str:
-        """Return the name of a function that makes a `cls` of `skipped` items and its fields.
+        """Generate a reader for `cls` that first skips `skipped` items; return its name.
 
         The function ignores additional fields, and accepts that fields with a default are missing.
 

@@ -1,7 +1,7 @@
 """Sealing: authenticated encryption of datagrams and stream frames.
 
 Owns the keyring, the unencrypted header of a datagram, the replay window, and the frames of a
-stream once its handshake is done. Must not know what is sealed, or where bytes come from.
+stream once its handshake is done.
 
 No pair of key and nonce repeats. A datagram key belongs to one (secret, sender, boot id). The boot
 id is random for each start, and the nonce is a counter. A stream key belongs to one handshake and
@@ -116,7 +116,7 @@ class DatagramSealer:
         self.set_keyring(keyring)
 
     def note_time(self, wall_now: float) -> None:
-        """Skip the counters that this process may have used before it was set back (S2)."""
+        """Skip the nonces that may have been used before a restore from a snapshot (S2)."""
         gap_s = 0.0 if self._noted_at is None else wall_now - self._noted_at
         self._noted_at = wall_now
         if gap_s > GAP_S_MIN and self._counter < _COUNTER_MAX // 2:
@@ -228,7 +228,7 @@ class DatagramOpener:
         self._ciphers.cache_clear()
 
     def introduce(self, sender: NodeName, boot_id: BootId) -> None:
-        """Accept datagrams from this start of `sender`; the oldest introduction makes room."""
+        """Accept datagrams from this boot of `sender`; at the limit, forget the oldest sender."""
         if (sender, boot_id) in self._peers:
             return
         keep_newest(self._peers, (sender, boot_id), None, REPLAY_SENDERS_MAX)

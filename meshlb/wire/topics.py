@@ -34,7 +34,7 @@ def _fields_of(value: Any) -> tuple[Any, ...]:
 
 
 _idle_packers: list[msgpack.Packer] = []
-"""At most one for each thread. Making a packer takes longer than packing most values."""
+"""Packers to reuse, at most one per thread: making one takes longer than packing most values."""
 
 
 def pack(value: Any) -> bytes:

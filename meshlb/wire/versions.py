@@ -41,9 +41,9 @@ class Feature(enum.IntFlag):
     REBALANCE = 64
     """This member reports its WebSockets, and closes some of them on request."""
     REBALANCE_KINDS = 2048
-    """This member does the same with its other tunnels and its Redis clients."""
+    """This member also reports and closes its other tunnels and its Redis connections."""
     DRAIN = 512
-    """This member reports what it has of a backend, and closes its tunnels on request."""
+    """This member reports its use of a backend, and closes its tunnels on request."""
     SETTINGS = 128
     """This member applies and passes on operators' overrides of settings, such as weights."""
     CERTIFICATES = 1024
@@ -74,8 +74,8 @@ class Feature(enum.IntFlag):
 
 TERM_SHIFT: Final = 48
 TERMS: Final = 1 << 16
-"""The highest 16 bits of the features in a MemberUpdate are the member's term. Releases up to
-0.4.1 pass these bits on, whereas they would drop a new field."""
+"""The highest 16 bits of the features in a MemberUpdate are `Member.term`. Releases up to 0.4.1
+pass these bits on, whereas they would drop a new field."""
 
 ALL_FEATURES: Final = (
     Feature.BROADCAST

@@ -50,7 +50,7 @@ _NEAR: Final = (
     IPv4Network("192.0.0.0/24"),  # RFC 6890 2.2.2; older Pythons consider most of it public.
     IPv4Network("168.63.129.16"),  # Azure's own services for the machine that asks.
 )
-"""Addresses that look public, but lead to the surroundings of the proxy."""
+"""Addresses that look public, but reach the proxy's own network or cloud host."""
 
 _PRIVATE: Final = Networks(
     ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
@@ -164,7 +164,7 @@ class AllowList:
         return any(port in ports and each.has(ip) for ports, each in self._networks.items())
 
     def has_networks(self, port: int) -> bool:
-        """Return whether `has_address` is true for any address."""
+        """Return whether any entry for `port` names an address or a network."""
         return any(port in ports for ports in self._networks)
 
     def takes_host(self, destination: Address) -> bool:
@@ -191,7 +191,7 @@ class AllowList:
 
 
 _with_port: Final[Memo[Address]] = Memo()
-"""The destinations of authorities that need no default port, as those of CONNECT."""
+"""A cache of parsed authorities that include a port, such as the targets of CONNECT."""
 
 
 def destination_of(authority: bytes, *, default_port: int | None = None) -> Address | None:

@@ -52,7 +52,7 @@ class AccessRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessCondition:
-    """Tests that a request must all pass, unless empty; `among` tests the client's address."""
+    """Tests that a request must all pass; empty ones are skipped. `among` lists client networks."""
 
     among: Networks | None = None
     not_among: Networks | None = None
@@ -153,7 +153,7 @@ class Clearance:
 
     @property
     def needs_addresses(self) -> bool:
-        """Whether `takes_name` may refuse the name, which then has to be looked up first."""
+        """Whether the name has to be resolved first, because `takes_name` may refuse it."""
         return self.rules[0].is_conditional
 
     def takes_address(self, ip: Ip, port: int) -> bool:
@@ -179,7 +179,7 @@ class Clearance:
 
 
 def clearance_of(rules: Iterable[AccessRule], asked: AccessRequest) -> Clearance:
-    """Return where `asked` may be sent.
+    """Return the addresses to which the request may be sent.
 
     Raises:
         DownstreamError: it is refused, whatever its destination resolves to.

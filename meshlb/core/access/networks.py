@@ -18,7 +18,7 @@ _usual_ipv4 = re.compile(
 _usual_ipv6 = re.compile(r"((?:[1-9a-f][0-9a-f]{0,3}:){1,4}):/([1-6]?[0-9])").fullmatch
 
 _IPV6_FROM: Final = 1 << 33
-"""What is added to an IPv6 address, so that both families fit into one list of numbers."""
+"""The offset added to IPv6 addresses, so that both families fit into one list of numbers."""
 
 
 def network_text(text: str) -> str:
@@ -33,7 +33,7 @@ def network_text(text: str) -> str:
 
 
 def _usual_range(text: str) -> tuple[int, int] | None:
-    """Do as `_range`, but faster; None unless `text` is valid, and in a form that lists have."""
+    """Like `_range`, but faster, for forms such as `10.0.0.0/8` and `2001:db8::/32`; else None."""
     if found := _usual_ipv4(text):
         a, b, c, d, length = map(int, found.groups("32"))
         offset, first, size = 0, a << 24 | b << 16 | c << 8 | d, 1 << 32 - length
@@ -61,7 +61,7 @@ class Networks(tuple[str, ...]):
 
     @classmethod
     def of(cls, networks: Iterable[object]) -> "Networks":
-        """Return `networks` themselves if they are of this class, so that routes share them."""
+        """Convert `networks` to this class. An instance is not copied, so routes can share it."""
         return networks if isinstance(networks, cls) else cls(map(str, networks))
 
     def has(self, address: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
@@ -80,5 +80,5 @@ class Networks(tuple[str, ...]):
         return bounds
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Send workers only the texts."""
+        """Pickle only the strings for workers, without the cached ranges."""
         return Networks, (tuple(self),)

@@ -1,8 +1,8 @@
 """The password hashes that `htpasswd`, `mkpasswd` and `openssl passwd` write.
 
 Checks a password against a hash such as `$2y$05$...`, and refuses hashes that are too slow. Bcrypt
-is computed in C. The others are loops over a digest, and exist for the files that people have:
-`apr1` and `1` are Poul-Henning Kamp's, `5` and `6` are Ulrich Drepper's SHA-crypt, version 0.6.
+is computed in C. The others are loops over a digest, and exist for existing password files: `apr1`
+and `1` are Poul-Henning Kamp's, `5` and `6` are Ulrich Drepper's SHA-crypt, version 0.6.
 """
 
 import base64
@@ -70,7 +70,7 @@ _SHA512_ORDER: Final = (
     *((34, 55, 13), (56, 14, 35), (15, 36, 57), (37, 58, 16), (59, 17, 38), (18, 39, 60)),
     *((40, 61, 19), (62, 20, 41), (63,)),
 )
-"""The bytes of a digest that share four characters, the highest one first."""
+"""Byte indexes of a digest, in groups that encode as four characters; most significant first."""
 
 
 _UNKNOWN: Final = (
@@ -176,7 +176,6 @@ def _mixed(n: int, digest: bytes, password: bytes, salt: bytes) -> bytes:
 
 
 def _stretched(digest: bytes, size: int) -> bytes:
-    """Repeat `digest` until there are `size` bytes."""
     return (digest * (size // len(digest) + 1))[:size]
 
 

@@ -20,9 +20,9 @@ from meshlb.model import NodeName
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 
 CLIENTS_MAX: Final = 2**17
-"""The most connections that a member reports, and that others remember of it at one address.
+"""The most connections that a member reports, and that peers store per member and address.
 
-The clients of any further ones notice only by their own timeouts.
+After a failover, any further clients have to wait for their own timeouts.
 """
 
 KEPT_S: Final = 900.0
@@ -35,7 +35,7 @@ The new holder notifies them, but it may fail while it does so.
 """
 
 _ENDS_BYTES: Final = {4: 8, 6: 20}
-"""The size of a client by the IP version of its address: two ports and an address."""
+"""The size of a packed client (two ports and its address), by IP version."""
 
 _CLIENTS_PER_PAYLOAD: Final = {
     version: (PAYLOAD_BYTES_MAX - 64) // size for version, size in _ENDS_BYTES.items()
@@ -45,7 +45,7 @@ _CLIENTS_PER_PAYLOAD: Final = {
 _UNFOLDED_BYTES_MIN: Final = 4_096
 
 CHANGES_MAX: Final = 1_000
-"""The most changes of one member at one address that are stored separately, and not yet merged."""
+"""The most reports, per member and address, that are stored before they are merged into one."""
 
 
 class ClientReportChanges(NamedTuple):
@@ -122,7 +122,6 @@ def pages(address: str, changes: ClientReportChanges, *, anew: bool = False) -> 
 
 
 def _at(address: str, connections: Iterable[bytes]) -> list[bytes]:
-    """Return the connections to `address`."""
     packed = ip_address(address).packed
     size = 2 * len(packed) + 4
     return [each for each in connections if len(each) == size and each.startswith(packed)]
@@ -173,7 +172,7 @@ class OthersClients:
         return sum(heard.count for heard in self._heard.values())
 
     def receive(self, sender: NodeName, told: ClientReport, now: float) -> None:
-        """Store a member's report on its clients; one on any other address is ignored.
+        """Store a member's report on its clients; ignore addresses not configured here.
 
         Raises:
             ValueError: the report is malformed, and has changed nothing.

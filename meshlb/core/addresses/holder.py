@@ -50,22 +50,23 @@ SEEK_S: Final = 0.1
 """How often a member requests leases while it seeks an address."""
 
 HEARD_S: Final = 2.0
-"""How long a member's report about itself is valid."""
+"""How long a member's last `LeaseRequest`, which also reports its state, stays valid."""
 
 GATHER_S: Final = 1.0
-"""How long a member that has just started leaves a share to voters that it has not heard yet.
+"""How long a member that has just started leaves addresses for voters it has not heard from.
 
 If all start at once, the first one would otherwise take everything, and give it back later.
 """
 
 STEADY_S: Final = 30.0
-"""How long a member has to be present before others give it addresses that they have."""
+"""How long a member has to be present before others hand addresses over to it."""
 
 MOVE_EVERY_S: Final = 10.0
 """The pause between two moves of addresses, because each one breaks the connections to it."""
 
 ORPHANED_S: Final = 5.0
-"""How long a member waits for another one to take a free address; a lease ends sooner."""
+"""How long a member waits for another one to take a free address; longer than a lease. After that
+the address is *orphaned*, and this member takes it."""
 
 STAND_IN_S_MAX: Final = 3_600.0
 """The longest time for which a member keeps such an orphaned address from fitter members. The time
@@ -75,9 +76,9 @@ QUESTIONS_MAX: Final = 8
 """The most requests that are remembered; answers to older ones come too late."""
 
 PARTS_MAX: Final = 4
-"""How many times in a row only a part of the voters may lease a sought address.
+"""How many split votes in a row (leases from only a minority) a sought address may get.
 
-After that, another member is assumed to seek the same address, and to have the other part.
+After that, another member is assumed to seek the same address, and to have the other votes.
 """
 
 REST_ROUNDS_MAX: Final = 6
@@ -91,7 +92,7 @@ class _Asked:
     named: frozenset[str]
     """The addresses that this member still wants; any that it no longer names were given back."""
     probed: tuple[str, ...]
-    """The addresses for which neighbours were asked as well."""
+    """The addresses that were also probed by ARP or neighbour discovery."""
     answers: dict[str, set[NodeName]] = field(default_factory=dict)
     """The voters that lease each address, and perhaps the network."""
 
@@ -128,7 +129,7 @@ class Step(NamedTuple):
     surplus: str | None
     """An address that another member should have; release it once its clients have gone."""
     probed: tuple[str, ...]
-    """Addresses for which to ask the neighbours now; see `silent` and `opposed`."""
+    """Addresses to probe on the network now; pass the result to `silent` or `opposed`."""
     for_fitter: tuple[str, ...]
     """Addresses that a fitter member should have; release them without waiting for long."""
 
@@ -162,7 +163,7 @@ class Holder:
         self._members: dict[NodeName, _Member] = {}
         self._asked: dict[int, _Asked] = {}
         self._leased_at = dict.fromkeys(present, now - (LEASE_S - KERNEL_S))
-        """When this member requested the lease of each address that a majority granted last."""
+        """For each held address, when this member sent the last request that won a majority."""
         self._network = NetworkVote(self._leased_at, now)
         self.history = dict.fromkeys(
             self._leased_at, Acquired(now, "the previous process of this node held it")
@@ -174,18 +175,18 @@ class Holder:
         """The other member that had each address last."""
         self._sought: tuple[str, ...] = ()
         self._parts: Counter[str] = Counter()
-        """How many times in a row only a part of the voters has leased each sought address."""
+        """The number of split votes in a row, for each sought address."""
         self._rests: dict[str, int] = {}
-        """For how many more requests this member does not seek an address."""
+        """The back-off for each address: the number of lease requests that still leave it out."""
         self._able: tuple[str, ...] = ()
         self._able_since = self._moved_at = 0.0
         self._unfit: Collection[NodeName] = ()
         self._slow: Collection[NodeName] = ()
         self._last_holders: dict[str, NodeName] = {}
         self._free_since: dict[str, float] = {}
-        """Since when nobody has had an address that this member leaves to fitter or slow ones."""
+        """Since when each address has been free, while a fitter or slow member should take it."""
         self._stand_ins: dict[str, float] = {}
-        """For how long this member keeps an address that no fitter one has taken."""
+        """How many seconds this member keeps each orphaned address that it has taken."""
 
     def receive(self, sender: NodeName, said: LeaseRequest, now: float) -> bool:
         """Store another member's report; return whether that member gives an address back."""
@@ -305,9 +306,9 @@ class Holder:
     def _yielded(
         self, members: dict[NodeName, _Member], voters: VotersList, now: float
     ) -> list[str]:
-        """Return the addresses that another member has as well after a partition, and may keep.
+        """Return the addresses to give up because, after a partition, the other voter has them too.
 
-        It may keep them only if its list of voters is not older than this member's.
+        The other voter may keep them only if its list of voters is not older than this member's.
         """
         named = {
             address: name < self._me
@@ -365,7 +366,7 @@ class Holder:
         self._sought = tuple([address for address in mine if address not in self._rests])
 
     def _rest(self) -> None:
-        """Leave an address that another member seeks as well to that member for a while."""
+        """Count down the back-offs, and start one for each address with too many split votes."""
         self._rests = {address: left - 1 for address, left in self._rests.items() if left > 1}
         parts = {
             address
@@ -398,7 +399,7 @@ class Holder:
         return self._leased(asked, voter, asked.named.intersection(leased), now)
 
     def silent(self, address: str, number: int, now: float, *, is_proven: bool) -> tuple[str, ...]:
-        """Handle the silence of all neighbours that were asked for an address with that request.
+        """Record that no neighbour answered the probe for `address` sent with request `number`.
 
         Return the same as `answered`. `is_proven` says whether a neighbour could have answered.
         """
@@ -457,7 +458,7 @@ class Holder:
         return address in self._leased_at
 
     def _is_here(self, address: str, now: float) -> bool:
-        """Return whether the interface still has an address: this member may have stood still."""
+        """Return whether the interface still has `address`; it expires if this process stalls."""
         return address in self._leased_at and now < self._leased_at[address] + VALID_S
 
     def _leased(

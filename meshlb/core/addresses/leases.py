@@ -35,14 +35,14 @@ Members with wrong configurations may name any address.
 
 
 LEFT_S_MAX: Final = 60.0
-"""How old the snapshot of an earlier process may be, because a directory may have been restored."""
+"""The age at which a snapshot is ignored, because its directory may come from a backup."""
 
 
 class LeaseSnapshot(NamedTuple):
     """Everything that a voter has leased, for its next process."""
 
     place: int
-    """The place of both processes."""
+    """The id of the kernel and network namespace; a process elsewhere ignores the snapshot."""
     at: float
     """The time of the snapshot, by the clock of the machine."""
     voters: tuple[int, int]
@@ -50,7 +50,7 @@ class LeaseSnapshot(NamedTuple):
     leases: dict[str, int]
     """The place that has each address."""
     latest: dict[int, int]
-    """The latest request from each of these places."""
+    """The number of the latest request from each of these places."""
 
 
 _SNAPSHOT: Final = PayloadCodec(LeaseSnapshot)
@@ -73,7 +73,7 @@ class LeaseRequest(NamedTuple):
     """The number and the origin of the list of voters that the member uses."""
     place: int
     held: tuple[str, ...]
-    """The addresses that it has; it has given back those that it names no longer."""
+    """The addresses that the member has. It releases an address by leaving it out."""
     sought: tuple[str, ...]
     """The addresses that it would take."""
     able: tuple[str, ...]
@@ -106,14 +106,14 @@ class AddressLeases:
         self._renews_only_until = 0.0
         """Until when there may be leases that this voter does not know of."""
         self._latest: dict[int, int] = {}
-        """The latest request from each place."""
+        """The number of the latest request from each place."""
         self.granted = 0
         if left is not None and left.place == place and 0 <= now - left.at < LEFT_S_MAX:
             self._voters, self._latest = left.voters, left.latest
             self._leases = {a: _Lease(where, now + LEASE_S) for a, where in left.leases.items()}
 
     def snapshot(self, now: float) -> bytes:
-        """Return all that the next process has to know; empty while this one does not know it."""
+        """Pack the leases for the next process; empty while there may be leases unknown here."""
         if self._voters is None or now < self._renews_only_until:
             return b""
         leases = {a: lease.place for a, lease in self._leases.items() if lease.until > now}

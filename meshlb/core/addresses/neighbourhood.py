@@ -25,13 +25,13 @@ The one that answered longest ago is forgotten first; it is asked again when it 
 """
 
 GATEWAY_MISSES_MAX: Final = 3
-"""After how many missed answers in a row, while all was well, a gateway is disregarded."""
+"""A gateway is ignored once it misses this many probes in a row while the voters are in contact."""
 
 OPENING_S: Final = 35.0
 """How long after the start a silence is valid only if the gateway answers, even a new one.
 
-Until then, a switch that looks for loops may forward nothing but traffic between its own machines
-(two delays of 15 s in IEEE 802.1D).
+Until then, a switch that runs spanning tree may forward nothing but traffic between its own
+machines (two delays of 15 s in IEEE 802.1D).
 """
 
 
@@ -49,7 +49,6 @@ class Neighbourhood:
     """The known neighbours of one interface, by their IP addresses as text."""
 
     def __init__(self, now: float) -> None:
-        """Start without any known neighbours."""
         self._since = now
         self._answered: dict[str, None] = {}
         """The neighbours that have answered, the latest one last."""

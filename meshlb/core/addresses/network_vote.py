@@ -28,7 +28,7 @@ Any other number of voters can have a majority without a given member.
 """
 
 UNANSWERED_S: Final = 0.5
-"""How long a majority has not leased an address of this member before the neighbours are asked.
+"""How long a held address may go without a majority's lease before this member probes for it.
 
 The interface then still has the address for another half second.
 """
@@ -63,9 +63,9 @@ In that case the other machine had the address before the partition, and its cli
 """
 
 INSIST_S: Final = 2.0
-"""How long the other voter names an address before even the member with the clients lets go.
+"""How long the other voter may report an address as its own before even its active holder yields.
 
-A voter that does so for this long does not hear this member.
+The active holder is the one with the clients. A voter that insists this long cannot hear it.
 """
 
 
@@ -80,18 +80,19 @@ class NetworkVote:
         since.
         """
         self._proven: Counter[str] = Counter()
-        """How many silences were proven since then."""
+        """The number of proven silences for each address since a majority last leased it."""
         self._unproven: dict[str, int] = {}
         """How many silences in a row were not proven.
 
-        An address is missing after too many of them, and if an earlier process has left it.
+        An address has no entry after `CUT_OFF_AFTER` of them, or if it was inherited from an
+        earlier process.
         """
         self._unfounded: dict[str, int] = {}
         """Addresses that this member took again without proof, with the proven silences since."""
         self._silences: Counter[str] = Counter()
         self._opposed_since: dict[str, float] = {}
         self._named_since: dict[str, float] = {}
-        """Since when the other voter has named each address that this member has."""
+        """Since when the other voter has reported each of this member's addresses as its own."""
 
     def agreed(self, address: str, asked_at: float) -> None:
         """Record that a majority leases the address to this member."""
@@ -126,8 +127,8 @@ class NetworkVote:
         One silence is enough for an address that the interface already has, since others would have
         noticed that it is in use. It needs no proof either: if nobody can be reached, nobody is
         harmed, and the clients may be back in a moment. An address that this member was the last to
-        have (`was_here`), for example before it stood still, needs no proof for the same reason:
-        the member takes it again, and lets go as soon as another machine has it.
+        have (`was_here`), for example before its process stalled, needs no proof for the same
+        reason: the member takes it again, and lets go as soon as another machine has it.
         """
         self._opposed_since.pop(address, None)
         if is_here:
@@ -192,7 +193,7 @@ class NetworkVote:
 
     @property
     def is_opposed(self) -> bool:
-        """Whether another machine has an address of this member that it may let go of soon."""
+        """Whether another machine also has one of this member's addresses, so one must yield."""
         return bool(self._opposed_since or self._named_since)
 
     def refused(self, address: str) -> None:

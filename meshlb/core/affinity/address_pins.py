@@ -43,7 +43,7 @@ happen within a network of up to this many IPv4 addresses.
 """
 
 _PIECES: Final = {4: (2, 9), 6: (10, 13)}
-"""The number of pieces and the bits in each, by IP version. Each piece has the name of a code."""
+"""(number of pieces, bits in each), by IP version. A piece is written like a code: `@01ff`."""
 
 _is_code = re.compile("@[0-7][0-9a-f]{3}").fullmatch
 

@@ -67,8 +67,8 @@ FRESH_S: Final = 30.0
 """The age below which `refreshed` does not seal a cookie again."""
 
 UNRECORDED_S_MAX: Final = 5.0
-"""The age of a first request from which `renew` stores its pin. Most requests end earlier, and
-leave none even if a timer happens to find them in progress."""
+"""How long a session's first request may run before `renew` stores its pin. Most requests end
+earlier, and store no pin even if a timer calls `renew` while they run."""
 
 UNKNOWN_ID_TTL_S: Final = 10.0
 """How long the cluster remembers that no backend has issued an id; see `BackendChooser.inquiry`."""
@@ -77,7 +77,7 @@ _KEY_AND_NONCE: Final = struct.Struct(f"{SESSION_KEY_BYTES}s{CookieSealer.NONCE_
 
 _COOKIE: Final[KeySource] = KeySource.COOKIE
 _SOAP: Final[KeySource] = KeySource.SOAP
-"""Globals, because looking up a member in its class costs ten times as much."""
+"""Module-level aliases, because looking up an enum member in its class costs ten times as much."""
 
 
 B = TypeVar("B", bound=Routable)
@@ -112,8 +112,8 @@ class Decision(Generic[B]):
     refusal: str = ""
     """The reason why the cluster refused the claim, so that no session starts here; else empty."""
     moves: int = 0
-    """`moves_of` the key before `pin` was looked up; 0 if the pin did not come from the table, or
-    has been touched since."""
+    """The key's change counter (`moves_of`), read before `pin` was looked up; 0 if the pin did not
+    come from the table, or has been touched since."""
     other_keys: tuple[tuple[KeyRule, SessionKey], ...] = ()
     """Further keys that the exchange uses, with their rules: a session id next to a cookie, or one
     that the response has issued. Their pins are kept alive with that of `key`."""
@@ -141,10 +141,10 @@ class BackendChooser(Generic[B]):
     Attributes:
         sessions: finds the session of a request.
         soap_names: the names of the SOAP Header elements that rules ask for.
-        rules_asked: the rules that may decide on a request of HTTP.
+        rules_asked: the rules that can route an HTTP request.
         learns: whether applications issue the keys with which clients come back.
         key_fields: the lower-case names of the fields in which a response may issue a key.
-        key_cookies: the lower-case names of the cookies in which it may.
+        key_cookies: the lower-case names of the cookies in which a response may issue a key.
         lent_turns: a callback that undoes the picks that a caller has made in advance; see
             `put_back`.
         knows_handed_out: whether clients come back with a session id that a server issued; see
@@ -300,8 +300,8 @@ class BackendChooser(Generic[B]):
     def inquiry(self, request: RequestHead, now: float) -> Proposal | None:
         """Return a claim to await before `route`, if `request` has a session id without a pin here.
 
-        The client may be quicker than the pin, which has been agreed on at another node. The claim
-        then fetches it. Otherwise it leaves a short-lived pin that outranks no cookie.
+        Another node may have pinned the id, and the request may arrive before the pin does. The
+        claim then fetches that pin. Otherwise it leaves a short-lived pin that outranks no cookie.
         """
         for rule, value in self.sessions.ids_to_ask_about(request):
             key = self.hash(rule, value)
@@ -338,7 +338,7 @@ class BackendChooser(Generic[B]):
 
     def put_back(self, backend: B) -> None:
         """Undo the policy's pick of `backend`, because the caller has not used that decision."""
-        if self._hash_by is None:  # A hash takes no turn.
+        if self._hash_by is None:  # Hashing does not advance the round robin.
             self._policy.put_back(backend)
 
     def take_back_turns(self) -> None:
@@ -409,7 +409,7 @@ class BackendChooser(Generic[B]):
             self._set_cookie(decision, now)
 
     def refreshed(self, decision: Decision[B], now: float) -> Decision[B]:
-        """Return `decision` with a fresh cookie if its own is no longer young.
+        """Return `decision` with a fresh cookie if the client's is older than `FRESH_S`.
 
         The client may be about to log in at another site. Chromium sends cookies without SameSite
         with a form from another site only for two minutes after they were set (RFC 6265bis
@@ -456,7 +456,7 @@ class BackendChooser(Generic[B]):
         )
 
     def first_cookie_lines(self, decision: Decision[B], secure: bool) -> bytes:
-        """Do as `cookie_lines` for a client without any load-balancer cookie."""
+        """Return the same as `cookie_lines`, for a client that sent no load-balancer cookie."""
         assert decision.cookie is not None
         lines = decision.cookie.join(self._around_first_cookie[secure])
         return lines if self.old_cookie is None else self._old_cookie_line(decision) + lines
@@ -569,7 +569,7 @@ class BackendChooser(Generic[B]):
     def _stays_second_until(
         self, decision: Decision[B], rule: KeyRule, key: SessionKey, now: float
     ) -> float:
-        """Return until when one of the `other_keys` neither decides nor has to be touched."""
+        """Return until when `key`, one of `other_keys`, needs no touch and cannot alter routing."""
         pin, backend = self._table.look_up(key, now), decision.backend
         if pin is None or backend is None or pin.rank is not Rank.QUORATE:
             return now
@@ -627,7 +627,7 @@ class BackendChooser(Generic[B]):
         )
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:
-        """Return the backend that any node would choose for the proposal's key; take no turn."""
+        """Return the backend that any node would choose for the key; do not advance the policy."""
         if proposal.is_shared:
             return self._hash_shared(proposal)
         left = self._backends.get(proposal.moved_from)
@@ -654,7 +654,7 @@ class BackendChooser(Generic[B]):
         return self._with_room(found) if self.may_wait else found
 
     def _choose_sticky(self, key: bytes, failed: Collection[BackendName] = ()) -> B | None:
-        """Choose for a shared key, to which a backend that takes no pins would be a stand-in."""
+        """Choose only among backends that accept pins, because a shared key must have a pin."""
         return self._choose(key, {*failed, *self._not_sticky()})
 
     def _not_sticky(self) -> list[BackendName]:
@@ -682,11 +682,11 @@ class BackendChooser(Generic[B]):
         )
 
     def without_pin(self, decision: Decision[B], failed: Collection[BackendName]) -> None:
-        """Serve from another backend than the one that the cluster insists on.
+        """Choose a temporary backend, because this node cannot reach the pinned one.
 
-        This node cannot reach that one. The pin stays as it is, so the client returns to its
-        backend once that is possible. Until then, the key's hash keeps it at one stand-in. A
-        shared key gets none, and is left without a backend.
+        The pin stays as it is, so the client returns to its backend once that is possible. Until
+        then, the key's hash keeps it at one stand-in. A shared key gets none, and is left without a
+        backend.
         """
         decision.proposal = decision.backend = None
         if not decision.is_shared:
@@ -738,7 +738,7 @@ class BackendChooser(Generic[B]):
     def _named(
         self, rule: KeyRule, request: RequestHead | None, now: float, key: bytes = b""
     ) -> B | None:
-        """Return the backend that the old proxy's cookie names, or else a `key` of its name."""
+        """Return the backend named by the old proxy's cookie, or by a `key` of the same name."""
         if (old := self.old_cookie) is None or request is None:
             return None
         value = old.value_in(request) or (key if rule.token.lower() == old.name.lower() else b"")
@@ -747,7 +747,7 @@ class BackendChooser(Generic[B]):
     def _by_cut_key(
         self, session: FoundSession, request: RequestHead | None, now: float
     ) -> B | None:
-        """Return the backend that the old proxy's table has for the beginning of a long key."""
+        """Look up a long key by its prefix, as the old proxy's stick table has truncated it."""
         length, rule = session.rule.old_key_length, session.rule
         if length is None or rule.by is KeySource.SOURCE_IP:
             return None
@@ -772,7 +772,7 @@ class BackendChooser(Generic[B]):
         return Decision(None, rule, key, None, replace(proposal, by_hash=ANY_IF_UNPINNED))
 
     def _also_use(self, decision: Decision[B], other: FoundSession, now: float) -> None:
-        """Keep `other` alive as well, which the request has although another key has decided."""
+        """Keep alive the pin of `other`, a second key in the request that did not route it."""
         if other.pin is None and other.cookie is not None:
             self._restore(other.rule, other.cookie, now)
         decision.other_keys = ((other.rule, other.key),)
@@ -891,13 +891,13 @@ class BackendChooser(Generic[B]):
     def _unrecorded(self, rule: KeyRule, backend: B, now: float) -> Decision[B]:
         """Begin a session that only its cookie knows of."""
         assert self._sealer is not None
-        # Bytes that were drawn in advance would be used again after a snapshot with memory.
+        # Draw now: bytes drawn in advance would be reused after a VM snapshot is restored.
         key, nonce = _KEY_AND_NONCE.unpack(self._draw(_KEY_AND_NONCE.size))
         cookie = self._sealer.seal_first(key, backend.name, now, nonce)
         return Decision(backend, rule, key, None, None, True, cookie, now)
 
     def record(self, decision: Decision[B]) -> None:
-        """Store the pin of a minted key now, unless it has one or the table makes no such pins."""
+        """Store the pin of a minted key now, unless it has one or the table is in strict mode."""
         rule, key, backend = decision.rule, decision.key, decision.backend
         if decision.pin is not None or decision.cookie is None or self._table.is_strict:
             return
@@ -905,7 +905,7 @@ class BackendChooser(Generic[B]):
             decision.pin = self._table.create_unclaimed(self._propose(rule, key, backend.name))
 
     def _begin_elsewhere(self, decision: Decision[B], chosen: B | None) -> None:
-        """Give a session another backend before anybody has seen its cookie, so nothing moves."""
+        """Switch a new session to `chosen`. Its cookie is not sent yet, so no pin has to move."""
         assert decision.rule is not None
         decision.backend, decision.key, decision.cookie = chosen, None, None
         if chosen is not None and chosen.is_sticky:
@@ -1009,7 +1009,7 @@ class BackendChooser(Generic[B]):
         candidates = [b for b in self._backends.values() if b.takes_new and b.name not in failed]
         backup, _ = _first_of(candidates)
         candidates = [b for b in candidates if b.precedence[0] == backup]
-        for partner in self.partners:  # Its first request would move the session for all.
+        for partner in self.partners:  # Avoid backends where a partner would move the session.
             up = {b.name for b in partner._backends.values() if b.takes_pinned}
             if any(b.name in up and b.is_sticky for b in candidates):
                 candidates = [b for b in candidates if b.name in up or not b.is_sticky]
@@ -1029,7 +1029,7 @@ class BackendChooser(Generic[B]):
 
 
 def _as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
-    """Return the key of `session` as the client has spelled it, unless it is a part of a text."""
+    """Return the key of `session` as the client spelled it, unless a `regex` has extracted it."""
     rule = session.rule
     return (request and not rule.regex and rule.source.find(rule, request)) or session.value
 
@@ -1037,7 +1037,7 @@ def _as_sent(session: FoundSession, request: RequestHead | None) -> bytes:
 def _is_name_taken(
     rule: KeyRule, decision: Decision[B], request: RequestHead, sealer: CookieSealer
 ) -> bool:
-    """Return whether a cookie with the rule's own name might replace one of somebody else."""
+    """Return whether a cookie with the rule's plain name might overwrite somebody else's."""
     if not request.lb_cookies:
         return False
     if not rule.shares_name:
@@ -1052,7 +1052,6 @@ def _is_name_taken(
 
 
 def _first_of(candidates: Iterable[Routable]) -> tuple[int, bool]:
-    """Return the precedence of the candidates that go first."""
     return min((b.precedence for b in candidates), default=(0, False))
 
 

@@ -53,10 +53,10 @@ OPENED_MAX: Final = 16_384
 """The most decrypted values that are cached; beyond that, the cache is emptied."""
 
 LINES_REMEMBERED_MAX: Final = 256
-"""The maximum number of forms of Set-Cookie lines remembered; a rule has only a few."""
+"""The most Set-Cookie templates that are cached; a rule has only a few."""
 
 _VALUE = b"\0"
-"""The placeholder for the value in a form; it cannot occur in a name."""
+"""The placeholder for the value in a template; it cannot occur in a name."""
 
 _FIXED = struct.Struct(">16sLLL")
 _NUMBER_MAX = 2**32 - 1
@@ -142,7 +142,7 @@ class CookieSealer:
         self.forget()
 
     def forget(self) -> None:
-        """Forget what was opened so far."""
+        """Empty the caches of decrypted cookies."""
         self._opened.forget()
         self._others.forget()
 
@@ -290,9 +290,10 @@ def cookie_key_of(secret: bytes) -> bytes:
 
 
 def replaced_secret(cookie_key: bytes, until_s: int) -> bytes:
-    """Return what stands for a secret that was replaced at `until_s`, and opens only cookies.
+    """Pack the cookie key of a secret that was retired at `until_s`, for use only in decrypting.
 
-    None of them is taken to be younger than that, so even forged ones end with their `ttl`.
+    Its cookies count as sealed at `until_s` at the latest, so even forged ones end with their
+    `ttl`.
     """
     return _REPLACED.pack(cookie_key, until_s)
 
@@ -312,7 +313,7 @@ def _derive(secret: bytes, *, is_older: bool) -> _SealingKey:
 def _read(
     plain: bytes, ahead_s: float, sealing: _SealingKey, *, is_related: bool
 ) -> LbCookie | None:
-    """Return the content of a cookie; only one that a thief has sealed can be malformed."""
+    """Parse a decrypted cookie; only one forged with a stolen secret can be malformed."""
     if len(plain) < _FIXED.size:
         return None
     key, epoch, made_at, refreshed_at = _FIXED.unpack_from(plain)

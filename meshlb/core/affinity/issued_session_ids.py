@@ -77,7 +77,7 @@ PROTOCOLS: Final = (
 )
 
 HINTS: Final = tuple(dict.fromkeys(protocol.hint for protocol in PROTOCOLS))
-"""A request that contains none of these texts gets no such response."""
+"""Substrings for a quick test: a target with none of them begins no session of `PROTOCOLS`."""
 
 _has_hint: Final = re.compile(b"|".join(map(re.escape, HINTS))).search
 
@@ -94,10 +94,10 @@ PLACES: Final = (
     *((KeySource.QUERY, parameter) for parameter in ENDPOINT_PARAMETERS),
     (KeySource.HEADER, _MCP_FIELD.decode()),
 )
-"""Where clients send such ids."""
+"""Where clients send issued ids, as (source, name): for example (QUERY, "sid")."""
 
 ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is KeySource.QUERY)
-"""The beginnings of those parameters."""
+"""The query parameters among them, written as `sid=`."""
 
 has_id_parameter: Final = re.compile(rb"[?&](?:%b)" % b"|".join(ID_PARAMETERS)).search
 """Returns whether a target may have such an id; it is quicker than a search for each of them."""
@@ -131,7 +131,7 @@ def has_id_field(lines: bytes) -> bool:
 
 
 def looks_issued(parameter: str, method: bytes, target: bytes) -> bool:
-    """Return whether a request uses `parameter` as its protocol does; other sites have it too."""
+    """Return whether `parameter` seems to carry an issued id, unlike an ordinary `?id=7`."""
     return _USUAL_REQUESTS[parameter].match(b"%b %b" % (method, target)) is not None
 
 
@@ -208,7 +208,7 @@ def _first_event(stream: bytes) -> dict[bytes, bytes] | None:
 
 
 def may_ask_for_id(request: RequestHead) -> bool:
-    """Return False if `begins_session` finds nothing, whatever the response is."""
+    """Return False if the target alone shows that `begins_session` would find nothing."""
     return _has_hint(request.target) is not None
 
 

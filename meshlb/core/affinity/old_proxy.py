@@ -32,7 +32,7 @@ from meshlb.model import BackendName
 B = TypeVar("B", bound=Routable)
 
 NGINX_TRIES: Final = 21
-"""How often nginx tries to find a server that is up, before it takes turns instead."""
+"""How often nginx tries to find a server that is up, before it uses round robin."""
 
 POINTS_PER_WEIGHT: Final = 160
 """The points that a server of weight 1 has on the ring of nginx's consistent hash."""
@@ -112,7 +112,7 @@ class OldCookie:
         return backend not in self._names_in(self.value_in(request))
 
     def was_replaced(self, request: RequestHead, backend: BackendName) -> bool:
-        """Return whether a cookie that `is_stale` is so because the old proxy has replaced it."""
+        """Given a stale cookie, return whether the old proxy has set it to another server."""
         return self.value_in(request) not in self.of_other_pools and not any(
             backend in self._names_in(value)
             for value in find_further_cookies(request.cookies, self.name)
@@ -220,7 +220,7 @@ _ring_of = lru_cache(SERVER_MAPS_MAX)(_NginxRing)
 def _as_nginx(
     address: bytes, servers: Sequence[OldServer], up: set[BackendName]
 ) -> BackendName | None:
-    """Do as `ip_hash`, in which a server that is down keeps its share of the numbers."""
+    """Hash like nginx's `ip_hash`, in which a server that is down keeps its range of hashes."""
     bounds, number = list(accumulate(server.weight for server in servers)), 89
     for _ in range(NGINX_TRIES):
         for byte in address[:3] if len(address) == 4 else address:
@@ -242,7 +242,7 @@ def _as_haproxy(
 
 @lru_cache(SERVER_MAPS_MAX)
 def _server_map(weights: tuple[int, ...]) -> list[int]:
-    """Return one round of HAProxy's turns: the first server that is owed most whole turns wins."""
+    """Return HAProxy's server map: server indexes in one cycle of its weighted round robin."""
     total, credit, places = sum(weights), [0] * len(weights), []
     for _ in range(total // math.gcd(*weights)):
         credit = [had + weight for had, weight in zip(credit, weights, strict=True)]

@@ -35,11 +35,11 @@ FOLLOWED_MAX: Final = 256
 WITNESSES_MAX: Final = 100
 WITNESSES_MIN: Final = 3
 SHARE_MIN: Final = 0.2
-"""A fault needs this number and this share of the latest witnesses."""
+"""A fault is reported once this many, and this share, of the latest 100 witnesses show it."""
 
 RELAYED_MIN: Final = 10
 RELAYED_SHARE_MIN: Final = 0.8
-"""The same for clients behind a proxy; one office among other clients does no harm."""
+"""The thresholds for `SHARED_ADDRESS`; higher, since one office behind a proxy does no harm."""
 
 VISITS_MIN: Final = 4
 """After this many requests without a known session, an address counts as a returning client."""
@@ -55,7 +55,7 @@ WELL_SAMPLES: Final = 10
 """A fault ends after this time and this many known sessions without new evidence."""
 
 SILENT_S: Final = 24 * 3_600.0
-"""It also ends after this time without any evidence; a quiet night repairs nothing."""
+"""A fault also ends after this long without evidence; a mere quiet night must not end it."""
 
 
 class RuleFault(NamedTuple):
@@ -90,17 +90,17 @@ class RuleCheck:
         self.rules, self.fault, self.sampled_at = rules, fault, now
         self._app_cookies = {rule.name for rule in rules if rule.by is KeySource.APP_COOKIE}
         self._of_rooms: set[KeySource | None] = {r.by for r in rules if not r.identifies_client}
-        """The sources of keys that stand for no client: one may use many of them, or none."""
+        """The sources of keys for rooms or pages, of which a client may use many, or none."""
         if rules and not any(rule.identifies_client for rule in rules):
             self._of_rooms.add(None)
         self._sessions: dict[int, _AppSession] = {}
         self._visits: dict[int, tuple[float, int]] = {}
         self._flawed: dict[int, int] = {}
-        """The attributes of cookies that should not come back, by their values."""
+        """Hash of value -> hash of attributes, for cookies that browsers should not send back."""
         self._proven: set[int] = set()
         """The attributes that suit at least some clients."""
         self._renewed_at: dict[str, float] = {}
-        """When a cookie of each name last changed again although its own backend got it."""
+        """By cookie name: when the backend that had set a value last replaced it once more."""
         self._served_at: dict[int, float] = {}
         """When each address last had a known session."""
         self._witnesses: dict[int, _Witness] = {}
@@ -160,7 +160,7 @@ class RuleCheck:
     def _are_many(self, witnesses: Sequence[_Witness], now: float) -> bool:
         """Return whether `witnesses` have several addresses, or that of the site's own proxy.
 
-        One client can begin any number of sessions, and lose them by itself.
+        One client can begin any number of sessions, and lose them through its own fault.
         """
         failed = {it.address for it in witnesses}
         if len(failed) >= WITNESSES_MIN:
@@ -185,7 +185,7 @@ class RuleCheck:
         return self._known_at > -math.inf or bool(self._proven)
 
     def _check_newcomer(self, sample: SessionSample) -> None:
-        """Look at a request without a known session."""
+        """Collect evidence from a request without a known session."""
         seen_at, visits = self._visits.get(sample.address, (-math.inf, 0))
         visits = visits + 1 if sample.at < seen_at + SESSION_S else 1
         keep_newest(self._visits, sample.address, (sample.at, visits), FOLLOWED_MAX)
@@ -213,7 +213,7 @@ class RuleCheck:
                 self._testify(sample, cookie.value, RuleFault(cookie.flaw, cookie.name))
 
     def _check_return(self, session: _AppSession, sample: SessionSample) -> None:
-        """Look at a request with a cookie that a backend has really set."""
+        """Check whether a cookie that a backend has set has come back to the same backend."""
         backend = sample.backend if sample.is_known else session.backend
         cookie = session.cookie
         if sample.backend == session.backend and cookie.replaces and _is_replaced(cookie, sample):

@@ -40,7 +40,7 @@ def rules_of_first_visits(
 
 
 def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterator[KeyRule]:
-    """Yield the rules that may decide on a request of HTTP; every request has an address."""
+    """Yield the rules that can route an HTTP request, up to `source-ip`, which always matches."""
     later = [rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)]
     earlier = list(takewhile(lambda rule: rule.by is not KeySource.COOKIE, rules))
     for rule in (*rules[: len(earlier) + 1], *later):

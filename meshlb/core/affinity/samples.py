@@ -90,12 +90,12 @@ class SessionSample(NamedTuple):
     is_known: bool
     by: KeySource | None
     key: int
-    """The key that the request had, and not one that was made for it."""
+    """The hash of the key that the request brought; a newly minted key does not count."""
     address: int
     may_be_proxy: bool
     """Whether the address is in a private network, and no trusted proxy has stated it."""
     relayed_for: int
-    """The client that a proxy in a private network has stated, although it is not trusted."""
+    """The hash of X-Forwarded-For or Forwarded, if an untrusted private proxy sent it."""
     is_browser: bool
     follows_page: bool
     is_cross_site: bool

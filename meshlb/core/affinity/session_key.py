@@ -30,7 +30,7 @@ HASH_PURPOSE = b"meshlb-key"
 """Separates this use of the cluster's secret from all others (BLAKE2b's `person`)."""
 
 HASHES_BEGUN_MAX = 256
-"""The size of the LRU cache of hash states, each of which covers a rule up to its value."""
+"""The size of the LRU cache of hash states that have been fed a rule, but no value yet."""
 
 COOKIE_REFRESH_FRACTION: Final = 0.25
 """The fraction of its ttl after which a load-balancer cookie is resealed, to record its use."""
@@ -134,13 +134,13 @@ class KeyRule:
     """The leading bits of an IPv4 and of an IPv6 address that are the key; None for all."""
     form: KeyForm = field(init=False, repr=False, compare=False)
     shared_before: int = 0
-    """How many rules with shared keys come before this one, and so may take its clients."""
+    """How many rules with shared keys come before this one, and so may match requests first."""
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
     """The remaining lifetime above which a pin need not be touched."""
     label: str = field(init=False, repr=False, compare=False)
-    """All that decides which key the rule finds. Connections find their rule by it, also after an
+    """The options that determine the key, as text. Connections find their rule by it, also after an
     upgrade, so a release that changed its form would make all clients of rooms reconnect."""
     reseal_s: float = field(init=False, repr=False, compare=False)
     """The time after which a load-balancer cookie is sealed again."""
@@ -148,7 +148,7 @@ class KeyRule:
     is_by_url_path: bool = field(init=False, repr=False, compare=False)
     is_by_host: bool = field(init=False, repr=False, compare=False)
     """Whether the host in a target in absolute form counts as the Host field. It does not for a
-    rule that takes the field verbatim, whose pins have to stay."""
+    rule that takes the field verbatim, so that its existing pins stay valid."""
     source: SourceRules = field(init=False, repr=False, compare=False)
     pattern: re.Pattern[bytes] = field(init=False, repr=False, compare=False)
     """The compiled `SourceRules.parameter` for this name."""
@@ -331,7 +331,7 @@ def hash_target(target: bytes, part: str) -> bytes:
 
 @lru_cache(HASHES_BEGUN_MAX)
 def _begun(secret: bytes, pool: PoolName, by: KeySource, name: str) -> "hashlib.blake2b":
-    """Return the hash up to the value, whose copy costs a third of a new hash."""
+    """Return the hash state before the value is added; a copy costs a third of a new hash."""
     digest = hashlib.blake2b(digest_size=SESSION_KEY_BYTES, key=secret, person=HASH_PURPOSE)
     if not SOURCES[by].has_case:
         name = name.lower()

@@ -34,7 +34,7 @@ Firefox keep no more for a whole domain."""
 
 _COOKIE: Final[KeySource] = KeySource.COOKIE
 _APP_COOKIE: Final[KeySource] = KeySource.APP_COOKIE
-"""Globals, because looking up a member in its class costs ten times as much."""
+"""Module-level aliases, because looking up an enum member in its class costs ten times as much."""
 
 
 @dataclass(slots=True, eq=False)
@@ -46,7 +46,7 @@ class FoundSession:
     """The key as it is hashed; for a load-balancer cookie, the key in it."""
     key: SessionKey
     moves: int
-    """`moves_of` the key before `pin` was looked up."""
+    """The key's change counter (`moves_of`), read before `pin` was looked up."""
     pin: Pin | None
     """The live pin of the key, if it has one."""
     place: int = 0
@@ -85,7 +85,7 @@ class SessionFinder:
         usable_backend: Callable[[Pin], Routable | None],
         takes_connections: bool,
     ) -> None:
-        """Take the arguments of `BackendChooser`; `usable_backend` returns a pin's, or None."""
+        """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
         self._rules, self._table, self._sealer = tuple(rules), table, sealer
         self._hash, self._usable_backend = hash_value, usable_backend
         later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
@@ -148,7 +148,7 @@ class SessionFinder:
     def of_text(self, text: bytes, now: float, *, may_be_target: bool = True) -> list[FoundSession]:
         """Return what each rule would find if a client sent `text`, which an operator has typed.
 
-        It is a key in any spelling, and so only the part that a rule's `regex` finds. With
+        `text` is the key itself, in any spelling, so a rule's `regex` is not applied to it. With
         `may_be_target`, a `url-path` rule also takes a whole path, with or without a query.
         """
         sessions: list[FoundSession | None] = []
@@ -249,7 +249,7 @@ class SessionFinder:
         return None
 
     def issued(self, rule: KeyRule, value: bytes, now: float) -> FoundSession | None:
-        """Return the session of one of the `ids_in` a request, if a backend has issued it."""
+        """Return the session of an id that `ids_in` has found, if a backend has issued that id."""
         session = self._of_value(rule, value, now)
         # A pin of another source comes from a request, not from a backend's response.
         return session if session.pin is not None and session.pin.by is rule.by else None

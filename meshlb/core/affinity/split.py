@@ -33,8 +33,8 @@ from meshlb.core.upstream.balancing import FindPlace, first_place, score
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName
 
 _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
-"""The fractions of its multiples are spread evenly over 0 to 1, in any run of them. So shares are
-exact to a few sessions from the moment at which weights change, and a turn is only a number."""
+"""Draw n uses the fractional part of n times this. Consecutive draws spread evenly over 0 to 1, so
+shares are exact to a few sessions as soon as weights change, and the only state is a counter."""
 
 
 class Version(Protocol):
@@ -92,7 +92,7 @@ class Splits:
         return range(first, first + count)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Forget the turns of all other splits."""
+        """Drop the draw counters of the splits that are not in `names`."""
         self.turns = {name: turn for name, turn in self.turns.items() if name in names}
 
 
@@ -116,7 +116,6 @@ class Split(Generic[V]):
         *,
         is_fixed: bool = False,
     ) -> None:
-        """Split between those of `pools` that `weights` name."""
         self.name = name
         self.configured = weights
         self.is_fixed = is_fixed
@@ -159,7 +158,7 @@ class Split(Generic[V]):
         return {pool: self.weights[pool.name] for pool in self.pools}
 
     def draw(self, count: int, failed: Collection[V] = (), *, moves: bool = False) -> list[V]:
-        """Return the pools of the next `count` new sessions, or of a session that `moves`.
+        """Draw pools for the next `count` sessions; `moves` marks an existing session.
 
         If no pool is open, all with a weight take turns: each has its own way to refuse clients.
         """
@@ -243,7 +242,7 @@ class Split(Generic[V]):
     def agreed(self, pin: Pin, proposed: V, failed: Collection[V] = ()) -> V:
         """Return the pool for a request whose claim has ended with `pin`.
 
-        If that is no version pin, another node has found the session a backend in its own pool.
+        If `pin` is not a version pin, another node has found the session a backend in its own pool.
         """
         name = pin.backend if pool_named_by(pin.backend) else version_name(pin.pool)
         return self._named_by(name, failed) or proposed
@@ -357,10 +356,10 @@ def _yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
 
 
 def _precedence(found: tuple[PoolSession, Version]) -> tuple[object, ...]:
-    """Return the order of a client's sessions in several pools.
+    """Return the sort key that decides which session to follow, if a client has several.
 
-    A session that another route may have begun displaces none. Otherwise the newest is in use: the
-    client has left the others while the route did not lead to their pools.
+    Sessions in pools that other routes also lead to come last. Of the rest the newest is in use:
+    the client has left the others while the route did not lead to their pools.
     """
     session, is_shared = found[0], found[1].chooser.has_other_routes
     rank = session.found.place, 0 if session.found.cookie else session.found.position

@@ -26,7 +26,7 @@ def place_of_moves(moves: memoryview, key: bytes) -> int:
 
 
 def moves_of(moves: memoryview, key: bytes) -> int:
-    """Return a number that changes when the pin of `key` moves; 0: nothing tells when it does."""
+    """Return a counter that changes when the pin of `key` moves; 0 if moves are not tracked."""
     of_all = moves[0]
     return of_all and of_all + moves[place_of_moves(moves, key)]
 
@@ -50,7 +50,7 @@ class StickTable(Protocol):
 
     @property
     def moves(self) -> memoryview:
-        """Counters of 8 bytes, so that `moves_of` a key changes whenever it gets a different pin.
+        """Change counters of 8 bytes; `moves_of(moves, key)` changes when `key` gets a new pin.
 
         New keys, touches and expiries do not change it. So a caller that reads it before a look-up
         may follow the pin without another look-up, until it changes or the pin expires. The first
@@ -131,19 +131,11 @@ class ClosedTable:
         on_done(NoQuorumError(_REASON))
 
     async def claim(self, proposal: Proposal) -> NoReturn:
-        """Refuse the claim.
-
-        Raises:
-            NoQuorumError: always.
-        """
+        """Always raise `NoQuorumError`."""
         raise NoQuorumError(_REASON)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> NoReturn:
-        """Refuse to create a pin.
-
-        Raises:
-            NoQuorumError: always.
-        """
+        """Always raise `NoQuorumError`."""
         raise NoQuorumError(_REASON)
 
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:

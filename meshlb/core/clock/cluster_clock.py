@@ -27,10 +27,10 @@ DISPUTE_S: Final = 5.0
 """How long a majority whose wall clocks disagree waits for further voters to say which is right."""
 
 LONG_PAUSE_MS: Final = 900_000
-"""A pause so long that a fast wall clock may have feigned it, as by a wrong time zone."""
+"""A downtime so long that the wall clock may be ahead instead, as with a wrong time zone."""
 
 PROBATION_S: Final = 600.0
-"""How long a sole voter then waits for a correction of its wall clock before it deletes values."""
+"""How long a sole voter puts off deleting values after such a downtime, in case it is wrong."""
 
 CORRECT_AFTER_S: Final = 3.0
 """How long the date has to seem wrong before it is corrected; a late report looks the same."""
@@ -45,17 +45,17 @@ PROVEN_AFTER_S: Final = 60.0
 """How long the clock of a release up to 0.3.1 must have run to be adopted without a majority."""
 
 GENERATION_S: Final = 1e10
-"""The age that each generation adds to a clock for those releases, which adopt the oldest one."""
+"""The seconds of age added per generation for releases up to 0.3.1: they adopt the oldest clock."""
 
 READING_MAX: Final = 2**48
 """The largest number in a report: as a time, the year 10889. Other reports are refused."""
 
 
 class TimeReport(NamedTuple):
-    """What a member tells the others."""
+    """A member's clock and wall clock, as it reports them to its peers."""
 
     name: int
-    """What its clock showed when it was set; 0 while the member guesses."""
+    """The clock's id, which is the time it showed when it was set; 0 while the member guesses."""
     known: SavedClock
     wall_ms: int
 
@@ -221,7 +221,7 @@ class ClusterClock:
     # Conclusions -------------------------------------------------------------------------
 
     def insist(self) -> None:
-        """Put a single node's clock before that of another one; call this if it times values.
+        """Outrank the clock of another standalone node; call this if values expire by ours.
 
         Releases up to 0.4.0 bring their clock with them when they join, unless it is outranked.
         """

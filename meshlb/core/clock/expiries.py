@@ -21,7 +21,7 @@ EXPIRY_MS_MAX: Final = 2**63 - 1
 
 
 class SavedClock(NamedTuple):
-    """What a member knows for certain; all zero if it never knew the time."""
+    """The last certain reading of the cluster's clock; all zero if the member never had one."""
 
     generation: int = 0
     last_ms: int = 0
@@ -59,7 +59,7 @@ class TimeFrame(NamedTuple):
     """Whether the clock of another member contradicts the guess."""
 
     def offset_since(self, began: "TimeFrame") -> int:
-        """Return how far the clock is ahead of the dates of a command that began in that frame."""
+        """Return the offset from dates to the clock, for a command that started in `began`."""
         return began.offset_ms + self.stepped_ms - began.stepped_ms
 
 
@@ -82,7 +82,7 @@ class ClockStep(NamedTuple):
     """How long the member was off, as it now knows or guesses."""
 
     def corrected(self, doubt_ms: int) -> int:
-        """Return the right pause for a change that had assumed one of `doubt_ms`.
+        """Return the actual downtime, for a write that assumed a downtime of `doubt_ms`.
 
         If the member has started again since that change, nobody knows how the pause divides
         between the two starts. The result then lets values end late rather than early.

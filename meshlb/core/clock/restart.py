@@ -11,11 +11,11 @@ DRIFT_MS: Final = 2_000
 
 
 def resumed_ms(wall_ms: float, *, last_ms: int, offset_ms: int) -> float:
-    """Return what a clock shows that last showed `last_ms`, `offset_ms` ahead of the wall clock.
+    """Return the time at which to resume a clock that stopped at `last_ms`.
 
-    If the wall clock is before its last reading, the pause counts as zero. If it has caught up with
-    the clock, the step back that caused the offset may have been undone while the node was off;
-    assuming so gives the earlier time.
+    It was then `offset_ms` ahead of the wall clock. If the wall clock is before its last reading,
+    the pause counts as zero. If it has caught up with the clock, the step back that caused the
+    offset may have been undone while the node was off; assuming so gives the earlier time.
     """
     if offset_ms > 0 and wall_ms >= last_ms - DRIFT_MS:
         offset_ms = 0

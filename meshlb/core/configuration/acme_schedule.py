@@ -23,7 +23,7 @@ SECOND_MS: Final = 1_000
 DAY_MS: Final = 86_400 * SECOND_MS
 
 LEASE_MS: Final = 10 * SECOND_MS
-"""How long a node may order alone before it has to renew that claim.
+"""How long a node's exclusive lease to order a certificate lasts unless it is renewed.
 
 If it dies, another node continues its order after this time.
 """
@@ -69,13 +69,13 @@ that can be understood (RFC 9773 4.3).
 """
 
 HASTE_PAUSES_S: Final = (0, 3_600, 21_600, 86_400)
-"""The pause between a certificate and its successor, by how many in a row were replaced young.
+"""The least time until the next order, by how many certificates in a row were replaced early.
 
 A faulty authority may want every certificate replaced at once, while it allows only some each week.
 """
 
 EARLY_PART: Final = 1 / 3
-"""The part of its lifetime in which a certificate is young."""
+"""A certificate counts as replaced early within this first part of its lifetime."""
 
 KEPT_MS: Final = 90 * DAY_MS
 """How long the value is kept after it was last written, or after its certificate has expired."""
@@ -87,9 +87,9 @@ SOONER_S: Final = PAUSES_S[:4]
 """The pauses after which an operator may have a failure retried, by the number of failures."""
 
 PERSISTENT_FAILURES: Final = 6
-"""The failures in a row after which the fault may be in one name, or in the order under way.
+"""The failures in a row after which one name, or the order under way, is suspected as the cause.
 
-They take more than an hour. An authority that is at fault itself may be unable to cope with either.
+They take more than an hour. A faulty authority may keep failing on just that name or order.
 """
 
 FAULT_CHARACTERS_MAX: Final = 500
@@ -142,15 +142,15 @@ class Issuance:
     Each line has the names of one of these certificates, separated by spaces.
     """
     haste: int = 0
-    """How many certificates in a row were replaced while they were young."""
+    """How many certificates in a row were replaced early; see `EARLY_PART`."""
     contact: str = ""
     """The contact address that the authority was given."""
     unknown: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
-    """The keys of later releases, with their values."""
+    """The (key, value) pairs that a later release has added; `pack` writes them back."""
 
     @property
     def kept_until_ms(self) -> int:
-        """When nobody needs the value any more, unless it is written again."""
+        """When the record may expire, unless it is written again."""
         latest = max(self.ends_ms, self.renew_ms, self.retry_ms, self.held_until_ms)
         return latest + KEPT_MS
 
@@ -159,7 +159,7 @@ _NAMES: Final = frozenset(each.name for each in fields(Issuance)) - {"unknown"}
 
 
 def pack(issuance: Issuance) -> bytes:
-    """Return the bytes of the value."""
+    """Serialize the record with MessagePack."""
     known = {name: getattr(issuance, name) for name in sorted(_NAMES)}
     packed: bytes = msgpack.packb(known | dict(issuance.unknown))
     return packed
@@ -363,8 +363,8 @@ def outcasts(names: Sequence[str], blamed: Collection[str]) -> tuple[str, ...]:
 def without(issuance: Issuance, names: Sequence[str], *, soon_ms: int | None = None) -> Issuance:
     """Leave `names` out of the next order, since they have a certificate of their own.
 
-    `soon_ms` is the present time if nothing else speaks against that order, which the same node
-    then places. See also `inherited`.
+    Pass the current time as `soon_ms` to have the same node order the rest after `APART_MS`. See
+    also `inherited`.
     """
     apart = "\n".join(filter(None, [issuance.apart, " ".join(names)]))
     after = replace(issuance, order="", order_key=b"", digests={}, apart=apart)
@@ -394,7 +394,7 @@ def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Iss
 def stand_ins(names: Iterable[str], others: Iterable[Issuance]) -> list[Issuance]:
     """Return few existing certificates that cover `names` until their own one is issued.
 
-    So a name that is added to the configuration costs the others nothing.
+    So adding a name to the configuration does not leave the other names without a certificate.
     """
     lacking, found = {*names}, []
     left = [(frozenset(each.names.split()), each) for each in others if each.chain]

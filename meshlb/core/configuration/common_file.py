@@ -34,7 +34,7 @@ certificates.
 """
 
 EARLIER_MAX: Final = 64
-"""The most earlier files known by their digests; an older one is taken for a change by hand."""
+"""The most digests of earlier files that are kept; an older file looks like a manual edit."""
 
 REPLACED_MAX: Final = 1_024
 """The most replaced contents of single files that are remembered; an older one is taken as new."""
@@ -58,12 +58,12 @@ class PushedFile(NamedTuple):
     """The content of a pushed file, and its origin."""
 
     ident: bytes
-    """The identifier of the proposal: one half is drawn at random, the other is `signed`."""
+    """The id of the push: 8 random bytes, then the 8-byte signature that `signed` adds."""
     packed: bytes
     """The compressed content, followed by the attached files, if there are any.
 
-    These are a map by the names that the content has for them. Releases up to 0.2.0.dev0 ignore the
-    map.
+    They are a map, keyed by the names that the configuration uses. Releases up to 0.2.0.dev0 ignore
+    the map.
     """
     digest: bytes
     by: str
@@ -164,10 +164,10 @@ class AgreedFile:
     replaced: tuple[bytes, ...] = ()
     """The fingerprints of single files that pushes have replaced or removed, the latest first."""
     unknown: tuple[tuple[str, Any], ...] = ()
-    """The keys of later releases, with their values."""
+    """The (key, value) pairs that a later release has added; `pack` writes them back."""
 
     def outdated_in(self, file: PushedFile) -> list[str]:
-        """Return the files of a push that would get back content which a push has replaced."""
+        """Return the names of the files that this push would revert to already replaced content."""
         return [name for key, name in file.changes_from(self.file).items() if key in self.replaced]
 
     def is_outdated(self, file: PushedFile) -> bool:
@@ -180,7 +180,7 @@ _NAMES: Final = tuple(each.name for each in fields(AgreedFile) if each.name != "
 
 
 def pack(agreed: AgreedFile) -> bytes:
-    """Return the bytes of the value."""
+    """Serialize the record with MessagePack."""
     known = {name: getattr(agreed, name) for name in _NAMES}
     files = {"file": _row(agreed.file), "proposed": _row(agreed.proposed)}
     packed: bytes = msgpack.packb(known | files | dict(agreed.unknown))
@@ -251,15 +251,15 @@ def dropped(agreed: AgreedFile, ident: bytes) -> AgreedFile:
 def is_still_run(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
     """Return whether a node should give up its `own` file for the `pushed` one, by their digests.
 
-    `others` are the files in force at the members that once applied that push. Most of them decide.
-    In a tie the node keeps its file if one of them runs that too.
+    `others` are the files now in force at the members that once applied that push. Their majority
+    decides. In a tie the node keeps its file if one of them runs that too.
     """
     lead = 2 * others.count(pushed) - len(others)
     return lead > 0 or (lead == 0 and own not in others)
 
 
 def withdrawn(agreed: AgreedFile, unstolen: bytes | None) -> AgreedFile:
-    """Forget all pushes after a secret was stolen, unless the secret `unstolen` signed the last."""
+    """Forget all pushes after a secret was stolen, unless `unstolen` signed the file in force."""
     file = agreed.file
     if file and unstolen and hmac.compare_digest(file.signed(unstolen).ident, file.ident):
         return agreed

@@ -85,7 +85,7 @@ class KeyBook:
         return Keyring(tuple(secrets[:KEYRING_SECRETS_MAX])) if secrets else None
 
     def replaced_secrets(self) -> tuple[bytes, ...]:
-        """Return what opens the cookies of secrets that were retired."""
+        """Return the cookie keys of retired secrets, in the form that `CookieSealer` accepts."""
         return tuple(replaced_secret(each.key, each.until_s) for each in self.cookie_keys)
 
     def has_removed(self, key_id: KeyId) -> bool:
@@ -157,11 +157,11 @@ class KeyBook:
         return book
 
     def without_removal(self, key_id: KeyId) -> Self:
-        """Forget that a secret was removed, as a thief may do that to its replacement."""
+        """Forget that a secret was removed: a thief of the old one may have removed the new one."""
         return replace(self, removed=tuple(it for it in self.removed if it.key_id != key_id))
 
     def keep_only(self, key_id: KeyId, *, by: NodeName, wall_ms: int, now_s: int) -> Self:
-        """Retire all secrets but a configured one, and undo a thief's dates in the future."""
+        """Retire all but the configured secret `key_id`, and reset future stamps set by a thief."""
         secrets = {*self.configured, *(key.secret for key in self.installed)}
         others = [it for it in secrets if key_id_of(it) not in (key_id, *self.stale())]
         book = replace(
@@ -177,7 +177,7 @@ class KeyBook:
         return book.use_key(key_id, by=by, wall_ms=wall_ms)
 
     def all_cookie_keys(self, now_s: int) -> tuple[CookieKey, ...]:
-        """Return what opens the cookies of present and of retired secrets, for a backup."""
+        """Return the cookie keys of current and retired secrets, for a backup."""
         return (*(CookieKey(key, now_s) for key in self._held_cookie_keys()), *self.cookie_keys)
 
     def with_restored_cookies(self, keys: Iterable[CookieKey]) -> Self:
@@ -204,7 +204,7 @@ class KeyBook:
         return replace(self, hash_key_born_ms=max(wall_ms, UNBORN + 1))
 
     def with_hash_key(self, hash_key: HashKey) -> Self:
-        """Replace a hash key that is born by one that is just older, and so wins every merge."""
+        """Replace the hash key, and date the new one 1 ms earlier so that it wins every merge."""
         born_ms = max(self.hash_key_born_ms - 1, UNBORN + 1)
         return replace(self, hash_key=hash_key, hash_key_born_ms=born_ms)
 

@@ -87,7 +87,7 @@ class Acceptor:
         return max(record.promised, self._member.state.founding.promised)
 
     def is_written(self, key: bytes) -> bool:
-        """Return whether the last promise and value of `key` are on disk, so others may know."""
+        """Return whether the last promise and value of `key` are on disk, and so safe to send."""
         return key not in REGISTERS and self._records.is_written(key)
 
     # Votes -------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Acceptor:
         return found, None if after is None else ValueKey(after)
 
     def differing(self, asked: RecordsPull) -> tuple[list[KeyRecord], ValueKey | None]:
-        """Answer packed ballots like `newer`; as they are not decoded, older records pass too."""
+        """Like `newer`, for packed ballots. They are not decoded, so older records are sent too."""
         found: list[KeyRecord] = []
         room, theirs, upto = RECORDS_BYTES_MAX, set(asked.packed), asked.upto
         limit = len(theirs) + KEY_BALLOTS_PER_MESSAGE_MAX
@@ -233,7 +233,7 @@ class Acceptor:
         return found, upto if len(scanned) < limit else ValueKey(max(scanned))
 
     def knows_deletion(self, told: KeyBallot) -> bool:
-        """Return whether nothing is left of the key here except that deletion."""
+        """Return whether this member has that tombstone for the key, or no record at all."""
         record = self.known(told.key)
         return record is NOTHING or (record.value is None and record.accepted == told.accepted)
 
@@ -246,7 +246,7 @@ class Acceptor:
     def remove(self, key: bytes, record: Record) -> None:
         """Remove `record`, and reject all attempts from before the removal.
 
-        The values of a restored disk are set aside, since somebody may have restored it for them.
+        Values from a restored disk are set aside, as the operator may have wanted them back.
         """
         state = self._member.state
         if state.has_restored_records:

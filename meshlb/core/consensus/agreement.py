@@ -81,8 +81,8 @@ from meshlb.wire.values import (
 )
 
 RESTS_AFTER_S: Final = 2.0
-"""How long after the last event the background work may rest. Reads and writes do not count: what
-they leave to do can wait for the next tick."""
+"""How long after the last event the background work may slow down to idle ticks (a *rest*). Reads
+and writes are not such events: the work that they leave can wait for the next tick."""
 
 _REQUESTS: Final = (Accept, Look, Prepare)
 _ABOUT_ABSTENTION: Final = (Abstention, DelegateAsk, DelegateAnswer)
@@ -110,7 +110,7 @@ class Agreement:
     _has_gap = True
     """Whether a voter's stream has opened since this member last compared with a majority."""
     _abstention = _VOTING
-    """What this member has told its peers."""
+    """Whether this member abstains, as it has last announced to its peers."""
 
     def __init__(
         self,
@@ -123,7 +123,7 @@ class Agreement:
         is_flushed_late: bool = False,
         is_behind: bool = False,
     ) -> None:
-        """Take the stores, both of which are committed before any effect is carried out.
+        """Start from two stores, which the caller commits before any effect is carried out.
 
         `mode` says what happens to changes when too few voters can be reached: "strict" refuses
         them, "available" applies them provisionally. With `is_flushed_late`, a power cut may undo
@@ -171,11 +171,11 @@ class Agreement:
         A member that is told of the end of a lease has relied on some of those answers.
         """
         self._last_token = self._list_token = 0
-        """The token of the last change that this machine itself started; they count downwards."""
+        """The last internal change's token, and that of the last list change; they count down."""
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether this member has all that was agreed on before its vote, or will get no vote."""
+        """Whether this member has caught up as a voter, or has no vote as the list is full."""
         return self._member.state.is_whole if self._acceptor.is_voter else self._electorate.is_full
 
     @property
@@ -212,7 +212,7 @@ class Agreement:
 
     @property
     def awaited_voters(self) -> list[NodeName]:
-        """The voters without which this member refuses its clients, as it has missed changes."""
+        """The absent voters from which this member must catch up before it serves clients."""
         return self._proposer.awaited_voters if self._proposer.is_alone else []
 
     @property
@@ -222,7 +222,7 @@ class Agreement:
 
     @property
     def is_sick(self) -> bool:
-        """Whether this member abstains, or `should_abstain` may say that it should."""
+        """Whether this member abstains, or is unfit and so may be about to abstain."""
         return self._member.abstains != "" or self._name in self._member.unfit
 
     @property
@@ -265,7 +265,7 @@ class Agreement:
         """Stop voting on changes for a `reason` that clients may see; vote again if it is empty.
 
         Before a member begins to abstain, the caller drops the messages that wait for its disk,
-        except `LeaseEnd`. Until the end, no message or answer waits for the disk.
+        except `LeaseEnd`. While it abstains, no message or answer waits for the disk.
         """
         member, said = self._member, Abstention(bool(reason), takes_records)
         member.abstains, self._event_at = reason, now
@@ -333,11 +333,11 @@ class Agreement:
         self._guesses.delete_hidden(key, self._clock.wall_ms(now))
 
     def limit_deletions(self, size_bytes: int) -> None:
-        """Set the room for deletions that are kept for absent voters."""
+        """Set the disk space for tombstones that are kept for absent voters."""
         self._member.notes.deletions_bytes_max = size_bytes
 
     def give_up(self, name: NodeName, now: float) -> None:
-        """Record that an operator has given up the member `name`, which will not come back."""
+        """Record that an operator has declared the member `name` permanently lost."""
         self._event_at = now
         self._electorate.give_up(name, now)
 
@@ -359,7 +359,7 @@ class Agreement:
         return self._leases.due_at < math.inf
 
     def are_late(self, messages: Iterable[ValuesMessage]) -> bool:
-        """Return whether all `messages` agree to requests that have ended, and can be dropped."""
+        """Return whether all `messages` are yes votes on ended requests, and can be dropped."""
         for message in messages:
             if not isinstance(message, (Agreed, RecordAnswer)) or self._proposer.awaits(message):
                 return False
@@ -409,7 +409,6 @@ class Agreement:
         | ProcessLagged,
         now: float,
     ) -> None:
-        """Handle an event that concerns peers, membership or time."""
         if isinstance(event, PeerConnected):
             self._joiners[event.peer] = MessageAssembler()
             self._has_gap |= event.peer in self._member.quorum.names
@@ -621,7 +620,7 @@ class Agreement:
             self._proposer.ask_again(sender)
 
     def _vote(self, sender: NodeName, asked: Prepare | Accept | Look, now: float) -> None:
-        """Answer as an acceptor; to a member with another list of voters, send this one first."""
+        """Vote as an acceptor. A sender with another list of voters gets ours, and a refusal."""
         key, acceptor = asked.key, self._acceptor
         if key in REGISTERS:
             self._end_rest(now)
@@ -651,7 +650,7 @@ class Agreement:
     def _answer(
         self, sender: NodeName, asked: RecordsPull | DeletionsCheck | Forget | LeaseAsk, now: float
     ) -> None:
-        """Answer as a voter under the same list."""
+        """Answer a request other than a vote, from a member with the same list of voters."""
         if isinstance(asked, LeaseAsk):
             if sender in self._member.unfit:  # Other writers would have to wait for it.
                 return
@@ -671,8 +670,8 @@ class Agreement:
     def _needs_deletions(self, now: float) -> bool:
         """Return whether all deletions have to be remembered for now.
 
-        Older records may be on their way. Or this member stood still, and the record of a deletion
-        may be the only evidence of whether a change that was under way then took effect.
+        Older records may be on their way. Or this member's process was paused, and the record of a
+        deletion may be the only evidence of whether a change that was under way then took effect.
         """
         is_copying = self._copying.is_busy or self._listing.is_busy
         return is_copying or self._proposer.needs_deletions(now)
@@ -729,7 +728,7 @@ class Agreement:
             self._receive(sender, message, now)
 
     def _give_up_vote(self, noticed_by: NodeName, said: VotersState, now: float) -> None:
-        """Continue like a member that has lost its disk, because it has gone back in time."""
+        """Continue as after the loss of the disk, because it was restored from a snapshot."""
         has_memory = noticed_by in self._restores.met
         self._member.effects.append(DiskRestored(noticed_by, is_own=True, has_memory=has_memory))
         self._electorate.restored(said)
@@ -787,11 +786,11 @@ class Agreement:
         self._proposer.set_abstentions(state, is_alone=is_alone, now=now)
 
     def _sickness(self, name: NodeName) -> tuple[bool, bool]:
-        """Return a key by which the members that are best asked sort first."""
+        """Return a sort key: healthy members first, then unfit ones, then those that abstain."""
         return name in self._member.abstainers, name in self._member.unfit
 
     def _delegates(self) -> tuple[NodeName, ...]:
-        """Return the voters that could act for this member; a witness is often far away."""
+        """Return the voters that could act for this member; witnesses, often far, rank lower."""
         electorate = self._electorate
         able = electorate.voting_peers & self._know_abstention
         return tuple(

@@ -78,7 +78,7 @@ class Ballots:
     """The ballots of this node, each used only once for a key, even across restarts."""
 
     def __init__(self, store: int, reserved: int) -> None:
-        """Count on from `reserved`, which earlier starts may have used; `store`: see `Voter`."""
+        """Count on from `reserved`, which earlier starts may have used, as proposer `store`."""
         self.store = store
         self._count = reserved
         self.reserved = reserved

@@ -112,7 +112,7 @@ def apply(
 def began_in_minority(record: Record) -> bool:
     """Return whether the key was created without the voters, so that others may offer it again.
 
-    The records that follow such a one say so with `ZERO` among their earlier attempts.
+    Later records of that key carry the mark on, as `ZERO` among their earlier attempts.
     """
     accepted = record.accepted
     return ZERO in record.earlier or bool(accepted.stamp and base_of(accepted) == ZERO)

@@ -38,19 +38,19 @@ SILENCE_S: Final = 1.0
 """How long to wait for a voter's answer before asking it again, or another one."""
 
 DOUBLINGS_MAX: Final = 4
-"""How often that time doubles while all voters are late; a request may also have been dropped."""
+"""How often `SILENCE_S` may double while all voters are late; a request may also have been lost."""
 
 GRACE_PER_RANGE_S: Final = 0.1
 GRACE_S_MAX: Final = 10.0
-"""How much later a voter may answer for each range so far, and at most, because a comparison with
-another voter has to cover those ranges again. Late answers use this time up."""
+"""The time allowed for a voter's answer grows by this much with each range compared, up to the
+maximum, because another voter would have to start over. Late answers use this time up."""
 
 NEXT_STEP_S: Final = 0.001
 """How soon received records are stored if nothing else happens first."""
 
 
 KEYS_AT_LEISURE: Final = 128
-"""How many keys a whole member compares with each call of `pull_next`."""
+"""How many keys each call of `pull_next` compares while nobody waits for the result."""
 
 
 class Copying:
@@ -65,7 +65,7 @@ class Copying:
         self._peer: NodeName | None = None
         """The voter whose records are being compared."""
         self._after: dict[NodeName, ValueKey | None] = {}
-        """How far each voter is compared, so that a late answer undoes no long comparison."""
+        """The last key compared with each voter, so that a time-out does not lose the progress."""
         self._request = 0
         self._asked_at = self._grace_s = 0.0
         self._asked_keys = 0
@@ -206,7 +206,7 @@ class _Range:
     needed: int
     """How many voters have yet to send all their newer records."""
     found: dict[bytes, tuple[Ballot, int | None]] | None = None
-    """The newest ballot of each key, and when its value expires, if this member stores nothing."""
+    """Key -> (newest ballot, expiry or None if deleted); only used while this member abstains."""
 
     def add(self, key: bytes, record: Record | KeyRecord) -> None:
         assert self.found is not None
@@ -233,7 +233,8 @@ class Listing:
         """Ask all other voters for newer records; the fastest ones are enough.
 
         Answers to an earlier request with the same token are still accepted, since members may be
-        slow. A member that abstains waits for all that are `near`, since one may be alone.
+        slow. A member that abstains waits for all reachable voters (`near`), since any of them may
+        have changed values without a majority.
         """
         after = ValueKey(event.after) if event.after else None
         self._last_request += 1

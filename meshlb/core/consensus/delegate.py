@@ -24,7 +24,7 @@ from meshlb.model import NodeName
 from meshlb.wire.values import DelegateAnswer, DelegateAsk, DelegateResult
 
 ASK_AGE_MS_MAX: Final = 5_000
-"""How old a request may be. Later, the deletion that shows it to be outdated may be forgotten."""
+"""The age at which a request is refused, as a tombstone that supersedes it may be gone by then."""
 
 
 class Delegate:

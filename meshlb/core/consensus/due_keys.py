@@ -52,7 +52,7 @@ class DueKeys:
         """Keys whose record has no value, the earliest first, with the `period` of the deletion."""
         self._listed_bytes = 0
         self.unlisted_bytes = 0
-        """The size of the deletions that a walk has found, and for which that list had no room."""
+        """The size of the tombstones that a walk has found, but that did not fit `deletions`."""
         self.deletions_bytes_max = math.inf
         """The room for deletions that are kept for absent voters."""
         self._unshared: set[bytes] | None = None
@@ -60,13 +60,13 @@ class DueKeys:
         self.unshared_deletions: dict[bytes, int] = {}
         """The unshared keys that were deleted again, as in `deletions`."""
         self.period = 0
-        """The number of the current period, which increases as time passes."""
+        """A coarse clock for the age of tombstones, which grows every `upkeep.FORGET_AFTER_S`."""
         self.stale: dict[bytes, None] = {}
         """Keys changed by a minority, and those whose last change this member refused."""
         self.is_complete = False
         """Whether these lists contain all such keys, except for distant expiries."""
         self.has_all_stale = False
-        """The same for `stale` alone; a large store never has room for all expiries."""
+        """Whether `stale` is complete; a large store never has room for all expiries."""
 
     @property
     def needs_walk(self) -> bool:
@@ -86,9 +86,9 @@ class DueKeys:
             self._unshared = set()
 
     def created(self, key: bytes) -> None:
-        """Note that a minority creates `key`, whose deletion no peer needs if none gets its value.
+        """Note that a minority creates `key`. If no peer gets the value, none needs a tombstone.
 
-        While there is room, that deletion is kept all the same, because it outranks an earlier
+        While there is room, the tombstone is kept all the same, because it outranks an earlier
         value that another minority may have given the same key.
         """
         unshared = self._unshared

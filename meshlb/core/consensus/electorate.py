@@ -90,30 +90,31 @@ CONSIDER_S: Final = 0.5
 """How often a member checks whether the list of voters ought to change."""
 
 REST_S_MAX: Final = 5.0
-"""How often it does so while all voters are there and nothing happens."""
+"""How often a member checks the list while all voters are present and nothing happens."""
 
 TURN_S: Final = 1.0
-"""How much longer each further member waits for the others before it proposes the next list."""
+"""Staggers proposals of the next list: a member waits this long per peer with a lower name."""
 
 LATE_SPARES_S: Final = 10.0
-"""How long no vote is taken from a place while connected members have yet to offer a store.
+"""How long votes are not moved between zones while connected members have yet to report a store.
 
-After each new list, the members without a vote offer none for a moment. Their places then seem to
-have fewer members, and other places too many votes.
+After each new list, non-voters briefly report none. Their zones then seem to have fewer members,
+and other zones too many votes.
 """
 
 LATE_FOUNDERS_S: Final = 4.0
 """How long the first list waits for expected members that are missing.
 
 One of them may be starting with the cluster's only disk, as after a backup was restored. The others
-would found a second cluster, to which it loses its values after `GIVES_UP_AFTER_S`.
+would found a second cluster, to which the late member would lose its values after
+`GIVES_UP_AFTER_S`.
 """
 
 ALONE_AFTER_S: Final = 0.5
-"""How long a member is without the majority before it considers itself alone..."""
+"""How long a member is without the majority before it considers itself alone."""
 
 ALONE_AT_START_S: Final = 4.0
-"""...and how long after it has started or stood still, because its streams take a moment."""
+"""Replaces `ALONE_AFTER_S` after a start or a process pause, as streams take a moment to open."""
 
 STOOD_STILL_S: Final = 2.0
 """The gap between two calls of `is_alone` which shows that this member was not running."""
@@ -183,19 +184,19 @@ class Electorate:
         self._wanted: Value | None = None
         self._wanted_since = 0.0
         self._crowded_since = 0, 0.0
-        """The number of a list, and when a place first seemed to have too many of its votes."""
+        """(list number, time at which a zone first seemed to have too many votes in that list)."""
         self._few_since: float | None = None
         self._had_enough = False
         self._streams_until = 0.0
-        """Until when a majority may be one from before this member stood still."""
+        """Until when `has_majority` may still date from before this process was paused."""
         self._is_patience_over = False
         """Whether this member has been without the majority for longer than a start takes."""
         self._has_given_up = False
         """Whether this member was without the majority so long that it would join any cluster."""
         self._untold: set[NodeName] = set()
-        """The peers that have yet to get the state of this member, which abstains."""
+        """The peers to which this member still owes its state, which waits while it abstains."""
         self._short_at: float | None = None
-        """From when too few voters that vote count as missing; None while there are enough."""
+        """When a shortage of non-abstaining voters starts to count; None if there is none."""
         self._short_after_s = ALONE_AT_START_S
         self._count()
         self.proven = self._proven()
@@ -254,7 +255,7 @@ class Electorate:
         ]
 
     def report_proven(self) -> None:
-        """Report the voters, and which of them can be counted, if that has changed."""
+        """Emit `VotersProven` if the voters, or those present with their store, have changed."""
         proven = self._proven()
         if proven != self.proven:
             self.proven = proven
@@ -308,7 +309,7 @@ class Electorate:
             self._member.send(peer, self._restores.addressed(self.own_state(), peer))
 
     def tell_without_disk(self, peers: set[NodeName]) -> None:
-        """Send the state that is due to any of `peers`, if all that they rely on is on disk."""
+        """Send the postponed state to `peers`, once this member's voter status is on disk."""
         if self._untold and self._member.is_vote_written:
             for peer in sorted(self._untold & peers):
                 state = self._restores.addressed(self.own_state(), peer)
@@ -442,7 +443,7 @@ class Electorate:
         self.report_proven()
 
     def restored(self, evidence: VotersState) -> None:
-        """Give up this member's vote, because its disk has gone back in time.
+        """Give up this member's vote, because its disk was restored from a snapshot.
 
         The peer that has noticed is of this member's cluster, even if its list no longer shows it.
         """
@@ -455,7 +456,7 @@ class Electorate:
         self.report_proven()
 
     def _end_restore(self) -> None:
-        """Stop counting as restored once neither the records nor the vote of that disk are left."""
+        """Clear `is_restored` once neither the restored disk's records nor its vote remain."""
         now = self._member.state
         if self._is_voter() or not (now.stray or self._name in self._member.quorum.names):
             now.is_restored = False
@@ -470,7 +471,7 @@ class Electorate:
 
     @property
     def may_rely_on_others(self) -> bool:
-        """Whether there is a majority that has all that was agreed on, so this member need not."""
+        """Whether a majority of voters has caught up, so that this member may drop its records."""
         quorum = self._member.quorum
         has_all = len(self._whole().intersection(quorum.names)) >= quorum.needed
         return self._members.has_majority and has_all
@@ -478,7 +479,7 @@ class Electorate:
     def is_alone(self, now: float) -> bool:
         """Return whether this member has been without the majority for a while.
 
-        This is called all the time; a long gap between two calls means that the member stood still.
+        This is called all the time; a long gap between two calls means that the process was paused.
         """
         if now > self._asked_at + STOOD_STILL_S:
             self.stood_still(now)
@@ -506,7 +507,7 @@ class Electorate:
         return self._members.witnesses
 
     def is_short_of_votes(self, now: float) -> bool:
-        """Return whether voters abstain, and the others that can be reached are no majority."""
+        """Return whether abstentions leave too few reachable voters for a majority."""
         member, quorum = self._member, self._member.quorum
         votes = len(self.voting_peers) + (self._acceptor.is_voter and not member.abstains)
         if votes >= quorum.needed:
@@ -530,7 +531,7 @@ class Electorate:
         self._asked_at = now
 
     def postpone(self, for_s: float) -> None:
-        """Wait `for_s` longer for the majority, whose answers this member has read that late."""
+        """Wait `for_s` longer for the majority, because this member's own event loop has lagged."""
         if self._few_since is not None and not self._is_patience_over:
             self._few_since += for_s
 
@@ -554,7 +555,6 @@ class Electorate:
         return choose
 
     def members_changed(self, members: MembersChanged, now: float) -> None:
-        """Store the new view of the members."""
         is_news = members.has_majority != self._members.has_majority
         self._members = members
         if is_news:  # Only members of other clusters use it.
@@ -650,7 +650,7 @@ class Electorate:
         return None
 
     def _to_outdate(self) -> Voter | None:
-        """Return an overdue voter with its mark, if the others are a majority without it."""
+        """Return an overdue voter marked `OUTDATED`, if the others are a majority without it."""
         if len(self._whole() - self._absent.keys()) < self._member.quorum.needed:
             return None
         for name, store in self._member.state.voters:
@@ -730,7 +730,7 @@ class Electorate:
         return max((said.number for said in others), default=0)
 
     def _heirs(self) -> dict[NodeName, Voter]:
-        """Return the members that were voters under other names, by those names.
+        """Return the voters that were renamed, as old name -> Voter(new name, store).
 
         Their store is 0 if they no longer have the records from that time. If the voter itself is
         there too, the other member merely has a copy of its directory.
@@ -777,7 +777,7 @@ class Electorate:
         return min((spare for spare in spares if missing[self._place(spare)] > 0), default=None)
 
     def _crowded(self, voters: Collection[Voter]) -> Voter | None:
-        """Return a voter in a place that has more votes than it ought to, if any."""
+        """Return a voter whose zone has more than its share of the votes, if any."""
         missing = self._missing(voters)
         return max((voter for voter in voters if missing[self._place(voter)] < 0), default=None)
 
@@ -789,7 +789,7 @@ class Electorate:
         return [spare for spare in stores if spare not in voters and spare.name not in abstainers]
 
     def _missing(self, voters: Collection[Voter]) -> Counter[str]:
-        """Return how many more votes than `voters` each place ought to have; negative for fewer."""
+        """Return how many votes each zone lacks among `voters`; negative if it has too many."""
         present = Counter(map(self._place, voters))
         there = [voter for voter in voters if voter.name not in self._away]
         known = {voter.name: self._place(voter) for voter in (*there, *self._spares())}

@@ -55,13 +55,13 @@ class ChangeAsked:
     waits_since_ms: int = 0
     """See `meshlb.core.consensus.value.WAITS_SINCE_MS`."""
     base: Ballot | None = None
-    """For an offer, the ballot of the offered record: the voters must have the attempt that it
-    builds on, without a later stamp."""
+    """Set when a stray record is offered to the voters: its ballot. The change applies only if they
+    still have the attempt that this record builds on, without a later stamp."""
     deadline: float = 0.0
     known_until: float = 0.0
-    """Until when members remember whatever shows whether the change took effect."""
+    """Until when the voters keep the tombstones that show whether the change took effect."""
     postponed_s: float = 0.0
-    """How much of that time was added because this member stood still or lagged."""
+    """How far `known_until` was extended because this process was paused or lagged."""
     answer: Any = None
     """The answer from the last time that the change was computed."""
     tried: dict[Ballot, Any] = field(default_factory=dict)
@@ -153,7 +153,7 @@ class WallClock:
 
     wall_ms: int
     at: float
-    """The monotonic time of the reading; the process may have stood still since."""
+    """The monotonic time of the reading; the process may have been paused since."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +230,7 @@ class ChangeDone:
     token: int
     answer: Any
     at_once: bool = False
-    """Whether this holds even if this member loses what it has yet to write."""
+    """Whether the client may get the answer without waiting for this member's disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +287,7 @@ class StraysOffered:
 
 @dataclass(frozen=True, slots=True)
 class DiskBehind:
-    """Says whether the disk may lack changes that others have confirmed, for the next start."""
+    """A flag to store for the next start: whether this disk may lack acknowledged changes."""
 
     is_behind: bool
     at_once: bool
@@ -295,19 +295,19 @@ class DiskBehind:
 
 @dataclass(frozen=True, slots=True)
 class DiskRestored:
-    """The discovery that a disk has gone back in time, reported for the log."""
+    """The discovery that a disk was restored from a snapshot, reported for the log."""
 
     peer: NodeName
     is_own: bool
     """Whether it is this member's disk, which `peer` has noticed, or the disk of `peer`."""
     has_memory: bool = False
-    """Whether this process has gone back with its disk, since `peer` had no objection earlier."""
+    """Whether the snapshot included memory: this same process has passed `peer`'s check before."""
     at_once: ClassVar = False
 
 
 @dataclass(frozen=True, slots=True)
 class VotersProven:
-    """The current voters, and those of them that have proven the store that they vote with.
+    """The current voters, and those that are present with the store id that the list names.
 
     See `meshlb.core.membership.majority`, which counts them.
     """

@@ -46,9 +46,9 @@ class UndoNote(NamedTuple):
     old_expiry_ms: int = 0
     """The expiry of the value that the first change replaced; 0 if no guess was needed for it."""
     old_left_ms: int = 0
-    """The lifetime that this value had left then, not counting the pause."""
+    """The lifetime that this value had left then, not counting the downtime."""
     old_doubt_ms: int = 0
-    """The pause that the first change assumed."""
+    """The downtime that the first change assumed."""
     hidden: bytes | None = None
     """The data of that value, if the guess was that it had expired."""
     old_accepted: tuple[int, int, int] | None = None
@@ -56,7 +56,7 @@ class UndoNote(NamedTuple):
     new_expiry_ms: int = 0
     """The last expiry that was computed from the guess."""
     new_doubt_ms: int = 0
-    """The pause that this expiry assumes."""
+    """The downtime that `new_expiry_ms` assumes."""
     accepted: tuple[int, int, int] = ZERO
     """The ballot of the last change; a record with another one is from another member."""
 
@@ -233,7 +233,7 @@ class Guesses:
     # Notes as records --------------------------------------------------------------------
 
     def drop(self, place: bytes) -> None:
-        """Remove the note that has the key `place`."""
+        """Remove the undo note that is stored under the key `place`."""
         self._save(place, None)
 
     def _keys_after(self, after: bytes, prefix: bytes) -> list[bytes]:
@@ -254,7 +254,7 @@ class Guesses:
 
 
 def _has_revived(note: UndoNote) -> bool:
-    """Return whether a slow guess let clients change a value that had expired."""
+    """Return whether a guess that was behind has let clients change a value that had expired."""
     return (
         bool(note.old_expiry_ms) and note.hidden is None and note.old_left_ms <= note.old_doubt_ms
     )

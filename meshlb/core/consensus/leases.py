@@ -30,7 +30,8 @@ LEASE_S: Final = 0.5
 """How long a voter makes other writers wait for a lease holder that does not answer."""
 
 SURE_PART: Final = 0.9
-"""The part of that time for which the lease holder relies on it, since its clock may be slower."""
+"""The fraction of `LEASE_S` for which the holder relies on its lease, since its clock may be
+slower."""
 
 RENEW_S: Final = 0.2
 """The age of a lease from which a read renews it. So there are never more renewals than reads."""
@@ -39,7 +40,7 @@ ASKS_ALL_S: Final = 5.0
 """How long all voters are asked for leases, once the nearest ones have been slower than others."""
 
 HELD_MAX: Final = 65_536
-"""The most values that this member serves from leases; for others it asks."""
+"""The most values that this member serves from leases; other reads go to the voters."""
 
 
 class GrantedLeases:
@@ -64,11 +65,11 @@ class GrantedLeases:
         self._unknown_until = now + LEASE_S
 
     def grant(self, store: int, now: float) -> bool:
-        """Lease to the member with `store` all that it wrote last; return False if not possible.
+        """Grant the member with `store` a lease on the values it wrote last, or return False.
 
-        It is not possible while the voters decide on the next list, because others might write
-        under that one. Nor is it for an outdated voter, whose ballots name another store than the
-        list does, so that writers would not wait for its lease.
+        No lease is granted while the voters decide on the next list, because others might write
+        under that list. Nor is one granted to an outdated voter, whose ballots name another store
+        than the list does, so that writers would not wait for its lease.
         """
         state = self._member.state
         if store & OUTDATED or state.following.accepted != ZERO or state.founding.accepted != ZERO:
@@ -112,7 +113,7 @@ class ReadLeases:
         self._nearest: Sequence[NodeName] = ()
         """The voters that were enough for a majority with this member at the last renewal."""
         self._silent: set[NodeName] = set()
-        """Those of them that have not granted it."""
+        """The voters in `_nearest` that have not answered the last renewal."""
         self.due_at = math.inf
         """When a read has made it necessary to call `renew`."""
 
@@ -121,8 +122,8 @@ class ReadLeases:
     def hold(self, key: ValueKey, record: Record, voters: Collection[NodeName], now: float) -> None:
         """Remember that `voters`, a majority, have `record` and have promised no later attempt.
 
-        Only those count that have granted a lease before: other voters do not tell this member when
-        they take part in somebody else's attempt. Its own record is checked with each read.
+        Only voters that have granted a lease before count: the others do not tell this member when
+        they take part in somebody else's attempt. Each read checks this member's own record.
         """
         accepted = record.accepted
         if accepted.proposer != self._store or accepted.stamp or record.value is None:

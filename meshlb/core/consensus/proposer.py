@@ -66,8 +66,7 @@ from meshlb.wire.values import (
 )
 
 CHANGE_TIMEOUT_S: Final = 5.0
-"""How long a change is attempted, not counting the time in which this member stood still or
-lagged."""
+"""How long a change is attempted, not counting pauses and lags of this member's process."""
 
 RESEND_S: Final = 1.0
 """How long to wait before asking a silent voter again.
@@ -83,16 +82,16 @@ LOOK_PATIENCE_S: Final = 0.1
 """How long a read waits for the few voters that it has asked before it asks the others as well."""
 
 PREPARES_ALL_S: Final = 1.0
-"""How long new keys are prepared at all voters, once the quickest ones have kept one waiting."""
+"""How long Prepares for new keys go to all voters, once the usually quickest ones were late."""
 
 LOOKS_MAX: Final = 2
-"""How often a read looks for a change under way to end before it takes part in that change."""
+"""How many Looks a read sends while a write is under way, before it sends a Prepare itself."""
 
 BACKOFF_S: Final = 0.002
-"""The longest first back-off of an outbid proposer; each further one is twice as long..."""
+"""The longest first back-off of an outbid proposer; it doubles with each further one."""
 
 BACKOFF_S_MAX: Final = 0.25
-"""...up to this."""
+"""The limit to which that back-off doubles."""
 
 BACKOFF_TRIPS: Final = (1.0, 2.0)
 """The range of the shortest back-off, in round trips of the requests that were outbid.
@@ -103,7 +102,7 @@ earlier would outbid each other for ever.
 
 LEAD: Final = 8
 LEAD_MAX: Final = 64
-"""How many counts a proposer bids ahead for each of its back-offs, and at most.
+"""How many ballot counts a proposer skips for each back-off so far, and the most that it skips.
 
 The winner's ballots grow while a bid is on its way, so the loser would often lose again.
 """
@@ -184,13 +183,13 @@ class _Attempt:
     Until then, promises are valid only together with the promise of that writer.
     """
     may_lease: bool = True
-    """Whether no voter has withdrawn what its answer leases to this member."""
+    """Whether the answers can back a read lease; False once a voter may have revoked its own."""
     known: Record = NOTHING
     """The record that this node had when it asked."""
     computed: int = 0
     """How many of the queued changes were applied to `known` and turned out to be reads."""
     changes: int = 0
-    """How many of them changed the value, each on top of the one before."""
+    """How many of the queued changes modified the value, each on top of the one before."""
     proposed: Record = NOTHING
     covered: int = 0
     """How many of the queued changes the present phase covers, from the first one."""
@@ -199,26 +198,26 @@ class _Attempt:
     asked_at: float = 0.0
     resend_at: float = 0.0
     awaits_until: float = math.inf
-    """From when the next answer or timer ends the wait for more promises than a majority."""
+    """When to stop waiting for promises beyond a majority; see `_also_awaited`."""
     is_end: bool = False
     """Whether the next proposal replaces an expired value."""
     ends: set[Ballot] = field(default_factory=set)
     """The attempts that proposed such a replacement."""
     has_ended: bool = False
-    """Whether one of them took effect."""
+    """Whether one of `ends` took effect, so that the expiry has to be reported."""
     passed_over: tuple[NodeName, ...] = ()
     """The delegates that have failed in this attempt."""
 
 
 class Abstentions(NamedTuple):
-    """What follows for this member's attempts if voters abstain."""
+    """How this member has to make its attempts while some voters abstain."""
 
     is_short: bool = False
-    """Whether the voters that still vote are no majority."""
+    """Whether the voters that still vote are too few for a majority."""
     is_read_only: bool = False
     """Whether this member can change no value itself."""
     must_look: bool = False
-    """Whether it is alone, and connected voters may have newer records."""
+    """Whether this member is alone, and must first ask connected voters for newer records."""
     delegates: tuple[NodeName, ...] = ()
     """The voters that can act for this member, if it abstains; the best one first."""
 
@@ -261,7 +260,7 @@ class Proposer:
         self._requests: dict[int, _Attempt] = {}
         self._last_request = 0
         self._outbid_after_s = 0.0
-        """How long the last request took that was outbid. A single slow one means nothing."""
+        """The round trip of the last outbid request; it takes two slow ones to raise back-offs."""
         self.timers = KeyTimers[ValueKey]()
         self._owned: OrderedDict[ValueKey, Ballot] = OrderedDict()
         self.founders = NO_QUORUM
@@ -271,7 +270,7 @@ class Proposer:
         self._quickest: Iterable[NodeName] = ()
         """The voters that accepted the latest value, in the order of their answers."""
         self._accepted_after_s = 0.0
-        """How long that took."""
+        """How long a majority took to accept the latest value."""
         self._prepares_all_until = -math.inf
         self.is_alone = False
         """Whether too few voters can be reached."""
@@ -281,7 +280,7 @@ class Proposer:
         self.last_delegated: DelegateAnswer | None = None
         """The latest answer of a delegate while this member abstains."""
         self._postponed_until = -math.inf
-        """Until when changes may be under way that were delayed while this member stood still."""
+        """Until when changes that a pause of this process has delayed may still be under way."""
         self.agreed_here: list[RequestNumber] = []
         """Requests that this member itself agreed to in this step, but has yet to write.
 
@@ -625,7 +624,7 @@ class Proposer:
             self._finish(attempt, record.accepted, now)
 
     def _look_again(self, attempt: _Attempt, now: float) -> None:
-        """Give a change that is under way or was abandoned a moment, then finish it."""
+        """Back off so that another proposer's write can end; after `LOOKS_MAX`, take it over."""
         if attempt.looks < LOOKS_MAX:
             self._back_off(attempt, now)
         else:
@@ -635,7 +634,7 @@ class Proposer:
         assert isinstance(attempt.message, Prepare)
         newest = max(done, key=_ACCEPTED)
         if awaited := self._also_awaited(attempt, newest, now):
-            if not awaited.isdisjoint(attempt.answers):  # It is outbid there.
+            if not awaited.isdisjoint(attempt.answers):  # An awaited voter has refused.
                 self._back_off(attempt, now)
             elif now >= attempt.resend_at:
                 self._resend(attempt, now)
@@ -742,7 +741,7 @@ class Proposer:
             self._give_up(attempt, list(attempt.waiting), now)
 
     def _surveyed(self, attempt: _Attempt, newest: Record, count: int, now: float) -> None:
-        """Continue with the `newest` record of a majority, which `count` voters have at rest."""
+        """Continue with the `newest` record seen; `count` voters have it with no write pending."""
         quorum, accepted = attempt.quorum, newest.accepted
         has_all = attempt.answers.keys() >= set(self.near)
         if self.abstentions.must_look:
@@ -810,7 +809,7 @@ class Proposer:
                 self._delegate(attempt, None if told.version is None else told, now)
 
     def _may_follow_alone(self, attempt: _Attempt) -> bool:
-        """Return whether to use a delegate that is alone, as no other may be in a majority."""
+        """Return whether to accept a delegate without a majority, because no other one is left."""
         return not self._is_strict and len(self._delegates(attempt)) == 1
 
     def _replaced(self, attempt: _Attempt, told: DelegateAnswer, now: float) -> None:
@@ -875,9 +874,9 @@ class Proposer:
     def refuses_alone(self) -> bool:
         """Whether this member refuses everything without the majority.
 
-        A member without a vote has no values, but the voter that it reaches has some. So clients
-        would be told here that their values are gone. And a member that is restored or behind
-        knows that its own values are outdated.
+        A non-voter that still reaches a voter refuses: it has no records, and would tell clients
+        that values are gone which that voter has. And a member that is restored or behind knows
+        that its own values are outdated.
         """
         if self._member.state.has_restored_records or self.awaited_voters:
             return True
@@ -1006,7 +1005,7 @@ class Proposer:
                 self._member.send(peer, attempt.message, at_once=True)
 
     def lease_granted(self, voter: NodeName, request: int) -> None:
-        """Store a lease. Before its first one, a voter did not say when it took an answer back."""
+        """Store a lease. Answers from before a voter's first lease cannot back a local read."""
         if self._leases.granted(voter, request):
             for attempt in self._attempts.values():
                 attempt.may_lease &= voter not in attempt.answers
@@ -1018,7 +1017,7 @@ class Proposer:
             self._attempts[key].may_lease = False
 
     def stood_still(self, for_s: float, now: float) -> None:
-        """Do as `postpone`, after a pause of this member."""
+        """Call `postpone` after a pause of this process, and keep all tombstones for a while."""
         self._postponed_until = now + CHANGE_TIMEOUT_S
         self.postpone(for_s)
 
@@ -1057,13 +1056,13 @@ class Proposer:
                 self._begin(attempt, now)
 
     def give_up_all(self, now: float) -> None:
-        """End all changes: a snapshot with memory brings back some that were made long ago."""
+        """Fail all changes: a restored memory snapshot brings back some that were made long ago."""
         self._owned.clear()
         for attempt in list(self._attempts.values()):
             self._give_up(attempt, list(attempt.waiting), now)
 
     def begin_again(self, now: float) -> None:
-        """Restart all attempts on values, because they may have to wait now, or no longer."""
+        """Restart all attempts on values, because `awaits_clock` may have changed."""
         for attempt in list(self._attempts.values()):
             if attempt.key not in REGISTERS and attempt.phase is not REPLACE:
                 self._begin(attempt, now)

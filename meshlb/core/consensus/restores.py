@@ -85,8 +85,8 @@ class RestoreCheck:
     def _progress(self, peer: NodeName) -> Progress:
         """Return the progress of this store as `peer` gets to see it.
 
-        The count for a peer only grows while that peer has no objection. Otherwise a restored
-        member could catch up with what the peer remembers before the two meet.
+        The change count shown to a peer grows only while that peer is connected and has compared.
+        Otherwise a restored member could catch up with what the peer remembers before the two meet.
         """
         state = self._member.state
         changes = dict(state.history.told).get(peer)
@@ -121,7 +121,7 @@ class RestoreCheck:
         return []
 
     def catch_up(self, peer: NodeName) -> bool:
-        """Raise the count for `peer` if that voter has no objection; return whether it grew."""
+        """Raise the change count shown to `peer`, once it has compared; return whether it grew."""
         state = self._member.state
         history = state.history
         if not self._votes_with(peer) or (peer, history.changes) in history.told:
@@ -159,7 +159,7 @@ class RestoreCheck:
     def passes(self, peer: NodeName, said: VotersState) -> bool:
         """Return whether the store of `peer` is not behind; if it is, its messages are dropped.
 
-        A member that has begun again from a backup, without this one, is not held to its past.
+        A peer that has founded the cluster again from a backup, without this member, passes.
         """
         state = self._member.state
         has_begun_again = state.origin != said.origin and said.number > state.number

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 PLACES_MIN: Final = 3
-"""The fewest places that can outvote each one; with fewer, one always has half of the votes."""
+"""The fewest places with which any one can be outvoted; of two, one has at least half the votes."""
 
 
 def votes_by_place(

@@ -74,13 +74,13 @@ class StrayState(enum.IntEnum):
 
 
 class StoreHistory(NamedTuple):
-    """What shows that a disk has gone back in time; see `meshlb.core.consensus.restores`."""
+    """The counters that reveal a restored disk; see `meshlb.core.consensus.restores`."""
 
     name: str = ""
     """The name under which this member has talked to its peers."""
     series: int = 0
     changes: int = 0
-    """See `Progress`, for both."""
+    """`series` and `changes` are the fields of the same names in `Progress`."""
     told: tuple[tuple[NodeName, int], ...] = ()
     """The count of changes that each peer gets to see."""
     heard: tuple[tuple[NodeName, Progress], ...] = ()
@@ -127,7 +127,7 @@ class VoteState:
     has_guessed_wrong: bool = False
     """Whether the clock has stepped under records that may still need a correction."""
     has_shared_guess: bool = False
-    """Whether a peer may have got a record that depends on the guess."""
+    """Whether a peer may have received a record that depends on a guessed time; see `guesses`."""
     clock_steps: tuple[ClockStep, ...] = ()
     """The steps of the clock for which records have yet to be corrected."""
     corrected_upto: bytes = b""
@@ -135,7 +135,7 @@ class VoteState:
 
     @property
     def has_restored_records(self) -> bool:
-        """Whether records are left of a disk that has gone back in time."""
+        """Whether this member still has records from a disk that was restored from a snapshot."""
         return self.is_restored and self.stray is not StrayState.NOT
 
     def fields(self) -> tuple[Any, ...]:
@@ -219,8 +219,7 @@ class LocalMember:
     def __init__(self, store: StateStore, rng: random.Random, name: NodeName) -> None:
         """Load the state; a new store gets its number, on disk before any message leaves.
 
-        So does a copy of another member's store, because that member's promises do not bind this
-        one.
+        A copy of another member's store also gets a new number: its promises are that member's.
         """
         self.name = name
         self.quorum = NO_QUORUM
@@ -241,7 +240,7 @@ class LocalMember:
             self.state.history = StoreHistory(name, series=new_store)
 
     def replace_store(self, evidence: VotersState) -> None:
-        """Become another acceptor, because this one has lost what it had promised.
+        """Take a new store number, because the restored disk has lost promises.
 
         The number also depends on the peer's `evidence`, because a snapshot with memory draws the
         same random numbers each time that it is restored.

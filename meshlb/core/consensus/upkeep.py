@@ -35,7 +35,7 @@ from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
 from meshlb.wire.values import DeletionsCheck, DeletionsKnown, Forget, KeyBallot, ValueKey
 
 STEP_S: Final = 0.1
-"""How often the background work runs, unless it rests."""
+"""How often the background work runs, unless it is idle; see `Upkeep.rest`."""
 
 KEYS_PER_STEP: Final = 128
 """How many keys are processed at a time, so that clients do not wait."""
@@ -47,13 +47,14 @@ TURN_MS: Final = 2_000
 """How much longer each further voter waits for the others to delete an expired value."""
 
 WALK_AGAIN_S: Final = 300.0
-"""How often a walk through all records begins, if the notes had no room for all keys."""
+"""How often a scan of all records (a *walk*) begins, if `DueKeys` had no room for all keys."""
 
 WALK_MARGIN: Final = 1.2
-"""Gives a longer walk a pause of a fifth of its time, and lets the next one be as much later."""
+"""The slack for walks: a long one is followed by a pause of a fifth of its duration, and `DueKeys`
+covers expiries up to a fifth of the interval beyond the next walk."""
 
 WALK_S_MAX: Final = 1_800.0
-"""The most time that a walk counts as; one that took longer was probably interrupted."""
+"""The cap on a walk's measured duration; one that took longer was probably interrupted."""
 
 FORGET_AFTER_S: Final = 6.0
 """How long a deletion is remembered at least.
@@ -100,7 +101,7 @@ class Upkeep:
         self._walked: bytes | None = None
         """The last key that the walk through all records has reached."""
         self._unlisted_bytes = 0
-        """The size of the deletions in this walk for which the notes had no room."""
+        """The size of the deletions in this walk for which `DueKeys` had no room."""
         self._offered: dict[int, tuple[bytes, Record]] = {}
         """Stray records, by the token of the change that offers them."""
         self.taken = self.refused = 0
@@ -175,7 +176,7 @@ class Upkeep:
         return self._notes.has_all_stale and not (self._is_walking or self._notes.stale)
 
     def _walk(self, now: float) -> None:
-        """Process keys that the notes may lack."""
+        """Scan the next batch of records for keys that `DueKeys` may lack."""
         if not self._is_walking:
             self._is_walking = self._notes.is_complete = True  # unless there is no room again
             self._notes.has_all_stale = True
@@ -200,7 +201,7 @@ class Upkeep:
             self._walked, self._walk_at = None, self._walk_began_at + self._walk_every_s
 
     def _examine(self, key: bytes, record: Record, now: float) -> None:
-        """Note a key that needs attention now, or attend to it if the notes may have no room."""
+        """Add a key to `DueKeys`; if that may be full, handle the key's expiry at once."""
         self._notes.put(key, record)
         if not self._notes.is_complete:
             self._end(key, record, now)
@@ -210,7 +211,7 @@ class Upkeep:
     # Expired values ----------------------------------------------------------------------
 
     def _end(self, key: bytes, record: Record, now: float) -> bool:
-        """Delete the value of `key` if it has expired and it is this member's turn; say if so."""
+        """Delete an expired value if it is this member's turn; return whether a deletion began."""
         if record.value is None or not record.value.expires_at_ms:
             return False
         voters, wall_ms = self._member.quorum.names, int(self._clock.wall_ms(now))
@@ -284,7 +285,7 @@ class Deletions:
         self.unresponsive: set[NodeName] = set()
         """Voters that have left a check unanswered, as they do while their disk fails."""
         self._has_kept = False
-        """Whether deletions were taken off the notes, to be kept for an outdated voter."""
+        """Whether tombstones were dropped from `DueKeys`, to stay on disk for an outdated voter."""
 
     def _is_kept(self, key: bytes) -> bool:
         return self._member.quorum.has_outdated and began_in_minority(self._acceptor.known(key))

@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class VotersList(NamedTuple):
-    """The voters as one member knows them, for whatever needs a single holder, besides values."""
+    """The voters as one member knows them, for other users of leases, such as addresses."""
 
     number: int
     origin: int
@@ -164,7 +164,7 @@ Resolve = Callable[[Value], Value | None]
 
 
 ASKER: Final[ContextVar[Callable[[], bool] | None]] = ContextVar("asker", default=None)
-"""Tells whether anybody is still waiting for the changes requested in this context.
+"""A function that tells whether the client still waits for the changes of this context.
 
 None: the changes are to be made in any case.
 """

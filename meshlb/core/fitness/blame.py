@@ -21,17 +21,17 @@ from meshlb.core.fitness.reports import Load, Report
 from meshlb.model import NodeName
 
 LAGS_PER_ROUND_TRIP: Final = 4
-"""A round trip says nothing about a line unless it is this many times the lag at either end."""
+"""A slow round trip counts against a link only if it is this many times the lag at either end."""
 
 STARVED_FACTOR: Final = 8
-"""How many times the lag of the others a starved member has. Nodes that share a starved machine
-differ by less."""
+"""A starved member has at least this many times the others' median lag. Nodes that share a starved
+machine differ by less."""
 
 ACCUSERS_MAX: Final = 3
-"""The number of members that keep testing their lines to one sick member."""
+"""The number of members that keep testing their links to one sick member."""
 
 _OTHER_NETWORKS: Final = frozenset({Check.CLIENT_NETWORK_POOR, Check.BACKEND_NETWORK_POOR})
-"""The troubles that show which end of a single line is bad; most machines have only one cable."""
+"""The troubles that show which end of a single link is bad; most machines have only one cable."""
 
 _Lines = dict[tuple[NodeName, ...], list[Reading]]
 
@@ -84,7 +84,7 @@ class Blame:
             self.troubles[against].append(diagnosis)
 
     def _blame_ends(self, kind: Check, bad: _Lines) -> None:
-        """Blame the members with most bad lines, until only single lines are left."""
+        """Blame the members with the most bad links, until no member has more than one left."""
         lines = {ends: bad[ends] for ends in bad if not self._is_explained(kind, ends, bad[ends])}
         while (most := max((counts := _count_ends(lines)).values(), default=0)) > 1:
             worst = [member for member, count in counts.items() if count == most]
@@ -138,7 +138,7 @@ class Blame:
         return bool(lags) and lag_ms >= STARVED_FACTOR * lags[len(lags) // 2]
 
     def known_without(self, me: NodeName) -> set[NodeName]:
-        """Return the members whose bad lines are known without the readings of `me`."""
+        """Return the members whose bad links are known without the readings of `me`."""
         causes = LINE_CHECKS | {Check.CPU}
         return {member for member, checks in self._own.items() if checks & causes} | {
             member

@@ -47,7 +47,7 @@ class Check(enum.StrEnum):
     """A way in which a machine can be sick. The values are those on the wire."""
 
     LINE_SLOW = "line-slow"
-    """It answers late; the amount is the round trip in milliseconds."""
+    """The node answers late; the amount is the round trip in milliseconds."""
     LINE_LOSS = "line-loss"
     """Its packets get lost; the amount is the percentage of unanswered pings."""
     LINE_CUT = "line-cut"
@@ -67,7 +67,7 @@ class Check(enum.StrEnum):
     """Its disk is full or read-only, or reports errors."""
     DISK_HUNG = "disk-hung"
     DISK_SLOW = "disk-slow"
-    """The amount is the duration of a flush in milliseconds."""
+    """Its disk is slow; the amount is the duration of a flush in milliseconds."""
 
     POOL = "pool"
     """It reaches no backend of the pool that is the subject."""
@@ -78,7 +78,7 @@ class Check(enum.StrEnum):
     BACKEND_NETWORK = "backend-network"
     """Only small packets reach the backends' machine whose IP address is the subject."""
     BACKEND_NETWORK_POOR = "backend-network-poor"
-    """It reaches that machine only slowly, or with losses."""
+    """It reaches the backends' machine only slowly, or with losses."""
     RESOLVER = "resolver"
     """It cannot look up the backends of the pool that is the subject."""
     CLIENT_LINK = "client-link"
@@ -86,9 +86,9 @@ class Check(enum.StrEnum):
     CLIENT_NETWORK = "client-network"
     """No packets, or only small ones, pass on the clients' network that is the subject."""
     CLIENT_NETWORK_POOR = "client-network-poor"
-    """Its packets on that network are delayed or lost."""
+    """Its packets on the clients' network are delayed or lost."""
     CLIENT_PORT = "client-port"
-    """It answers pings there, but no longer at a listener; the subject is `port N in NETWORK`."""
+    """It answers pings, but no longer at a listener's port; the subject is `port N in NETWORK`."""
     GATEWAY = "gateway"
     """It has no default route, or none with a router; the subject is `IPv4` or `IPv6`."""
     DESCRIPTORS = "descriptors"
@@ -99,7 +99,7 @@ LINE_CHECKS: Final = frozenset(
     {Check.LINE_SLOW, Check.LINE_LOSS, Check.LINE_NARROW}
     | {Check.LINE_CUT, Check.NO_STREAM, Check.LARGE_PACKETS}
 )
-"""The checks that show a line between members to be of little use."""
+"""The checks that show a network link between members to be of little use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,22 +112,22 @@ class CheckRule:
     """How long another node must have been fitter. Nodes notice a common fault at different times,
     and this covers the difference."""
     over_s: float = 30.0
-    """How long it must pass to be called over, as many faults come and go. It is 0 for those that
-    explain another finding, and have to end with that."""
+    """How long the check must pass before the trouble counts as over, as many faults come and go.
+    It is 0 for checks that explain another finding, and have to end together with it."""
     may_be_load: bool = False
-    """Whether clients can cause it, so that it might follow them to the next node."""
+    """Whether clients can cause the fault, which might then follow them to the next node."""
     needs_proof: bool = False
-    """Whether a node is only fitter if it reports that it passes, for the same subject."""
+    """Whether another node counts as fitter only if it reports a pass for the same subject."""
     needs_demand: bool = False
-    """Whether it costs nothing without an amount, which is the percentage of clients that need the
-    subject if they are many."""
+    """Whether `ENTRY_DUTIES` move only if the reading has an amount: the percentage of clients that
+    need the subject, which is 0 unless they are many."""
     is_shown_unproven: bool = False
-    """Whether it has a diagnosis even if it needs proof and no node passes."""
+    """Whether a failure is reported even if the check `needs_proof` and no node passes it."""
 
 
 _SLOW: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS, may_be_load=True)
 _CUT_OFF: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS | Duty.DNS)
-"""Such a node learns no pins. Its leases decide whether it keeps its addresses."""
+"""A node that is cut off learns no pins. Its leases decide whether it keeps its addresses."""
 _LOST: Final = CheckRule(ENTRY_DUTIES, needs_proof=True, needs_demand=True)
 
 RULES: Final[Mapping[Check, CheckRule]] = {
@@ -160,7 +160,7 @@ RULES: Final[Mapping[Check, CheckRule]] = {
 
 
 def depends_on_load(check: Check) -> bool:
-    """Return whether the judge needs the members' lags; a flood can even silence a line."""
+    """Return whether the judge needs the members' lags; a flood can even silence a link."""
     return RULES[check].may_be_load or check in LINE_CHECKS
 
 
@@ -168,7 +168,7 @@ class Reading(NamedTuple):
     """What a sensor finds now. A check without a reading passes, unless it `needs_proof`."""
 
     member: NodeName
-    """The member that it is about. If that is another one, the fault may be at either end."""
+    """The member that was checked. If it is not the reporter, the fault may be at either end."""
     check: Check
     subject: str = ""
     """What was checked, under a name that is the same on all nodes, such as that of a pool."""
@@ -180,10 +180,10 @@ class Reading(NamedTuple):
 
 
 class Diagnosis(NamedTuple):
-    """One trouble of one machine, or of the line between two."""
+    """One trouble of one machine, or of the network link between two."""
 
     members: tuple[NodeName, ...]
-    """The sick member; or two, sorted, if nobody can tell which end of their line is at fault."""
+    """The sick member; or two, sorted, if nobody can tell which end of their link is at fault."""
     check: Check
     subject: str = ""
     amount: int = 0

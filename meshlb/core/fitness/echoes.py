@@ -14,7 +14,7 @@ ROUNDS_MAX: Final = 6
 """How many rounds are remembered."""
 
 SURE_ROUNDS: Final = 3
-"""How many rounds must show a fault, or none."""
+"""How many rounds it takes to call a path faulty, or good."""
 
 BURST: Final = 8
 """The pings of each size in a round while there is a doubt; otherwise there is one."""
@@ -28,7 +28,7 @@ LOSS_MIN: Final = 0.1
 
 NEAR_S: Final = 0.025
 SLOW_S: Final = 0.075
-"""A path is good below the first round trip, and slow above the second one."""
+"""A path is good if its round trip is below `NEAR_S`, and slow if it is above `SLOW_S`."""
 
 
 class PathState(enum.StrEnum):

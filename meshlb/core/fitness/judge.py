@@ -39,13 +39,13 @@ from meshlb.records import dataclass
 
 CALM_S: Final = 60.0
 CALM_S_MAX: Final = 3_600.0
-"""How long no holder must have been fitter before a duty returns; each relapse doubles it."""
+"""The first and the longest hold-down time before a duty returns; each relapse doubles it."""
 
 RELAPSE_S: Final = 2 * CALM_S_MAX
 """How long a duty must have been held for the next trouble not to be a relapse."""
 
 ONE_CABLE_S: Final = 7.0
-"""How long a single line must be bad before one end yields; more bad lines may yet show up."""
+"""How long a single link must be bad before one end gives up duties; others may yet go bad too."""
 
 OUTAGE_S: Final = 8.0
 """How long a node must have been unable to serve before its clients are led away. That cuts their
@@ -55,7 +55,7 @@ STEP_S_MAX: Final = 2.0
 """The most time that one review counts for. After a pause, the reports at hand are outdated."""
 
 LAGS_AWAITED: Final = 10
-"""A node waits this many of its lags longer, as a starved machine withdraws readings late."""
+"""The extra wait, in multiples of this node's lag, as a starved machine withdraws readings late."""
 
 ROOM_LAG_MS: Final = 50
 """The lag up to which a holder has room for more work."""
@@ -68,11 +68,11 @@ class _DutyState:
     reasons: list[Diagnosis] = field(default_factory=list)
     """Why the duty is given up; empty while it is held."""
     calm_s: float = 0.0
-    """The calm that its latest return needs or has needed."""
+    """The hold-down time that was set when the duty was last given up."""
     quiet_s: float = 0.0
     """For how long no holder has been fitter, or the duty has been held again."""
     unfit_s: float | None = None
-    """For how long it could have been given up."""
+    """For how long the conditions for giving the duty up have been met; None if they are not."""
 
 
 class Judge:
@@ -109,7 +109,7 @@ class Judge:
     ) -> None:
         """Judge by the live `members`, including this node, and the report of each.
 
-        Unless it `may_decide`, duties stay as they are. If it `only_reports`, it holds them all.
+        Without `may_decide`, duties stay as they are. With `only_reports`, this node keeps all.
         """
         step_s, self._reviewed_at = min(max(0.0, now - self._reviewed_at), STEP_S_MAX), now
         was_idle = self._is_idle
@@ -183,7 +183,7 @@ class Judge:
         ]
 
     def _is_unfit(self, holder: NodeName, duty: Duty) -> bool:
-        # Load is no reason to return to a sick node, nor to one from which it has driven the duty.
+        # Ignore the holder's load if this node is still sick, or gave the duty up for load itself.
         ignores_load = bool(self._troubles(self._me, duty)) or any(
             RULES[each.check].may_be_load for each in self._states[duty].reasons
         )
@@ -197,7 +197,7 @@ class Judge:
         return round(age_s, 1) >= RULES[trouble.check].after_s
 
     def _is_cleared(self, reason: Diagnosis) -> bool:
-        """Return whether this node has yielded for a line whose other end turns out to be sick."""
+        """Return whether `reason` is a bad link whose other end has turned out sick, or is gone."""
         return any(
             end not in self._members or any(map(_is_of_line_or_cpu, self.blame.troubles[end]))
             for end in reason.members
@@ -216,7 +216,7 @@ class Judge:
     # Load.
 
     def _is_of_start(self, trouble: Diagnosis) -> bool:
-        """Return whether the pull of a table explains `trouble`."""
+        """Return whether the load of a starting member's first table sync explains `trouble`."""
         return depends_on_load(trouble.check) and any(
             not (self._members[name].synced or self._members[name].is_witness)
             for name in trouble.members
@@ -269,7 +269,7 @@ class Judge:
         self.diagnoses = sorted(shown.values())
 
     def timers(self) -> list[tuple[int, float, float]]:
-        """Return each duty with its calm and how much of that has passed, for `restore`."""
+        """Return (duty, hold-down time, time elapsed) for each duty, to pass to `restore`."""
         return [(int(duty), state.calm_s, state.quiet_s) for duty, state in self._states.items()]
 
     def restore(self, report: Report, timers: Iterable[Sequence[float]]) -> None:
@@ -289,7 +289,7 @@ def _is_of_line_or_cpu(trouble: Diagnosis) -> bool:
 
 
 def _kind(trouble: Diagnosis) -> tuple[Check, str]:
-    """Return what identifies a trouble; one bad line may fail one check after another."""
+    """Return what identifies a trouble; one bad link may fail one check after another."""
     return Check.LINE_SLOW if trouble.check in LINE_CHECKS else trouble.check, trouble.subject
 
 

@@ -32,22 +32,22 @@ FIRST_TEST_PING: Final = 1 << 40
 """The first sequence number of these pings; those of the membership never get this far."""
 
 TESTS_MAX: Final = 4
-"""The number of lines that are tested at a time; others wait for their next late answer."""
+"""The number of links that are tested at a time; others wait for their next late answer."""
 
 RECENT_MAX: Final = 9
-"""The number of lines, the latest to be pinged, that stand for all in a large cluster."""
+"""How many of the most recently pinged links serve as a sample of all, in a large cluster."""
 
 SLOW_S_MIN: Final = 0.075
 """The shortest round trip that is slow. A busy but healthy machine causes shorter ones."""
 
 USUAL_KEPT_S: Final = 86_400.0
-"""How long a short round trip, or a large datagram that has passed, shows what is usual."""
+"""How long a short round trip, or a delivered large datagram, serves as a link's baseline."""
 
 WINDOW_S: Final = 15.0
 """How long a test remembers a ping."""
 
 GOOD_S: Final = 6.0
-"""How long a line has to be good for its test to end."""
+"""How long a link has to be good for its test to end."""
 
 ROUNDS: Final = 7
 """The number of rounds of a test that show a fault."""
@@ -57,17 +57,17 @@ SMALL_PINGS: Final = 4
 
 LOSSES_MIN: Final = 4
 LOSS_SPAN_S: Final = 3.0
-"""A lossy line has lost pings this many separate times, over at least this long."""
+"""A lossy link has lost pings this many separate times, over at least this long."""
 
 LARGE_EVERY_S: Final = 5.0
 """How often a large ping goes to one member: the membership itself sends only small ones."""
 
 DIAL_S: Final = 2.0
-"""How long a new member may be without a stream before its line is tested."""
+"""How long a new member may be without a stream before its link is tested."""
 
 
 class Way(enum.IntEnum):
-    """How a ping travels."""
+    """The transport of a ping: a small datagram, the TCP stream, or a large datagram."""
 
     DATAGRAM = 0
     STREAM = 1
@@ -83,7 +83,7 @@ class LinePing(NamedTuple):
 
 
 class UsualLine(NamedTuple):
-    """What a line is like when it is well."""
+    """The baseline of a link, as measured while it was healthy."""
 
     round_trip_s: float = math.inf
     seen_at: float = -math.inf
@@ -101,19 +101,19 @@ class _Sample:
 
 @dataclass(slots=True)
 class _LineTest:
-    """The test of one line. It counts rounds, not seconds, because this node may stand still."""
+    """The test of one link. It counts rounds, not seconds, because this process may be paused."""
 
     doubted_at: float
     samples: dict[int, _Sample] = field(default_factory=dict)
     unanswered: list[int] = field(default_factory=lambda: [0] * len(Way))
-    """For each way, the rounds since its last answer in which another way has had one."""
+    """By transport: the rounds since its last answer in which another transport was answered."""
     silent_rounds: int = 0
     rounds: int = 0
     fault: Check | None = None
     amount: int = 0
 
     def next_round(self, now: float, *, may_pad: bool) -> list[Way]:
-        """Return the ways of this round's pings."""
+        """Return the transport of each ping to send in this round."""
         self.samples = {s.seq: s for s in self.samples.values() if s.sent_at > now - WINDOW_S}
         ways = [*[Way.DATAGRAM] * SMALL_PINGS, Way.STREAM]
         if may_pad and (self.unanswered[Way.LARGE] or not self.rounds % ROUNDS):
@@ -148,21 +148,21 @@ class _LineTest:
 
 
 class LineSensor:
-    """The lines from this node to all other live members.
+    """The links from this node to all other live members.
 
     Attributes:
-        usual: what the line to each member is usually like.
-        tests: the lines that are being tested.
+        usual: what the link to each member is usually like.
+        tests: the links that are being tested.
     """
 
     def __init__(self, me: NodeName, timings: Timings, is_far: Callable[[Member], bool]) -> None:
-        """`is_far` says whether a member may be at any distance, as long as that stays the same."""
+        """`is_far` says whether a member may be distant, so that a steady delay is not a fault."""
         self._me, self._is_far = me, is_far
         self._slow_s = max(SLOW_S_MIN, timings.ping_timeout_s / 2)
         self._dial_rounds = max(ROUNDS, round(2 * timings.contact_max_s))
         self._peers: Mapping[NodeName, Member] = {}
         self._timed: dict[tuple[NodeName, Way], _Sample] = {}
-        """The oldest unanswered ping on each way, apart from those of tests."""
+        """The oldest unanswered ping by member and transport, apart from those of tests."""
         self._was_late: dict[NodeName, bool] = {}
         self._large_at: dict[NodeName, float] = {}
         self._next_large_at = -math.inf
@@ -184,11 +184,11 @@ class LineSensor:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any line is being tested, or is left to others."""
+        """Whether any link is being tested, or is left to others."""
         return bool(self.tests or self._settled)
 
     def leave_to_others(self, members: Collection[NodeName]) -> None:
-        """Do not test the lines to `members`, whose trouble is known without this node."""
+        """Do not test the links to `members`, whose trouble is known without this node."""
         is_needed = len(self._peers) <= TESTS_MAX or self._are_most_late()
         self._settled = () if is_needed else members
         for name in self._settled:
@@ -200,7 +200,7 @@ class LineSensor:
             self._timed[peer, way] = _Sample(way, seq, now)
 
     def answered(self, peer: NodeName, way: Way, seq: int, now: float) -> None:
-        """Note an Ack that came by `way`; that of a large ping is a small datagram."""
+        """Record an Ack that came by transport `way`; a large ping's Ack is a small datagram."""
         test = self.tests.get(peer)
         sample = None if test is None else test.samples.get(seq)
         if is_routine := sample is None:
@@ -237,7 +237,7 @@ class LineSensor:
         return Feature.FITNESS in self._peers[peer].versions.features
 
     def _limit_s(self, peer: NodeName) -> float:
-        """Return the round trip from which the line to `peer` is slow."""
+        """Return the round trip from which the link to `peer` is slow."""
         is_far = self._is_far(self._peers[peer]) and peer in self.usual
         return self._slow_s + (2 * self.usual[peer].round_trip_s if is_far else 0.0)
 
@@ -254,7 +254,7 @@ class LineSensor:
         return 2 * sum(self._was_late.values()) > len(self._was_late)
 
     def next_round(self, is_linked: Callable[[NodeName], bool], now: float) -> Sequence[LinePing]:
-        """Judge the lines, and return the pings to send; call it about twice a second."""
+        """Judge the links, and return the pings to send; call it about twice a second."""
         for (peer, way), sample in list(self._timed.items()):
             if now - sample.sent_at >= self._limit_s(peer):
                 del self._timed[peer, way]
@@ -320,7 +320,7 @@ class LineSensor:
         return None if has_datagrams else Check.NO_DATAGRAMS, 0
 
     def readings(self) -> list[Reading]:
-        """Return the bad lines. If they are a sample, and most lines are bad, blame this node."""
+        """Return the bad links. In a large cluster, also blame this node if most links are late."""
         bad = [
             Reading(peer, test.fault, amount=test.amount)
             for peer, test in self.tests.items()

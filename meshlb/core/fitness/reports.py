@@ -30,8 +30,8 @@ NEWS_STEP: Final = 5
 class Load(NamedTuple):
     """How late a node's event loop runs.
 
-    Only releases up to 0.5.0 measure and read the other fields. A full core tells them that there
-    is no room here, so they keep their clients when they are merely slow.
+    Only releases up to 0.5.0 measure and read the other fields. The default of 100 % CPU tells them
+    that there is no room here, so they keep their clients when they are merely slow.
     """
 
     cpu_percent: int = 100
@@ -130,7 +130,7 @@ class WireReport(NamedTuple):
         )
 
     def replaces(self, known: "WireReport") -> bool:
-        """Return whether this is newer than `known`, or the whole of which that is a part."""
+        """Return whether this report is newer than `known`, or a longer copy of the same one."""
         new, old = ((it.serial, len(it.readings) + len(it.reasons)) for it in (self, known))
         return self.boot_id != known.boot_id or new > old
 

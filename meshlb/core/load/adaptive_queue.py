@@ -79,7 +79,7 @@ class AdaptiveQueue(Generic[T]):
             self._owed_turns = min(self._owed_turns + TURNS_PER_LOSS, OWED_TURNS_MAX)
 
     def choose(self, now: float) -> T:
-        """Return the client whose turn it is, and which has to `leave`; one must be waiting."""
+        """Return the next client to serve; then call `leave`. The queue must not be empty."""
         self._turns += 1
         is_for_others = not self._turns % (PREFERRED_TURNS + 1) and self._others.since
         line = self._others if is_for_others or not self._preferred.since else self._preferred

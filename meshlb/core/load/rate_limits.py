@@ -53,7 +53,7 @@ AGE_S_MAX: Final = 60.0
 """How long a client may ask for nothing before it is forgotten, once its bucket is empty."""
 
 KNOWN_S_MIN: Final = 2.0
-"""The leak time below which requests are not reported to a process that has just started."""
+"""A newly started process is told only of buckets that take at least this long to empty."""
 
 KEY_BYTES_MAX: Final = 16
 """The longest key of a client; payloads with longer ones are refused."""
@@ -69,11 +69,11 @@ ADMITTED: Final = PayloadCodec(tuple[bytes, dict[bytes, int]])
 """The report of a process: a limit, and how many requests of each client it has admitted."""
 
 _LEVELS: Final = PayloadCodec(tuple[bytes, dict[bytes, float]])
-"""The same with fractions of requests, which only the processes of one node tell each other."""
+"""Like `ADMITTED`, with fractional counts, which only the processes of one node exchange."""
 
 _KEYS_PER_PAYLOAD: Final = (PAYLOAD_BYTES_MAX - 64) // (KEY_BYTES_MAX + 11)
 _TOLERANCE: Final = 1e-6
-"""The tolerance for what rounding leaves of a request that has leaked."""
+"""The tolerance for floating-point rounding in a bucket's level."""
 
 
 @c_struct
@@ -275,8 +275,8 @@ class Limit:
     def _heat(self, bucket: Bucket, count: float) -> bool:
         """Count requests of the client; return whether to report its next ones to the others.
 
-        A client that is refused makes none, and cools down. That takes as long as a bucket that all
-        processes have filled takes to leak, so none of them stops reporting before.
+        A refused client adds no heat, and cools down. That takes as long as it takes to empty a
+        bucket that all processes have filled, so no process stops reporting too early.
         """
         heat = bucket.heat + count
         bucket.heat = heat if heat < self._heat_max else self._heat_max
@@ -299,7 +299,7 @@ class Limit:
             self._rotate(now)
         if len(self):
             return self._rotate_at
-        self._rotate_at = -math.inf  # The next client has it watched again.
+        self._rotate_at = -math.inf  # The next client makes `_find` watch this limit again.
         return math.inf
 
     def _rotate(self, now: float) -> None:
@@ -326,7 +326,7 @@ class LimitSharing(NamedTuple):
     processes: int = 1
     """How many processes there are, including this one."""
     part: float = 1.0
-    """The part that they get of anything that the cluster has a limited amount of."""
+    """Their fraction of any cluster-wide limit, from 0 to 1."""
 
 
 class Limits:
@@ -356,11 +356,11 @@ class Limits:
 
     @property
     def has_any(self) -> bool:
-        """Whether somebody holds a limit."""
+        """Whether any limit is in use."""
         return bool(self._limits)
 
     def known_by(self, id_: bytes) -> Limit | None:
-        """Return the limit `id_` if somebody holds it."""
+        """Return the limit `id_` if it is in use."""
         return self._limits.get(id_)
 
     def take(
@@ -407,7 +407,7 @@ class Limits:
     def known(self, now: float, *, is_exact: bool = True) -> list[Payload]:
         """Return payloads for a process that has just started, with what clients have used up.
 
-        Otherwise it would admit clients that are refused for long elsewhere.
+        Otherwise it would admit clients that other processes will refuse for a long time.
 
         Args:
             is_exact: False rounds down to whole requests, as the protocol between nodes demands,

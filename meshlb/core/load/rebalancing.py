@@ -28,8 +28,8 @@ STEP_S: Final = 0.5
 ROUND_MIN: Final = 20
 FIRST_ROUND_FRACTION: Final = 0.01
 ROUND_FRACTION_MAX: Final = 0.05
-"""A round closes twice as many as the one before, between these parts of all connections, but it
-may always close `ROUND_MIN`. One round is what is lost if clients do not come back."""
+"""Each round closes twice as many as the last, from 1 % up to 5 % of all connections, but it may
+always close `ROUND_MIN`. If clients do not reconnect, only one round's worth is lost."""
 
 CLOSING_S_MAX: Final = 4.0
 """How long a round waits for the end of the connections that it has ordered to be closed."""
@@ -39,7 +39,8 @@ RETURN_S_MAX: Final = 15.0
 
 RETURNED_MOST: Final = 0.9
 RETURNED_MIN: Final = 2 / 3
-"""The part of the clients with which the next round begins early, and without which none does."""
+"""The next round begins early once `RETURNED_MOST` of the clients are back. With less than
+`RETURNED_MIN`, the rebalance fails."""
 
 JUDGED_MIN: Final = 5
 """Fewer clients than this may be missing by chance, so they are judged with the next round."""
@@ -50,7 +51,7 @@ GAIN_MIN: Final = 0.2
 what random choices would give. Chance alone fails that once in 25,000 times."""
 
 CLOSES_PER_WEBSOCKET_MAX: Final = 2
-"""The budget of a rebalance, in addition to `TRIES_PER_NODE`. Filling an empty node takes 0.9."""
+"""The most closes per connection, plus `TRIES_PER_NODE`. Filling an empty node takes 0.9."""
 
 ATTEMPTS_MAX: Final = 3
 """The most automatic rebalances after a node has become ready, if they all fail."""
@@ -67,7 +68,7 @@ class ConnectionKind(enum.StrEnum):
 
     WEBSOCKETS = enum.auto()
     TCP = enum.auto()
-    """Also TLS that is passed through, and upgrades to other protocols than WebSocket."""
+    """TCP tunnels, including TLS passthrough and upgrades to protocols other than WebSocket."""
     FORWARD = enum.auto()
     REDIS = enum.auto()
 
@@ -80,7 +81,7 @@ NOUNS: Final[Mapping[str, str]] = {
     "http": "HTTP connections",
     "udp": "UDP flows",
 }
-"""All that nodes count, as messages call it. No rebalance closes the last two."""
+"""The name of each kind of connection in messages. HTTP and UDP are counted, but never closed."""
 
 _BACKEND_LOST: Final = "their backends are down or in maintenance"
 _WHY_THEY_STAY: Final = {
@@ -277,7 +278,7 @@ class RebalanceSchedule:
     def note_nodes(
         self, ready: Mapping[NodeName, BootId], *, silent: Collection[NodeName], now: float
     ) -> None:
-        """Note which nodes are ready. A `silent` one is taken to be as it was."""
+        """Note which nodes are ready; the `silent` ones keep their previous state."""
         if ready.items() - self._ready.items():
             self._attempts, self._since = 0, now
         self._ready = {name: boot for name, boot in self._ready.items() if name in silent}

@@ -111,10 +111,11 @@ class ViewChanged:
     view_id: int
     quorate: bool
     excused: NodeName | None = None
-    """The member that is not an owner because it has resigned. There is at most one, so that a
-    key's primary and backup before and after the change have a member in common."""
+    """The member that is not an owner because it is sick and has *resigned* its slots. There is at
+    most one, so that a key's primary and backup before and after the change have a member in
+    common."""
     unawaited: NodeName | None = None
-    """The one of two owners that has resigned. It stays an owner, as an agreed pin needs both."""
+    """The owner that has resigned, if there are only two. It stays, as an agreed pin needs both."""
 
     @classmethod
     def to(
@@ -141,7 +142,7 @@ class ViewChanged:
 
 
 def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[NodeName]) -> bool:
-    """Return whether the others are a majority; if not, `name` might give one to two sides."""
+    """Return whether the others are a majority; if not, `name` could make two sides quorate."""
     counted = voters or [m.name for m in members if m.state is not MemberState.LEFT]
     present = {m.name for m in members if m.is_live and (m.synced or m.is_witness)} - {name}
     return 2 * len(present.intersection(counted)) > len(counted)

@@ -54,7 +54,6 @@ class LocalHealth:
 
     def __init__(self, *, lag_ill_s: float) -> None:
         self.score = 0
-        """The present score; 0 is well."""
         self._lag_ill_s = lag_ill_s
         """The lag that raises the score, because pings of others go unanswered for this long."""
         self._credited_until = float("-inf")
@@ -100,7 +99,7 @@ HELPERS_MAX: Final = 3
 """The most members that are asked to ping the target of a probe on behalf of this node."""
 
 CALM_INTERVALS: Final = 6
-"""How many probe intervals have to pass without a late answer or news before the probes rest."""
+"""How many probe intervals have to pass without a late answer or news before a rest begins."""
 
 REST_INTERVALS: Final = 7
 """How many probe intervals pass between two probes during a rest; they show that datagrams pass."""
@@ -190,7 +189,7 @@ class MemberProber:
         """When the pings that replace the probes have to be answered; infinity without a rest."""
 
     def rest(self, now: float, *, pinged_at: float) -> None:
-        """Rest if all is calm: every member has answered, and is pinged again at `pinged_at`."""
+        """Probe less if all is calm: all members have answered, and get a ping at `pinged_at`."""
         interval_s = self._timings.probe_interval_s
         is_calm = now >= self._disturbed_at + CALM_INTERVALS * interval_s
         if is_calm and self._probe is None and not self._health.score:
@@ -255,7 +254,7 @@ class MemberProber:
             self._probe.escalate_at += lag_s
 
     def start_over(self, now: float) -> None:
-        """Drop the current probe, which proves nothing because this node stood still."""
+        """Drop the current probe, which proves nothing because this process was paused."""
         self._probe = None
         self._next_at = now
 
@@ -346,7 +345,7 @@ class PingRelay:
             self._outbox.answer(relayed.asker, Nack(relayed.request.seq))
 
     def clear(self) -> None:
-        """Drop all pings: this node stood still, and nobody waits for the answers any more."""
+        """Drop all pings: this process was paused, and nobody waits for the answers any more."""
         self._relayed.clear()
 
 
@@ -390,7 +389,7 @@ class Suspicions:
         return True
 
     def restart(self, suspect: NodeName, accuser: NodeName, now: float) -> None:
-        """Replace the suspicion of an older life of `suspect` with one of its newer life."""
+        """Replace the suspicion of `suspect` with one of its newer incarnation or boot."""
         self._pending[suspect] = _Suspicion(now, {accuser: None})
 
     def clear(self, suspect: NodeName) -> None:
@@ -410,7 +409,7 @@ class Suspicions:
         return min(map(self._deadline, self._pending.values())) if self._pending else math.inf
 
     def pop_expired(self, now: float) -> tuple[list[NodeName], list[NodeName]]:
-        """Remove and return the suspects to give up, and return those to probe once more."""
+        """Return (suspects to declare dead, which are removed; suspects to probe once more)."""
         given_up: list[NodeName] = []
         reprieved: list[NodeName] = []
         for name, suspicion in self._pending.items():
@@ -431,7 +430,7 @@ class Suspicions:
             suspicion.started_at += lag_s
 
     def start_over(self, me: NodeName, now: float) -> list[NodeName]:
-        """Restart every suspicion with `me` as the only accuser, because this node stood still."""
+        """Restart every suspicion with `me` as the only accuser, after a pause of this process."""
         for name in self._pending:
             self._pending[name] = _Suspicion(now, {me: None})
         return list(self._pending)

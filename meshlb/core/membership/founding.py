@@ -22,7 +22,7 @@ This is longer than the nodes of one machine room need to start one by one.
 """
 
 COMPANY_MIN: Final = 2
-"""How many live members can agree on which others exist.
+"""How many members must be live before vacant addresses are disregarded.
 
 A single one may just be the first to start.
 """
@@ -65,7 +65,7 @@ class Founding:
         self._vacant = {at: said for at, said in self._vacant.items() if at in self._unmet}
 
     def _is_private(self, address: Address) -> bool:
-        """Return whether `address` leads every machine to itself, as its own name often does."""
+        """Return whether `address` is loopback, as a host's own name often is, and ours is not."""
         return _is_loopback(address) and not _is_loopback(self._me)
 
     def meet(self, address: Address) -> None:
@@ -93,7 +93,7 @@ class Founding:
         return frozenset(self._unmet - vacant)
 
     def count(self, *, known: int, live: int) -> int:
-        """Return the expected number of members if `known` are known and `live` of them live."""
+        """Return the expected size of the cluster, given the numbers of known and live members."""
         if self._size:
             return max(known, self._size)
         # A node that knows no other must not be the majority because a name does not resolve yet; a
@@ -103,10 +103,7 @@ class Founding:
 
 
 def _version(address: Address) -> int:
-    """Return the IP version, 4 or 6.
-
-    Members exchange datagrams only within one of them, so all have the same.
-    """
+    """Return the IP version, 4 or 6; all members need the same one to exchange datagrams."""
     return ipaddress.ip_address(address.host).version
 
 

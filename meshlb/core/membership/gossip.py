@@ -1,7 +1,5 @@
 """Gossip: how news of members spreads, and which addresses are dialled to find members.
 
-It must not know why a message is sent, how it is encoded, or how to dial.
-
 *News*, such as "B is suspected", is piggybacked on datagrams that are sent anyway, as far as each
 has room. The news that was sent least often goes first; among equals, the newest. Each piece is
 sent a fixed number of times, which grows with the logarithm of the cluster and is never below 12:
@@ -186,7 +184,7 @@ class Outbox:
 
 
 HURRIED: Final = 4
-"""The longest wait between hurried attempts, as a multiple of the first."""
+"""The longest wait between dials after `Contacts.hurry`, as a multiple of the first wait."""
 
 
 @dataclass(slots=True)
@@ -214,8 +212,8 @@ class Contacts:
     def follow(self, view: View, streams: Iterable[NodeName], now: float) -> None:
         """Dial the seeds and all members, but no address that a stream to a live member reaches.
 
-        Members that have left are dialled as well: they may be starting again, and may know no
-        address at which anybody is left.
+        Members that have left are dialled as well: they may be starting again, and their own seeds
+        may all be gone.
 
         A new address is due at once, or after `DIAL_SECOND_S`; a known one keeps its time.
         """

@@ -24,7 +24,7 @@ from meshlb.model import NodeName
 from meshlb.wire.messages import Ping
 
 FIRST_QUESTION: Final = 1 << 31
-"""The first sequence number of these pings; probes count from 1, and never get this far.
+"""The first sequence number of the lease's pings; probes count from 1, and never get this far.
 
 So a peer can tell them from a probe that is repeated on the stream because its datagram was lost.
 """
@@ -78,7 +78,7 @@ class Majority:
 
     @property
     def proven(self) -> frozenset[NodeName]:
-        """The voters that have shown the store that they vote with."""
+        """The voters that have reported the store id which the list of voters has for them."""
         return self._proven
 
     def set_voters(

@@ -31,7 +31,7 @@ A higher one is a fault of its sender, and a node that refuted it would soon run
 """
 
 _WITNESS: Final = int(Feature.WITNESS)
-"""A plain number, because each frame with pins asks for it, and `enum` tests flags in Python."""
+"""A plain int, because it is tested for each frame with pins, and `enum` flags are slow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +219,7 @@ class View:
     """All known members by name, including this node."""
 
     def __init__(self, me: Member, met: Mapping[NodeName, float] = MappingProxyType({})) -> None:
-        """Start with this node; `met`: since when the previous process knew members to be alive."""
+        """Start with this node; `met` has the `since` of members known to the previous process."""
         self._my_name, self._met = me.name, met
         self._members: dict[NodeName, Member] = {me.name: me}
 

@@ -228,9 +228,9 @@ class Membership:
         return self._outbox.drain()
 
     def heard_on_stream(self, peer: NodeName) -> bool:
-        """Note a frame of `peer` without messages for the membership; return whether that is all.
+        """Note a frame of `peer` without membership messages; return whether `peer` is ALIVE here.
 
-        Otherwise `peer` is not known to be alive, and a `StreamReceived` tells it so.
+        If not, the caller has to pass a `StreamReceived`, so that `peer` learns its state.
         """
         self._prober.heard_from(peer)
         known = self._view.get(peer)
@@ -327,7 +327,7 @@ class Membership:
             self._review(now)
 
     def seed_sought(self, address: Address, now: float, *, is_vacant: bool) -> list[Effect]:
-        """Record that a dial to `address` found nobody; `is_vacant`: its machine says so itself."""
+        """Record that a dial to `address` found no node; `is_vacant` means the port is closed."""
         self._founding.sought(address, now, is_vacant=is_vacant)
         self._review(now)
         return self._outbox.drain()
@@ -343,7 +343,7 @@ class Membership:
         return self._outbox.drain()
 
     def name_is_taken(self, address: Address) -> None:
-        """Retry `address` soon: the member there still believes in an earlier life of this node."""
+        """Retry `address` soon: its member still lists an earlier boot of this node as alive."""
         self._contacts.hurry(address)
 
     def forget(self, name: NodeName, now: float) -> list[Effect]:
@@ -438,7 +438,6 @@ class Membership:
     # Reports on members.
 
     def _report_received(self, told: MemberUpdate, path: ReturnPath, now: float) -> None:
-        """Handle a peer's report on a member, or on this node."""
         if told.incarnation > INCARNATION_MAX:
             return
         if told.name == self._name:
@@ -564,7 +563,7 @@ class Membership:
     # Reports to the node.
 
     def _is_quorate(self, now: float, *, was_quorate: bool) -> bool:
-        """Return whether this node is in the majority, which has to be synced at first.
+        """Return whether this node is in the majority; to gain it, members must be synced.
 
         Pins that a majority has agreed on may be on the disks of members that are not synced yet; a
         witness has none.
@@ -599,7 +598,7 @@ class Membership:
         self._review(now)
 
     def _review_lease(self, now: float) -> None:
-        """Do as `_review` after a change of the lease; a mere renewal changes nothing."""
+        """Call `_review` after a change of the lease, unless that was a mere renewal."""
         if not (self._majority.is_held and self.ownership.quorate):
             self._review(now)
 

@@ -68,7 +68,7 @@ class Timings:
     """
 
     pause_s: float
-    """How late a timer is if the whole process stood still, for example in a stopped VM.
+    """A timer this late shows that the whole process was paused, as in a stopped VM.
 
     Its beliefs about others are then worthless, and suspicions start again. Range: above any normal
     delay of the event loop, below `suspicion_s`.

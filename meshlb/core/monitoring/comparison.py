@@ -16,7 +16,7 @@ from meshlb.outcomes import Blame, Reason
 from meshlb.text.durations import duration
 
 SURE: Final = 3.0
-"""The standard deviations beyond which a difference is not chance, although we look many times."""
+"""The standard deviations that rule out chance, even though the test is repeated many times."""
 
 FAILURES_MIN: Final = 3
 """The fewest failures that end a step early."""
@@ -35,10 +35,11 @@ DENIED_MARGIN: Final = 0.5
 """By how much the share of 401 and 403 may grow: moved users may have to log in again."""
 
 DETOUR_MARGIN: Final = 0.4
-"""The same for redirects and brief connections; a redirect to an error page makes up a half."""
+"""How far the share of redirects, or of brief connections, may grow. If every request is redirected
+to an error page, redirects make up only half of all responses."""
 
 DROPPED_MARGIN: Final = 0.2
-"""The same for dropped WebSockets; a sound server drops those whose clients have vanished."""
+"""How far the share of dropped WebSockets may grow; healthy servers also drop vanished clients."""
 
 FAILED_MARGIN: Final = 0.05
 REFUSED_MARGIN: Final = 0.2
@@ -46,7 +47,7 @@ SLOWDOWN_MAX: Final = 5.0
 """By how much a pool may differ from its own past, in which it had other clients and loads."""
 
 PAST_NOISE_S: Final = 0.1
-"""The `NOISE_S` between a pool and its past."""
+"""Replaces `NOISE_S` when a pool is compared with its own past."""
 
 SLOW_S: Final = 0.75
 """A single response is not slow unless a person would notice the wait."""
@@ -82,7 +83,7 @@ class Tally(NamedTuple):
     """The seconds in which the backend has sent bytes, summed over connections older than 4 s."""
     websockets: int = 0
     dropped: int = 0
-    """WebSockets that the backend has ended unasked, at any age."""
+    """WebSockets that the backend has closed on its own, at any age."""
 
     @property
     def traffic(self) -> int:
@@ -160,7 +161,7 @@ def tally_of(outcome: str, clients: int) -> Tally:
 
 
 def is_worse_status(status: int, best: int) -> bool:
-    """Return whether a response is worse than the `best` one of the same page; 0 if it has none.
+    """Return whether `status` is worse than `best`, the page's best status so far (0 if none).
 
     An application that has lost a session answers with a redirect to its login, or with 401.
     """
@@ -175,13 +176,13 @@ def is_slow(took_s: float, usual_s: float) -> bool:
 def exceeds(
     ours: tuple[float, float], theirs: tuple[float, float], margin: float, factor: int = 1
 ) -> bool:
-    """Return whether our share is surely above theirs by `margin`; each is a part and a whole."""
+    """Return whether one share is significantly above another by `margin`; each is (hits, all)."""
     ceiling = factor * _bound(*theirs, SURE / 2) + margin
     return ours[0] >= FAILURES_MIN and _bound(*ours, -SURE) > ceiling
 
 
 def summed(tallies: Iterable[Tally]) -> Tally:
-    """Return the sum."""
+    """Add up the tallies, field by field."""
     return Tally(*map(sum, zip(*tallies, strict=True)))
 
 
@@ -205,7 +206,7 @@ def handicap_of(own: Tally, others: Tally) -> float:
 def compare(
     new: Sequence[Tally], old: Sequence[Tally], limits: Thresholds, *, handicap: float = 1.0
 ) -> Comparison:
-    """Compare the counts of consecutive periods; see `handicap_of`."""
+    """Compare the new release's counts per period with the old one's; see also `handicap_of`."""
     ours, theirs = summed(new), summed(old)
     errors = (
         f"{ours.failed:,} of {ours.clients:,} failed (old: {theirs.failed:,} of {theirs.clients:,})"
@@ -220,7 +221,7 @@ def compare(
         are_slow = [batch.mean_s > limit_s for batch in _batches(new)]
         is_sure = _bound(sum(are_slow), len(are_slow), -SURE) > 0.5
         excesses.insert(0, Comparison("worse" if is_sure else "unclear", times))
-    # Errors are quick and hide the usual refusals, so they are no measure for their repair.
+    # A broken old release is no baseline: its errors are quick, and hide the usual refusals.
     is_repair = theirs.bad_share > ours.bad_share + DETOUR_MARGIN and not ours.waiting
     if excesses and not is_repair:
         return max(excesses, key=lambda excess: excess.result == "worse")

@@ -58,7 +58,7 @@ class ConnectionLine(NamedTuple):
     error: Cause | None = None
     """Why a connection that was served has ended badly."""
     counts: tuple[tuple[str, int], ...] = ()
-    """Further keys of one protocol, such as a number of datagrams."""
+    """Extra log fields of the protocol as (name, count), such as a number of datagrams."""
     request: OpeningRequest | None = None
     is_partial: bool = False
     """Whether the connection is older than its log, so its first bytes and time are missing."""

@@ -38,13 +38,14 @@ SPAN_MIN_S: Final = 5.0
 
 SHARE_MIN: Final = FAILED_MARGIN
 STRAYS_MAX: Final = 5
-"""Unless most clients fail, an outage needs this share of them, plus this many to rule out luck."""
+"""Unless most clients fail, an outage needs 5 % as many failed as served clients, plus `STRAYS_MAX`
+to rule out chance."""
 
 RECOVERY_S: Final = 8.0
 RECOVERY_CLIENTS: Final = 2
 RECOVERY_FAILURES: Final = 7
-"""An outage ends after this long without failures, once this many clients were served, and enough
-that this many would have failed. That happens by luck once in a thousand times."""
+"""An outage ends after `RECOVERY_S` without failures, once `RECOVERY_CLIENTS` were served, and
+enough that `RECOVERY_FAILURES` would have failed at the outage's rate (a chance of 1 in 1,000)."""
 
 SUSPICION_S: Final = 15.0
 """How long failures that are not yet an outage are remembered while clients are served."""
@@ -53,7 +54,7 @@ HOLD_S: Final = 90.0
 """After this long without failures, one served client ends an outage in which all had failed."""
 
 UNVISITED_S: Final = 86_400.0
-"""For how long an outage of a whole service outlasts its last client; a night proves no repair."""
+"""How long a whole service's outage stays open without clients; a quiet night proves no repair."""
 
 GAPS: Final = 2.5
 """Clients are overdue after this many of the longest recent gaps between them."""
@@ -77,7 +78,7 @@ BY_SETTINGS: Final = labels(
     *(Reason.NO_ROUTE, Reason.NOT_ALLOWED, Reason.UNKNOWN_NAME),
     *(Reason.BAD_REQUEST, Reason.NOT_TLS, Reason.TLS_MISMATCH),
 )
-"""What is refused for these reasons was never served, unless the settings have changed."""
+"""Refusals that follow from the settings, so they hit regular clients only after a change."""
 
 MISSING: Final = labels(Reason.STATUS_404, Reason.FILE_MISSING)
 
@@ -93,7 +94,7 @@ LUCK_MAX: Final = 16
 """This many clients of a service in a row may miss one of its backends or nodes by chance."""
 
 UNPROVOKED: Final = MISSING | {Remark.SLOW, Remark.IMAGE}
-"""Unlike a 401 or a 429, a client does not bring these upon itself at a page that was served."""
+"""Outcomes that a client cannot provoke at a page that used to work, unlike a 401 or a 429."""
 
 LINGER_S: Final = 30.0
 """For how long a change may spare some clients: on open connections, or at other nodes."""
@@ -102,7 +103,7 @@ RETURN_S: Final = 300.0
 """How long the usual clients may take to come back after a start."""
 
 PROOF_S: Final = 600.0
-"""For how long a proof counts; see `ClientCounts.proofs`."""
+"""How long the evidence counts that refused clients are not at fault (`ClientCounts.proofs`)."""
 
 THRONG: Final = 50
 """This many proven refusals are an outage at once, if no client was served since the start."""
@@ -178,7 +179,7 @@ class ClientCounts(NamedTuple):
     refused: Mapping[str, int]
     """The clients that may be at fault themselves, by reason."""
     proofs: int = 0
-    """The weight of the evidence that they are not at fault; `STEPS_MIN` in all settle that."""
+    """The weight of evidence that those clients are not at fault; `STEPS_MIN` in all prove it."""
 
 
 class Outage(NamedTuple):
@@ -186,7 +187,7 @@ class Outage(NamedTuple):
 
     service: TrafficScope
     scopes: tuple[TrafficScope, ...]
-    """The most telling scope, or several of one kind, such as two backends."""
+    """The scope that locates the outage best, or several of one kind, such as two backends."""
     places: tuple[TrafficScope, ...]
     reasons: tuple[str, ...]
     """The reasons, commonest first."""
@@ -245,7 +246,7 @@ class Episode:
 
     @property
     def is_frequent(self) -> bool:
-        """Whether too many clients have failed, even if the worst moment counts as one."""
+        """Whether too many clients have failed, even without the step with the most failures."""
         return self.failed - self.peak >= min(self.served, STRAYS_MAX + SHARE_MIN * self.served)
 
     def is_over(self, now: float, unvisited_s: float) -> bool:
@@ -284,7 +285,7 @@ class _Habit:
     gap_s: float = 0.0
     period_s: float = 0.0
     refused: dict[str, float] = field(default_factory=dict)
-    """The refusals during `period_s`, while others were served; both fade alike."""
+    """The refusals by reason during `period_s`, while others were served; both decay alike."""
 
     def add(self, refusals: Episode | None, now: float) -> None:
         """Add a step with served clients, and the refusals since the previous one."""
@@ -346,7 +347,7 @@ class _Habit:
     def has_lost_pages(self, refusals: Episode, proven: set[str]) -> bool:
         """Return whether served pages were missing twice, and served clients are overdue.
 
-        A quiet site has shown few of its pages, so a third proof may be long in coming.
+        A quiet site has shown few of its pages, so a third such request may take long to come.
         """
         return (
             refusals.steps == STEPS_MIN - 1
@@ -370,7 +371,7 @@ class _Habit:
 
 
 class _Mix(NamedTuple):
-    """The clients of a service in the `period_s` before `at`; all three fade alike."""
+    """A service's served and refused clients in the `period_s` before `at`, as decaying sums."""
 
     at: float
     period_s: float = 0.0
@@ -409,7 +410,7 @@ def _by_reason(episode: Episode) -> dict[str, float]:
 
 
 def _scopes_of_failure(place: TrafficScope) -> set[Scope]:
-    """Return the scopes that a failure at `place` speaks against."""
+    """Return the scopes against which a failure at `place` is counted."""
     node, listener, route, pool, backend = place
     if not pool:
         return {("", listener, route, "", ""), (node, listener, route, "", "")}
@@ -526,8 +527,8 @@ class OutageDetector:
         refusals: Iterable[tuple[TrafficScope, str, int]],
         now: float,
     ) -> None:
-        """Compare a step with the past of a service, to which no outage is ever added."""
-        refusals = [each for each in refusals if each[1] != WAITING]  # Their ends count.
+        """Compare a step's share of refusals with the service's baseline, which omits outages."""
+        refusals = [each for each in refusals if each[1] != WAITING]  # Counted when they end.
         refused = sum(count for _, _, count in refusals)
         mix = self._mixes.get(service) or _Mix(self._habits[service].served_at)
         episode, total = self._partial.get(service), self._refusals.get(service)
@@ -656,7 +657,7 @@ class OutageDetector:
         if not (habit and mix) or episode.last - habit.served_at >= habit.overdue_s:
             return False
         if reasons <= IGNORED and scope != service:
-            # One part refuses far more clients than the whole service has, so they are others.
+            # If one part ignores far more clients than the service usually has, they are strangers.
             usual = mix.served * (episode.last - episode.first) / (mix.period_s or 1.0)
             return usual < min(LUCK_MAX, episode.failed / GAPS)
         return reasons == {Remark.IMAGE}
@@ -697,7 +698,7 @@ class OutageDetector:
         } | {"mixes": [[scope, *self._mixes_before[scope]] for scope in self._partial]}
 
     def restore(self, packed: Mapping[str, Any]) -> None:
-        """Continue with what `pack` has returned. A new form of a table needs a new name."""
+        """Load the result of `pack`. A table whose format changes needs a new name there."""
         for scope, *plain, refused in packed.get("habits", ()):
             habit = self._habits[tuple(scope)] = _Habit(*plain)
             habit.refused = dict(refused)
@@ -718,8 +719,8 @@ class OutageDetector:
         ]
 
     def resume(self, habits: Iterable[Any], now: float, *, has_same_settings: bool = False) -> None:
-        """Expect the clients from before a start, which may have come with other settings."""
-        if is_restart := not self._habits:  # An upgrade hands over later ones.
+        """Load the baselines saved by `habits` before a start, perhaps under other settings."""
+        if is_restart := not self._habits:  # An upgrade has handed over newer baselines.
             self._started_at = now
         for scope, steps, gap_s, period_s, refused, *mix in habits:
             self._mixes.setdefault(tuple(scope), _Mix(now, *mix))

@@ -32,7 +32,7 @@ REMEMBERED_MAX: Final = 4_096
 """The size of each table; the entry that has been unused for longest makes room."""
 
 DROPPED_AT_ONCE: Final = 256
-"""How many pages make room together, because choosing them means sorting all."""
+"""How many pages are evicted at once, because choosing them means sorting all."""
 
 FAMILY_MIN: Final = 8
 """Once this many pages were served that differ only in an id, all such pages are taken to exist."""
@@ -41,10 +41,10 @@ NEW_PAGES_MIN: Final = 10
 """After this many served pages in a row that were all new, asking for a new page is usual."""
 
 ROUTINE_SHARE: Final = 0.15
-"""A page may redirect or be slow if it began to after this share of its good responses."""
+"""Redirects or delays are normal for a page if their onsets reach this share of good responses."""
 
 GOOD_MAX: Final = 200
-"""The counts of a page are halved here, so that its distant past fades."""
+"""Above this many good responses, a page's counts are halved, so that its distant past fades."""
 
 SETTLED_S: Final = 3_600.0
 SETTLED_IN_OUTAGE_S: Final = 7 * 86_400.0
@@ -59,7 +59,7 @@ LOOP_MIN: Final = 5
 """A client that gets only redirects in a step, and this many from one URL, is in a loop."""
 
 CARRY_S: Final = 5.0
-"""For how long samples stand for later clients of their service that have none."""
+"""How long a service's latest samples are reused for steps that have no samples."""
 
 SERVED: Final = Reason.SERVED.label
 REFUSALS: Final = labels(*(each for each in Reason if each.blame is Blame.DOUBTFUL))
@@ -82,7 +82,7 @@ class _Page:
     good: int = 0
     usual_s: float = 0.0
     lapses: dict[str, int] = field(default_factory=dict)
-    """How often each symptom has begun."""
+    """How often each symptom, such as `Remark.SLOW`, has set in."""
     pool: str = ""
     worse_since: float | None = None
 
@@ -104,12 +104,12 @@ class _Page:
 
 @dataclass(slots=True)
 class _Streak:
-    """The only address that has had some trouble at a service since a time."""
+    """A run of one kind of trouble at a service, all from a single client address."""
 
     address: int
     since: float
     page: int = 0
-    """The page that it has asked for among those that were served before, if any."""
+    """The checksum of the known page that this address has requested; 0 if there is none."""
 
 
 def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
@@ -124,7 +124,7 @@ def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
 
 
 def _used(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
-    """Return the entry for `key`, which is added if need be, and becomes the last to be dropped."""
+    """Return the entry for `key` in an LRU table, inserting `default` if there is none."""
     value = table.setdefault(key, default)
     table.move_to_end(key)
     if len(table) > REMEMBERED_MAX:
@@ -245,11 +245,12 @@ class ServedBefore:
         return brief > 0 and page.add_lapse(Remark.BRIEF, self._now, learns=learns, times=times)
 
     def _is_alone(self, place: TrafficScope, sample: ClientSample, trouble: str) -> bool:
-        """Return whether a stranger repeats a trouble that nobody else has; it counts only once.
+        """Return whether one odd client repeats a trouble that no other has; it counts once.
 
         An address may be many clients. So it is not a stranger if no other one was served, if it
-        has lost what it may have had before, or if it fails at several pages that were served.
-        A crawler has many addresses, and does not count at all at pages that were never served.
+        was served before and now fails at a usual page, or if it fails at several pages that were
+        served. A crawler has many addresses, and does not count at all at pages that were never
+        served.
         """
         if not sample.page:
             return False
@@ -339,7 +340,7 @@ class ServedBefore:
         return (Remark.LOST,) if is_lost else ()
 
     def _crowd(self, place: TrafficScope, sample: ClientSample) -> int:
-        """Add a client, and return how many addresses have lately fared like it."""
+        """Add a client; return how many addresses have lately had its outcome at the same page."""
         crowd = _used(self._crowds, (place.listener, sample.outcome, sample.page), {})
         crowd[sample.address] = self._now
         if len(crowd) > CROWD_MIN:

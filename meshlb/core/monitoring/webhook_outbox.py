@@ -15,22 +15,22 @@ LISTEN_S: Final = 3.0
 """How long a node that starts learns what the others have posted, before it takes a ticket."""
 
 ANNOUNCE_S: Final = 1.0
-"""How long a node waits with its first ticket: nodes that start together take the same one."""
+"""How long a node waits to post after its first ticket, as others may have taken the same one."""
 
 RECOVER_S: Final = 30.0
-"""How long a node that starts ends no earlier finding, as it may not have found it again yet."""
+"""How long after its start a node posts no end of a finding that it has yet to detect again."""
 
 END_AFTER_S: Final = 9.0
 """How long a finding must be gone to end, unless it flaps."""
 
 SETTLE_S: Final = 900.0
-"""A finding that returns within this time flaps. One that is better for so long is posted again,
-so that a later turn for the worse is news."""
+"""A finding that returns within this time is flapping. A finding that has been better for this long
+is posted again, so that a later worsening can be posted too."""
 
 HOLD_FACTOR: Final = 4
 HOLD_S_MIN: Final = 180
 HOLD_S_MAX: Final = 1_800
-"""A finding that flaps ends once it is gone so many times longer than before, within limits."""
+"""A flapping finding ends once it is gone `HOLD_FACTOR` times its last absence, within limits."""
 
 STANDBY_S: Final = 60.0
 """How long a node keeps a notice that a working sender has not posted."""
@@ -99,7 +99,7 @@ class PostFailure(NamedTuple):
     is_partial: bool = False
     """Whether some recipients have got it, so that it must not be sent again."""
     deferred: tuple[str, ...] = ()
-    """The other recipients, as far as the relay has refused them only for now."""
+    """The recipients that the mail relay has refused temporarily."""
     pause_s: float = 0.0
     """The pause that the receiver asks for."""
 
@@ -126,7 +126,7 @@ class Schedule:
         self._tried_at, self._reason = now, failure.reason if failure else ""
 
     def failure(self, now: float) -> str:
-        """Return why it fails at all nodes: only then does the turn return after a failure."""
+        """Return the reason after a second failure, when all nodes have had a turn; else empty."""
         return self._reason if self._recent_failures(now) > 1 else ""
 
     def _recent_failures(self, now: float) -> int:
@@ -150,7 +150,7 @@ class Outbox:
         self._announced_at, self._paused_until = now, -math.inf
         self.state = SenderState()
         self.observe_at = now + LISTEN_S
-        """When the delay of a start, or the wait for a ticket, is over."""
+        """When to call `observe`: a finding's delay, or the wait for a ticket, ends then."""
         self.peers: dict[str, SenderState] = {}
         self.posted: dict[str, Notice] = {}
         self.queue = [(each, now) for each in queued]

@@ -59,8 +59,8 @@ RECENT_KEYS_MAX = 8_192
 digests."""
 
 OBJECTIONS_MAX = 4_096
-"""The maximum number of provisional pins of which this node remembers that it has named them to a
-primary. Beyond that, it may name the oldest once more."""
+"""The most objections (provisional pins reported to a primary) that this node remembers. Beyond
+that, it may repeat the oldest."""
 
 HeldPins = list[tuple[SessionKey, Pin]]
 
@@ -75,7 +75,7 @@ class Backup:
         self.held = PreparedPins()
         self._recent = RecentKeys()
         self._objections: OrderedDict[SessionKey, int] = OrderedDict()
-        """The stamps of the provisional pins that were named to their primaries."""
+        """The stamps of the provisional pins with which this backup has objected, by key."""
 
     def prepare(self, sender: NodeName, asked: Replicate, now: float) -> None:
         """Answer a member that believes it is the primary and asks this node to hold a pin."""
@@ -133,7 +133,7 @@ class Backup:
         self._recent.add(teller, keys, now)
 
     def answered(self, teller: NodeName, record: PinRecord, now: float) -> None:
-        """Record that `teller` has sent this node the pin in `record`, perhaps no other member."""
+        """Record that `teller` has sent the pin in `record` to this node, and perhaps no other."""
         if teller != self._node.name:
             self._recent.add(teller, (record.key,), now)
 

@@ -83,7 +83,7 @@ class ClaimMachine:
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
         self._stalled_at = math.inf
-        """When the resigned one of two owners counts as stalled, unless it sends something."""
+        """With two owners: when the sick one counts as stalled, unless it sends something."""
 
     @property
     def barrier_missing(self) -> frozenset[NodeName]:
@@ -145,7 +145,7 @@ class ClaimMachine:
     def _pin_ahead(self, proposal: Proposal, now: float) -> None:
         """As the fit one of two owners, pin a new key at once, and seek agreement afterwards.
 
-        The other owner can agree on no pin without this node, and so learns of this one.
+        The sick owner needs this node to agree on any pin, and so will learn of this pin.
         """
         node, key = self._node, proposal.key
         is_fit_owner = node.name != node.unawaited and node.name in node.slots.owners

@@ -47,7 +47,7 @@ REPEAT_S = 0.25
 """How long after hedging to the backup the claimer asks the primary again."""
 
 ALONE_S = 10.0
-"""How long after a claim has ended without agreement further ones are expected to end so."""
+"""After a claim has ended without agreement, further ones are expected to do so for this long."""
 
 ATTEMPTS_MAX = 16_384
 """The maximum number of keys that are claimed at a time. Further claims are answered without

@@ -34,14 +34,14 @@ LOG_ENTRIES_MAX = 65_536
 13 s at 5,000 pins/s. A peer that is further behind pulls the table."""
 
 ENTRY_S = 300.0
-"""How long the entry of a live pin waits for peers without a stream: between this and twice it."""
+"""The entry of a live pin is kept for disconnected peers for one to two times this long."""
 
 SHORT_LOG_ENTRIES = 1_024
-"""A log that has never had more entries stays whole, which spares peers a pull."""
+"""A log that has never had more entries than this is not trimmed, which spares peers a pull."""
 
 READ_ENTRIES_MAX = 4_096
-"""How many entries stay that all peers have acknowledged, unless a stream has closed lately. Only a
-peer that starts could read them, and it can pull the table."""
+"""How many entries are kept once all peers have acknowledged them, unless a stream has closed
+lately. Only a peer that starts could read them, and it can pull the table."""
 
 SPAN_PER_ENTRY_MAX = 4
 """The range of sequence numbers that the log may span, per entry that it may hold. It bounds the
@@ -76,14 +76,14 @@ class ReplicationLog:
         self._mark_at = -math.inf
         """When the entries up to `_marked_seq` become old."""
         self._marks_to_wait = 0
-        """For how many more marks a peer whose stream has closed is expected back."""
+        """For how many more periods of `ENTRY_S` a disconnected peer is expected back."""
         self._expected: dict[NodeName, int] = {}
-        """What each of those peers had acknowledged."""
+        """The last sequence number that each disconnected peer had acknowledged."""
         self._wants_acks = False
         self._readers: dict[NodeName, _Reader] = {}
         self._cut: Delta | None = None
         self._cut_at = (0, 0, 0.0)
-        """The position after which `_cut` starts, the end of the log at that time, and the time."""
+        """The cache key of the delta `_cut`: (its `after_seq`, the log's `last_seq`, the time)."""
 
     def __len__(self) -> int:
         """Return the number of entries held, which never exceeds `LOG_ENTRIES_MAX`."""
@@ -174,7 +174,7 @@ class ReplicationLog:
             reader.acked_seq = max(reader.acked_seq, min(seq, reader.sent_seq))
 
     def ask_for_acks(self) -> dict[NodeName, Delta]:
-        """Have all further deltas acknowledged; return empty ones for the peers that owe that."""
+        """Request acks from now on; return an empty delta for each peer that owes an ack."""
         self._wants_acks = True
         self._cut_at = (0, 0, 0.0)
         return {
@@ -259,10 +259,7 @@ class LogPositions:
         return MappingProxyType(self._positions)
 
     def cover(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
-        """Record that the store has all entries of the log of `peer` up to `seq`.
-
-        It does not matter how they arrived.
-        """
+        """Record that the store has the log of `peer` up to `seq`, however the entries arrived."""
         known = self.position(peer)
         if known.boot_id != boot_id or known.seq < seq:
             self._place(peer, DeltaAck(boot_id, seq))
@@ -292,7 +289,7 @@ ORIGIN_LAG_S = 3.0
 
 ORIGINS_MAX = 1_024
 """The maximum number of origins whose positions are remembered of one peer. Beyond that, the one
-that has stood still for longest is forgotten."""
+that was updated longest ago is forgotten."""
 
 
 class VersionVector:
@@ -322,10 +319,7 @@ class VersionVector:
             del self._ahead_since[pair]
 
     def cover(self, positions: Mapping[NodeName, tuple[BootId, int]]) -> None:
-        """Record that the table holds all entries of the logs up to `positions`.
-
-        It does not matter how they arrived.
-        """
+        """Record that the table has the logs up to `positions`, however the entries arrived."""
         self._covered.update(positions)
         if len(self._covered) > ORIGINS_MAX:
             # An origin that a peer still reports has to stay, or that peer is ahead for ever.

@@ -110,8 +110,9 @@ class Proposal:
     is_unproven: bool = False
     """Whether a client may have made the key up; see `room`. Peers are not told."""
     session_keys: tuple[SessionKey, ...] = ()
-    """For a first version pin, the keys of its session in the pools of the split. The member may
-    have a pin of one that its worker cannot read. Peers are not told."""
+    """For the pin that picks a new session's pool in a split: the session's keys in those pools.
+    The main process may have a pin for one of them that a worker cannot read. Peers are not told.
+    """
     by_hash: BackendName = NO_BACKEND
     """The choice by the key's hash, which replaces `backend` if the node may have to decide alone.
     Empty if the choice is not free; `ANY_BACKEND` leaves the hashing of a pool's backends to the

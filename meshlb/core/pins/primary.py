@@ -76,8 +76,8 @@ MAKING_TIMEOUT_S = 0.7
 up, also for a claim that was hedged late, so that all claimers of a key get the same pin."""
 
 LATE_ANSWER_S = 2.0
-"""How much longer a silent backup's answer is awaited, without clients. Meanwhile the pin is not
-proposed again, which the backup would take for insisting on it."""
+"""How much longer a silent backup's answer is awaited once the claims have been answered. Meanwhile
+the pin is not proposed again, which the backup would take for insisting on it."""
 
 WAITERS_MAX = 16_384
 """The maximum number of claims that wait here at a time. Further claims are answered NOT_READY."""
@@ -168,10 +168,7 @@ class Primary:
         return key in self._pending.by_key
 
     def _may_wait(self, waiter: Waiter, now: float) -> bool:
-        """Return whether a claim may wait here.
-
-        If not, refuse it: this is the wrong member, or there is no room.
-        """
+        """Return whether a claim may wait; refuse it if this is the wrong member, or is full."""
         primary, backup = self._node.slots.holders(waiter.proposal.key)
         mine = self._node.name
         if primary != mine and not (backup == mine and waiter.is_hedged):
@@ -572,17 +569,14 @@ class HolderQueries:
             self._node.send(life.name, claim)
 
     def _is_gone(self, life: PeerRun) -> bool:
-        """Return whether `life`, which has no stream, can announce none of its pins any more."""
+        """Return whether the disconnected peer process `life` can no longer announce its pins."""
         node = self._node
         is_owner = life.name in node.slots.owners or life.name == node.excused
         has_restarted = life.name in node.lives
         return node.barrier.is_complete and is_owner == has_restarted
 
     def answered(self, sender: NodeName, answer: ClaimAnswer) -> bool:
-        """Return whether `answer` belongs to a query.
-
-        If so, `sender` holds no pin of earlier requests.
-        """
+        """Return whether `answer` ends a query; if so, `sender` holds no pin proposed earlier."""
         question = self._questions.get(answer.request)
         if question is None or question[1].name != sender:
             return False

@@ -207,8 +207,8 @@ CONFIRM_LOOKS_MAX = 2_048
 """How many provisional pins are looked at each time, including those that other nodes confirm."""
 
 CONFIRM_FOR_OTHERS_LOOKS = 5
-"""After this many looks, any node claims a provisional pin again, because its maker and the primary
-may have forgotten it in a restart."""
+"""Any node claims a pin that it has found still provisional this many times, because its maker and
+the primary may have forgotten it in a restart."""
 
 PROVISIONAL_MAX = 65_536
 """The maximum number of provisional pins remembered. Beyond that, the oldest stays provisional
@@ -232,10 +232,7 @@ class Fallback:
         self._confirm_at: float | None = None
 
     def pin_alone(self, proposal: Proposal, claimer: NodeName, now: float) -> Pin:
-        """Return the pin to serve the client with: a known one, or a new one made here.
-
-        A new pin is provisional or local.
-        """
+        """Return the pin to route by: a known one, or a new provisional or local one."""
         key = proposal.key
         known = self._replica.record(key, now)
         if known is not None and not proposal.rejects(known):

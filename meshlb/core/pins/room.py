@@ -32,7 +32,7 @@ PIN_BYTES: Final = 128
 """The disk space for one record, with its share of half-empty and free pages."""
 
 RECORDS_MIN: Final = 1_024
-"""The lowest bound. So few records take no room worth saving."""
+"""The lowest limit on the number of records; so few take no space worth saving."""
 
 TRIAL_S: Final = 120.0
 """The idle lifetime of a trial pin."""
@@ -51,7 +51,7 @@ REVIEW_PINS: Final = 1_000
 
 
 def records_max(available_bytes: int) -> int:
-    """Return the bound for a store that could grow to this size; values keep the other half."""
+    """Return the record limit if the store can grow to this size; half is left for values."""
     return max(RECORDS_MIN, available_bytes // 2 // PIN_BYTES)
 
 
@@ -72,7 +72,6 @@ class PinRoom:
     """
 
     def __init__(self) -> None:
-        """Start without a bound."""
         self.records_max, self.records, self.now = sys.maxsize, 0, 0.0
         self.trial: OrderedDict[SessionKey, Pin] = OrderedDict()
         self.waiting: OrderedDict[SessionKey, Pin] = OrderedDict()

@@ -109,7 +109,7 @@ class Barrier:
         self._former: frozenset[NodeName] = frozenset()
         """The members that have been owners since the barrier was last complete."""
         self._exposed: frozenset[NodeName] = frozenset()
-        """Those of them that may have agreed on pins with an owner that has gone since."""
+        """The members of `_former` that may have agreed on pins with an owner that has gone."""
         self.handover_ends_at = math.inf
         """When to stop waiting for the excused member; infinity if it is not awaited."""
 
@@ -249,7 +249,7 @@ class LocalNode:
     quorate: bool = False
     excused: NodeName | None = None
     unawaited: NodeName | None = None
-    """These two are those of the latest `ViewChanged`."""
+    """`excused` and `unawaited` are copied from the latest `ViewChanged`."""
     lives: dict[NodeName, PeerRun] = field(default_factory=dict)
     """The peers to which this node has a stream."""
     heard_at: dict[NodeName, float] = field(default_factory=dict)

@@ -123,10 +123,7 @@ class UnconfirmedPins:
         self._settle(key, proposed, [request])
 
     def possible_holders(self, key: SessionKey) -> frozenset[PeerRun]:
-        """Return the members that may hold the pin or have named it.
-
-        The pin is remembered because of them.
-        """
+        """Return the members that may hold the pin of `key`, or have answered with it."""
         proposed = self._pins.get(key)
         if proposed is None:
             return frozenset()

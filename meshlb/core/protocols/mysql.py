@@ -21,7 +21,7 @@ GREETING_S_MAX: Final = 1.0
 """How long a probe waits at `PORT` for a server that has never greeted: it may not be MySQL."""
 
 LOOK_S_MAX: Final = 0.2
-"""The same at other ports, where most servers wait for the client to begin."""
+"""How long a probe waits for a greeting at other ports, where most servers never send one."""
 
 LOOK_EVERY: Final = 32
 """One of this many probes waits at other ports, so that four do before MySQL blocks the node."""
@@ -59,7 +59,7 @@ class Detector:
 
 
 def login_steps(user: str = "") -> list[dict[str, str]]:
-    """Return the `health.step` that expects a greeting, and that `user` is not refused, if any."""
+    """Return `health.step` entries that expect a greeting, and then log in `user`, if given."""
     login = {"send_hex": _login(user).hex(), "expect_regex": r"(?s)^...\x02[^\xff]"}
     return [{"expect_regex": _GREETING}, *([login] if user else [])]
 

@@ -254,10 +254,7 @@ def _says_tls(value: bytes) -> bool:
 
 
 def _tlvs(block: bytes, position: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the kind, start and end of each extension from `position` on.
-
-    The extensions must fill the block.
-    """
+    """Yield the kind, start and end of each TLV from `position` on; they must fill the block."""
     while position < len(block):
         if position + _TLV.size > len(block):
             raise ProxyHeaderError("an extension of the PROXY header is cut off")

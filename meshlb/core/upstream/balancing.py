@@ -95,7 +95,7 @@ class Routable(Candidate, Protocol):
 
     @property
     def spreads(self) -> bool:
-        """Whether sessions are pinned to one of several addresses, which no cookie names."""
+        """Whether the backend has several addresses, so that a session needs a pin to one."""
 
 
 C = TypeVar("C", bound=Candidate)
@@ -117,10 +117,10 @@ class Policy(Protocol):
         """
 
     def keep_only(self, names: Container[BackendName]) -> None:
-        """Forget all backends but these, because the others have left the pool."""
+        """Forget all backends except `names`, because the others have left the pool."""
 
     def put_back(self, chosen: Candidate) -> None:
-        """Undo the latest choice that is not undone yet; it had no key."""
+        """Undo the latest choice that still stands, which must have been made without a key."""
 
 
 GRAIN: Final = 1 << 16
@@ -161,7 +161,7 @@ class _Equals:
 
     Attributes:
         gained: what each of them has gained since they were grouped.
-        heap: what each has paid since, less what it had before; its place in the list; and the
+        heap: tuples of the credit paid since grouping less the earlier credit, the index, and the
             candidate itself.
     """
 
@@ -181,7 +181,7 @@ FindPlace = Callable[[], int]
 
 
 def first_place() -> int:
-    """Return the place of a process that chooses alone."""
+    """Return the index of a process that is the only one to balance."""
     return 0
 
 
@@ -194,7 +194,7 @@ class RoundRobin:
     """
 
     def __init__(self, find_place: FindPlace = first_place) -> None:
-        """Enter the round at the place that `find_place` returns at the first choice."""
+        """Start as many turns into the round as `find_place` returns at the first choice."""
         self._find_place: FindPlace | None = find_place
         self._credit: dict[BackendName, tuple[int, int]] = {}
         self._seen: Sequence[Any] = ()
@@ -206,7 +206,7 @@ class RoundRobin:
         """The choices among the present candidates that were not put back."""
         self._rescaled: dict[BackendName, tuple[int, int]] = {}
         self._entered_by: FindPlace | None = None
-        """What the first of these choices has replaced, in case that all are put back."""
+        """With `_rescaled`, the state before those choices; restored if all are put back."""
 
     def choose(self, candidates: Sequence[C], key: bytes = b"") -> C | None:
         """Return the next backend in turn; among equals, the first in order. `key` is ignored."""
@@ -246,7 +246,7 @@ class RoundRobin:
         return best
 
     def put_back(self, chosen: Candidate) -> None:
-        """Give `chosen` the next turn; among other candidates, go on as if it had had none."""
+        """Give `chosen` the next turn again, or refund its credit if the candidates change."""
         self._unused.append(chosen)
         self._used -= 1
 
@@ -314,7 +314,7 @@ class RoundRobin:
             heapq.heapify(equals.heap)
 
     def _take_apart(self) -> None:
-        """Store the credit that each candidate has now by its name."""
+        """Move each candidate's credit from the heaps back into `_credit`."""
         for equals in self._equals:
             for paid, _, candidate in equals.heap:
                 self._credit[candidate.name] = equals.gained - paid, self._total
@@ -333,7 +333,8 @@ class LeastConnections:
     """Weighted least connections; implements `Policy`.
 
     A cold backend has the fewest connections whatever its weight, and with short requests it stays
-    that way. So it only gets its turns of a round robin, and none while it is the busier one.
+    that way. So it only gets its round-robin turns, and skips them while it is busier than a warm
+    backend.
     """
 
     def __init__(self, find_place: FindPlace = first_place) -> None:

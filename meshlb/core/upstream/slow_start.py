@@ -1,9 +1,9 @@
 """Computes a backend's *warmth*: the part of its full share that it gets during a slow start.
 
-A slow start begins when a node sees the backend start to take new sessions. But it begins no later
-than the time since which some node has used the backend without a failed probe: then the first node
-was merely cut off, or got its configuration late. A node that starts has seen no backend start, and
-so makes none cold. All nodes combine the same observations, and reach the same result.
+A slow start begins when a node sees the backend start to take new sessions. But if another node has
+used the backend for longer without a failed probe, that earlier time counts: the first node was
+merely cut off, or got its configuration late. A node's own start begins no slow start. All nodes
+combine the same observations, and reach the same result.
 
 After 15 s of a slow start of 60 s, the warmth is 0.25; `balancing` turns that into a weight.
 
@@ -21,9 +21,9 @@ class Observation(NamedTuple):
     """What one node has seen of a backend that takes its new sessions."""
 
     started_at: float | None
-    """When it began to take them; None if it already did when the node started."""
+    """When the backend began to take new sessions; None if that was before the node started."""
     steady_since: float
-    """Since when it has taken them without a failed probe."""
+    """Since when the backend has taken new sessions without a failed probe."""
 
     def ages(self, now: float) -> tuple[int | None, int]:
         """Return both times as milliseconds before `now`, for a reader with another clock."""

@@ -82,7 +82,6 @@ class Envelope:
     """
 
     def __init__(self, head: RequestHead | ResponseHead, reader: BodyReader) -> None:
-        """Start the body that follows `head`."""
         self._reader = reader
         self._decompressor = _Decompressor() if _encoding(head) in _COMPRESSED else None
         self._left_bytes = ENVELOPE_BYTES_MAX

@@ -49,7 +49,7 @@ class ErrorPage:
 
 
 class ErrorPages(tuple[tuple[str, tuple[ErrorPage, ...]], ...]):
-    """The pages by `404`, `4xx` or `MAINTENANCE`."""
+    """Pairs of a key (`404`, `4xx` or `MAINTENANCE`) and the pages configured for it."""
 
     __slots__ = ()
 
@@ -84,7 +84,7 @@ def _accepted(pages: Sequence[ErrorPage], accept: bytes | None) -> ErrorPage:
     weights = weights_of(accept)
 
     def weight(page: ErrorPage) -> tuple[float, int]:
-        """Return the weight, and how exactly the type is named: scripts add `*/*` to theirs."""
+        """Return (q-value, specificity); the latter matters because scripts also send `*/*`."""
         family = page.kind.partition(b"/")[0] + b"/*"
         ranges = (page.kind, family, b"*/*")
         return next(((weights[key], -n) for n, key in enumerate(ranges) if key in weights), (0, 0))

@@ -50,8 +50,7 @@ is_field_value = re.compile(VALUE_CHAR + rb"*+").fullmatch
 
 PLAIN_MAX: Final = 8_192
 PLAIN_BYTES_MAX: Final = 256
-"""The maximum number of lines without a name of interest that a reader remembers, and the longest
-of them."""
+"""The most header lines that a reader caches as valid and of no interest, and the longest one."""
 
 Found = dict[bytes, list[bytes]]
 """The values by lower-case name, in the order of their lines, without surrounding whitespace."""
@@ -73,10 +72,7 @@ def backend_fault(status: int, reason: str) -> MeshlbError:
 
 @dataclass(slots=True)
 class FieldLine:
-    """A line that was looked for.
-
-    It is not frozen, because that would double the time to make one.
-    """
+    """A header line with one of a `FieldReader`'s names. Freezing it would double its cost."""
 
     text: bytes
     name: bytes
@@ -100,7 +96,7 @@ def without_outer_tabs(line: bytes) -> bytes:
 
 
 class FieldReader:
-    """Reads blocks, given the names to look for, and remembers their lines."""
+    """Splits header blocks into lines to interpret and lines to forward, and caches the lines."""
 
     def __init__(
         self,
@@ -128,7 +124,7 @@ class FieldReader:
         self._too_many = too_many
         self._fault = fault
         self._plain: BriefCache[bytes, None] = BriefCache()
-        """The valid lines that have none of the names."""
+        """A cache of valid lines that have none of the reader's `names`."""
         self._noted: Memo[FieldLine] = Memo()
 
     def split(self, block: bytes) -> tuple[list[FieldLine], bytes]:

@@ -1,7 +1,7 @@
 """Responses that serve a file: all of it, a range, or the notice that it has not changed.
 
 Owns conditional requests and ranges (RFC 9110 13 and 14), the media types, and which path may name
-a file at all. Must not know disks: the caller passes in the size and the time of the file.
+a file at all. The caller passes in the size and the time of the file.
 """
 
 import re

@@ -106,13 +106,13 @@ class Forwarding:
     """Finds out the facts about the client of a request, for one listener."""
 
     def __init__(self, trusted: Iterable[str] = ()) -> None:
-        """Create a writer; `trusted` are the networks of proxies that may state the client."""
+        """`trusted` are the networks of the proxies whose forwarding headers are believed."""
         self._trusted = Networks.of(trusted)
         self._direct: BriefCache[tuple[bytes, bytes, bool], ClientFacts] = BriefCache()
         self._trusts: BriefCache[bytes, bool] = BriefCache()
         self._writes: dict[bytes, bytes] = {}
-        """The one of the two fields that a proxy has sent without the other, by proxy; empty if it
-        has sent each of them alone."""
+        """Proxy address -> the header that it has sent alone, `x-forwarded-for` or `forwarded`;
+        empty if it has sent each of them alone."""
 
     def facts(self, peer: bytes, request: RequestHead, *, secure: bool = False) -> ClientFacts:
         """Return the facts about the client of `request`.
@@ -166,17 +166,14 @@ class Forwarding:
     def _read_stated(
         self, client: bytes, request: RequestHead
     ) -> tuple[dict[bytes, bytes], StatedClient | None]:
-        """Read the fields like `_read_client`.
-
-        None in place of the meaning says that the fields can be forwarded without being read.
-        """
+        """Like `_read_client`, but parse nothing (None) unless there is a Forwarded header."""
         stated = dict(request.forwarded)
         return self._read_client(client, stated) if _ELEMENTS in stated else (stated, None)
 
     def _read_client(
         self, client: bytes, stated: dict[bytes, bytes]
     ) -> tuple[dict[bytes, bytes], StatedClient]:
-        """Return the `stated` fields that the trusted proxy `client` wrote, and their meaning."""
+        """Return the headers that the trusted proxy `client` wrote, and the client they name."""
         listed, elements = stated.get(_LISTS), stated.get(_ELEMENTS)
         if elements is None:
             if listed is not None:
@@ -276,8 +273,8 @@ def names_client_address(name: bytes) -> bool:
 def with_client_address(lines: bytes, client: bytes) -> bytes:
     """Return the field `lines` of a request with `client` as the only client address in them.
 
-    They are for a service that relies on them. Such services differ in the field that they read,
-    and many take the first item of a list, which anybody may have written.
+    Services that rely on the address differ in the field that they read, and many take the first
+    item of a list, which anybody may have written.
     """
     told = [b"X-Real-IP: %b\r\n" % client]
     for line in lines.split(b"\r\n")[:-1]:

@@ -1,8 +1,8 @@
 """Bodies: how a message states where its body ends, and the chunks of a body that is forwarded.
 
 Owns the meaning of Content-Length and Transfer-Encoding in a request, and the grammar of chunks and
-trailers. Must not know where bytes come from or go to. In a response, where more is tolerated, the
-meaning of these two fields is up to `response`.
+trailers. In a response, where more is tolerated, the meaning of these two fields is up to
+`response`.
 
 *Framing* (RFC 9112 section 6). Request smuggling is possible if two parties disagree on the end of
 a body. So a request is refused if the end is stated twice, in a list, or by both fields, even where
@@ -160,10 +160,7 @@ so that a run contains no chunk that would be refused if it were parsed on its o
 
 
 def _tiny_chunk(extensions: bytes, content: bytes) -> bytes:
-    """Return the regex for a whole tiny chunk.
-
-    `content` has a placeholder for its number of bytes.
-    """
+    """Return the regex for a whole tiny chunk; `content` has a `%d` for its size."""
     line = b"(?=[^\\n]{0,%d}+\\n)%b\\r\\n" % (_TINY_LINE_BYTES_MAX, extensions)
     sizes = range(1, _TINY_BYTES_MAX + 1)
     return rb"0{0,14}+(?:%b)\r\n" % b"|".join(b"%d" % n + line + content % n for n in sizes)
@@ -300,7 +297,7 @@ class ChunkedReader:
 
     @property
     def is_between_chunks(self) -> bool:
-        """Whether the last chunk could come next."""
+        """Whether the reader is at a chunk boundary, where the body could end."""
         return self._state is _State.SIZE and not self._line
 
     def resume(self, left_bytes: int) -> None:
@@ -416,7 +413,6 @@ class ChunkedReader:
         return end
 
     def _payload_of(self, run: bytes) -> bytes:
-        """Return the content of a run of tiny chunks."""
         contents = _contents(run)
         self._parsed += len(contents)
         return b"".join(chain.from_iterable(contents))

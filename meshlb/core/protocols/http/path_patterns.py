@@ -1,7 +1,6 @@
 """Path patterns in which `*` stands for any characters, such as `*.php` and `*/.git/*`.
 
-Patterns ignore case: a server that knows `/LOGO.JPG`, or finds it as `/logo.jpg`, is the one for
-`*.jpg`.
+Patterns ignore case: `*.jpg` also matches `/LOGO.JPG`, which a server may read as `/logo.jpg`.
 """
 
 from collections.abc import Sequence

@@ -24,13 +24,13 @@ TARGET: Final = "{target}"
 USER: Final = "{user}"
 
 OF_CERTIFICATE: Final = {f"{{cert_{name}}}": at for at, name in enumerate(ClientIdentity._fields)}
-"""The placeholders for a client's certificate, each with its place in `ClientIdentity`."""
+"""The placeholders such as `{cert_subject}`, each with its index in `ClientIdentity`."""
 
 CERT_VERIFY: Final = "{cert_verify}"
-"""The only one of them that has a value without a certificate."""
+"""The only certificate placeholder that has a value (`NONE`) without a certificate."""
 
 names_certificate: Final = re.compile("|".join(map(re.escape, OF_CERTIFICATE))).search
-"""Finds one of these in a text."""
+"""Finds a certificate placeholder in a text."""
 
 
 class Placeholders(Generic[Facts]):
@@ -215,10 +215,10 @@ def _parameter_names(url: bytes) -> set[bytes]:
 
 
 def login_url(text: bytes, back: ReturnAddress) -> bytes:
-    """Return `text` with the values of `IN_SIGN_IN`, which cannot override its own parameters.
+    """Fill `IN_SIGN_IN` into the URL `text`, so that no client can override its parameters.
 
-    Otherwise `{target}` stays as it was sent, because some services read it without decoding. If it
-    is in the path, the client's parameters follow those of `text`.
+    `{target}` is escaped only if it would override one, because some services read it without
+    decoding. If it is in the path, the client's parameters follow those of `text`.
     """
     path, _, query = back.target.partition(b"?")
     own = _parameter_names(_in_sign_in.sub(b"", text))

@@ -1,8 +1,7 @@
 """Request heads: what a client asks for, and the lines that are sent upstream for it.
 
 Owns the request line, the fields that direct a proxy, the Cookie field with the load-balancer
-cookie in it, and the head that is forwarded. The grammar of field lines is in `fields`. Must not
-know sockets or pools.
+cookie in it, and the head that is forwarded. The grammar of field lines is in `fields`.
 
 * *Request line* (RFC 9112 section 3): a target is always sent upstream in origin form.
   `origin_line` matches this form directly; any other line is rewritten, or is an error.
@@ -237,11 +236,10 @@ class RequestControls:
     upgrade: bytes
     """The protocols to ask the backend for."""
     upgrade_fault: str
-    """The reason why the backend is asked for no protocol although the client asks for one."""
+    """Why the client's Upgrade is not forwarded to the backend; empty if there is no fault."""
     opens_websocket: bool
     logs_in: bool
-    """Whether the request logs in its connection, so that the next request on it is considered to
-    come from the same client."""
+    """Whether the request authenticates its whole connection, as NTLM and Negotiate do."""
     forwarded: tuple[tuple[bytes, bytes], ...]
     max_forwards: bytes | None
     lines: bytes
@@ -346,8 +344,8 @@ SUFFIX_SEPARATOR: Final = b"+"
 was taken."""
 
 SHARED_MARK: Final = b"="
-"""The end of a name in `drop_cookies` that the application may use too. Cookies of exactly that
-name are read and also forwarded."""
+"""Ends a name in `drop_cookies`, as in `route=`, if the application may use that name too. Cookies
+of exactly that name are read and also forwarded."""
 
 _prefix = re.compile(rb"(?i)__(?:host-http|http|host|secure)-").match
 
@@ -776,10 +774,7 @@ class ForwardRequestParser(RequestParser):
         return super()._parse(head)
 
     def _parse_connect(self, head: bytes, match: re.Match[bytes]) -> RequestHead:
-        """Parse a CONNECT, which has a host and a port as its target, and no body.
-
-        See RFC 9110 9.3.6.
-        """
+        """Parse a CONNECT, which has `host:port` as its target and no body (RFC 9110 9.3.6)."""
         if len(head) > self.head_bytes_max:
             raise DownstreamError(431, f"the head is longer than {self.head_bytes_max} bytes")
         if match[3] != b"1" or match[4] not in b"01":
@@ -796,10 +791,7 @@ class ForwardRequestParser(RequestParser):
 
 
 def _count_forwards(request: RequestHead, stated: bytes) -> None:
-    """Apply Max-Forwards, which limits only OPTIONS here and is otherwise just forwarded.
-
-    See RFC 9110 7.6.2.
-    """
+    """Apply Max-Forwards (RFC 9110 7.6.2) to OPTIONS; for other methods, just forward it."""
     if request.method == b"OPTIONS":
         request.is_final_recipient = int(stated) == 0
         stated = b"%d" % max(int(stated) - 1, 0)

@@ -2,9 +2,8 @@
 
 Owns the meaning of a response's fields at a gateway: framing, Connection and the other hop-by-hop
 fields, and the switch to WebSocket. Also owns the proxy's own responses. The grammar of field lines
-is in `fields`, and the deviations that are tolerated in `response_repair`. Must not know sockets.
-Anything wrong with a response is the backend's fault: the client gets a 502, and the reason names
-the field.
+is in `fields`, and the deviations that are tolerated in `response_repair`. Anything wrong with a
+response is the backend's fault: the client gets a 502, and the reason names the field.
 
 A client must find the end of a body in the same place as the proxy. So the fields that state the
 end are rewritten in one canonical way, and a response that states two ends is refused.
@@ -112,7 +111,7 @@ _END_TO_END = frozenset(
 fields that start with `content-`. The framing is always rewritten."""
 
 IDLE_MARGIN_S: Final = 1.0
-"""How long before the idle timeout that a backend states the proxy stops reusing the connection."""
+"""The proxy stops reusing a connection this long before the backend's stated idle timeout."""
 
 _read_keep_alive = re.compile(
     rb"(?:^|[,;\s])(?:(timeout|max)\s*+=\s*+)?\"?([0-9]{1,9})(?![0-9])", re.IGNORECASE
@@ -163,7 +162,7 @@ class ResponseHead:
     """The whole head for the most common kind of client: HTTP/1.1, keep-alive, nothing to add."""
     _block: bytes = field(repr=False)
     is_without_id: bool = field(default=False, repr=False, compare=False)
-    """It has been found to issue no session id, unless its request asks for one."""
+    """Whether the head is known to issue no session id, unless its request asks for one."""
     _guard: bytes | None = field(default=None, repr=False, compare=False)
     _in_chunks: "ResponseHead | None" = field(default=None, repr=False, compare=False)
 
@@ -229,7 +228,6 @@ class ResponseParser:
     """Parses the response heads of one pool, and remembers those that it has seen."""
 
     def __init__(self) -> None:
-        """Start without any remembered heads."""
         self._reader = FieldReader(
             _NOTED,
             passed=_PASSED,
@@ -266,7 +264,7 @@ class ResponseParser:
         return self._read_strictly(head, mended, method)
 
     def _read_strictly(self, as_sent: bytes, head: bytes, method: bytes) -> ResponseHead:
-        """Read `head`, which is `as_sent` in valid form."""
+        """Parse `head`, which is either `as_sent` or its repaired form."""
         match = _status_line(head)
         if match is None:
             raise UpstreamError(502, "invalid response: the status line is malformed")

@@ -2,7 +2,7 @@
 
 MTOM and SOAP with Attachments are `multipart/related` (RFC 2387); older stacks send DIME
 (draft-nielsen-dime-02). The readers take a message in pieces and do not wait for its attachments,
-which the parsers of Python's `email` would. `Envelope` limits how much they get. Must not know XML.
+which the parsers of Python's `email` would. `Envelope` limits how much they get.
 """
 
 import binascii

@@ -1,6 +1,6 @@
 """Reads and writes the field `traceparent` of W3C Trace Context.
 
-`native/plan/traces.c` does the same in C. Must not know how requests are sampled.
+`native/plan/traces.c` does the same in C.
 """
 
 import re
@@ -43,7 +43,7 @@ class TraceParent(NamedTuple):
 def with_parent(head: bytes, own: TraceParent, *, is_continued: bool) -> bytes:
     """Return a request's `head` with `own` in place of the caller's `traceparent`.
 
-    The `tracestate` is dropped unless the caller's trace `is_continued`.
+    The `tracestate` is dropped unless `is_continued` says that the caller's trace goes on.
     """
     line, _, fields = head[:-2].partition(b"\r\n")
     if b"trace" in fields.lower():

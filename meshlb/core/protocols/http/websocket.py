@@ -1,8 +1,8 @@
 """Upgrades of HTTP/1.1 to another protocol (RFC 9110 section 7.8), above all to WebSocket.
 
 Owns which protocols a client may ask a backend for, which of them a 101 accepts, which upgrades are
-followed by the frames of RFC 6455, and the frame that closes a WebSocket (section 5.5.1). Must not
-know the rest of a head: callers pass in the values of the fields that they found.
+followed by the frames of RFC 6455, and the frame that closes a WebSocket (section 5.5.1). Callers
+pass in the values of the fields that they found.
 
 The keys of the opening handshake (RFC 6455 section 4) are left to the two ends: charging stations
 and scripts send keys that do not follow the RFC, or none, and some servers accept that.

@@ -28,7 +28,7 @@ _FIRST_BYTES: Final = frozenset(
     ]
 )
 _LONGER_LENGTHS: Final = {126: (2, range(126, 1 << 16)), 127: (8, range(1 << 16, 1 << 32))}
-"""For each of these second bytes, the size of the length that follows, and its valid values."""
+"""A frame's second byte -> (size of the extended length that follows, its valid range)."""
 
 
 class FrameSearch:

@@ -2,7 +2,7 @@
 
 `receive_data` takes the bytes of the peer, and `data_to_send` returns those to send. Events of a
 stream are passed to its `StreamState`. A session can be the server for clients, or the client for
-backends. Must not know sockets, nor the meaning of a message's fields.
+backends.
 
 An error in one stream ends that stream with RST_STREAM. An error of the connection raises
 `SessionError`, and then GOAWAY is the last frame that `data_to_send` returns.
@@ -330,7 +330,7 @@ class Http2Session:
         return self._latest > 0
 
     def take_back(self, stream: StreamState) -> None:
-        """Open `stream`, which has its number, for one of the `lent_streams`."""
+        """Take over one of the `lent_streams` as `stream`, whose `stream_id` is already set."""
         self.lent_streams -= 1
         self._open(stream)
 
@@ -505,7 +505,7 @@ class Http2Session:
         self._write(PING, 0, 0, _LEAVING)
 
     def send_goaway(self, code: ErrorCode = ErrorCode.NO_ERROR, *, before: int = 0) -> None:
-        """Announce that no further requests are accepted, nor `before`; earlier ones continue."""
+        """Send GOAWAY, which refuses new streams, and all from `before` on if that is set."""
         self.has_sent_goaway = True
         last = max(0, before - 2) if before else self._latest
         self._write(GOAWAY, 0, 0, TWO_NUMBERS.pack(last, code))
@@ -673,10 +673,7 @@ class Http2Session:
         stream.on_request(fields, ended=ended)
 
     def _receive_late_headers(self, stream_id: int) -> None:
-        """Handle HEADERS that start no stream.
-
-        The stream has ended here, which the peer may not have known.
-        """
+        """Handle HEADERS that start no stream; the peer may not know that it has ended here."""
         if stream_id in self._reset_streams or (
             self._is_client and not self._is_idle_stream(stream_id)
         ):

@@ -60,7 +60,7 @@ def expected_of_pattern(name: str, pattern: str) -> str:
 
 
 def expected_of_expression(name: str, expression: str) -> str:
-    """Do as `expected_of_pattern` for a regular expression, which is used as it is written."""
+    """Like `expected_of_pattern`, for a regular expression, which is not normalised."""
     if not expression.isascii():
         escaped = "%C3%B6" if name == "names" else r"\\C3\\B6"
         return f"only ASCII, with the bytes of other characters escaped: {escaped} for ö"

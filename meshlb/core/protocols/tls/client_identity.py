@@ -56,7 +56,7 @@ _unsafe_in_value = re.compile(rb"[^ -~]|\\|\A | \Z")
 
 
 class ClientIdentity(NamedTuple):
-    """The texts of one certificate; see `set_request`. The C code reads them by their numbers."""
+    """A certificate's fields as strings; see `set_request`. The C code reads them by index."""
 
     verify: bytes = b"NONE"
     subject: bytes = b""
@@ -79,8 +79,8 @@ MATCHED: Final = ClientIdentity._fields[: ClientIdentity._fields.index("pem")]
 class TlsClient(bytes):
     """The address of a client that was asked for a certificate, with what it has presented.
 
-    It takes the place of the address wherever that goes, so other clients cost nothing more. It
-    equals the bare address: a cache that is keyed by addresses must not return one.
+    It is passed wherever the address is, so other clients cost nothing more. It compares equal to
+    the bare address, so a cache keyed by address could return another client's certificate.
 
     Attributes:
         certificate: its verified certificate in DER; empty if it has presented none.
@@ -123,7 +123,7 @@ def server_name_of(client: bytes) -> bytes:
 
 
 def first_certificate(chain: bytes) -> bytes:
-    """Return the first of some certificates in DER that follow each other."""
+    """Return the first certificate of a chain of concatenated DER certificates."""
     length_bytes = chain[1] - 0x80 if chain[1:] and chain[1] > 0x80 else 0
     length = chain[2 : 2 + length_bytes] if length_bytes else chain[1:2]
     return chain[: 2 + length_bytes + int.from_bytes(length)]

@@ -1,7 +1,5 @@
 """The parts of TLS that need no handshake: server names, and the keys of session tickets.
 
-Owns three subjects. Must not know sockets, nor how a ticket is sealed.
-
 * *ClientHello*: as much of its grammar as is needed to read the server name (RFC 8446 4.1.2 and
   5.1, RFC 6066 3). The bytes may arrive in any pieces, and the message in any number of records.
   Bytes that are not a ClientHello raise an error; a ClientHello, with or without a name, is left to
@@ -311,7 +309,7 @@ class TicketKeys:
         """Create the keys of a listener.
 
         Args:
-            secrets: at least one secret. The first one seals, and all of its length open. The
+            secrets: at least one secret. The first one seals; those of equal length open. The
                 others are only for cookies: a thief could forge tickets with them.
             purpose: identifies the listener, because what one listener has verified about a client,
                 such as its certificate, must not be accepted by another one.
