@@ -45,11 +45,10 @@ ALL_ADDRESSES: Final = ("*",)
 """The value of `Backend.cut_off_at` that stands for the whole backend."""
 
 FAILURE_STATUS_MIN: Final = 500
-"""The lowest status that means that the backend cannot serve, apart from those in `ABLE`."""
+"""The lowest status that counts as a failure of the backend, except for those in `ABLE`."""
 
 ABLE: Final = frozenset((501, 505))
-"""Statuses of a backend that works, but does not support the request: HAProxy's `observe layer7`
-draws the same line."""
+"""Statuses of a healthy backend for unsupported requests, as in HAProxy's `observe layer7`."""
 
 _NONE: Final = BackendVerdict.NONE
 
@@ -58,8 +57,7 @@ class DnsPresence(enum.Enum):
     """Whether the DNS name of a pool still leads to this backend."""
 
     ARRIVING = enum.auto()
-    """The name leads to it, but it has not been probed yet: it takes sessions that other nodes have
-    begun there, and no new ones."""
+    """It is in DNS but not probed yet, so it takes only sessions that other nodes have begun."""
     PRESENT = enum.auto()
     """The name leads to it, or the configuration lists it."""
     LEAVING = enum.auto()
@@ -351,13 +349,13 @@ class Backend:
         self._derive()
 
     def set_falling(self, is_falling: bool) -> None:
-        """Change `is_falling`."""
+        """Mark a failed backend whose connections are being closed before it is reported down."""
         self.is_falling = is_falling
         self._derive()
         self.whole.on_state(self.whole)  # A pool does not follow endpoints.
 
     def set_cut_off(self, ips: tuple[str, ...]) -> None:
-        """Change `cut_off_at`; the caller closes the connections."""
+        """Set the addresses at which no connection may stay open; the caller closes them."""
         self.cut_off_at = ips
         for endpoint in self.endpoints:
             endpoint.set_cut_off(ALL_ADDRESSES if endpoint.ip in ips else ())
@@ -492,7 +490,7 @@ class Backend:
             self.record(outcome.verdict)
 
     def record(self, verdict: BackendVerdict) -> None:
-        """Record how the backend has served; `leave` does this for visits that are over."""
+        """Record a result for passive health checks; `leave` calls this at the end of a visit."""
         if verdict is BackendVerdict.GOOD:
             self.failures = 0
             return
@@ -511,7 +509,7 @@ class Backend:
     def close_idle(self, *, since: float = math.inf) -> None:
         """Close the idle connections; with `since`, those without a byte since that time.
 
-        None of them takes another request, though all but the first few close a little later.
+        They take no more requests from now on, but are closed in batches.
         """
         for endpoint in self.endpoints:
             endpoint.close_idle(since=since)

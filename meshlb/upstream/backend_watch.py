@@ -135,7 +135,7 @@ class BackendWatch:
         return {**packed, "serving": self.slow_start.pack()}
 
     def inherit(self) -> Collection[PoolName]:
-        """Continue where the previous process has stopped; return the pools with known names."""
+        """Restore the previous process's state; return the pools that need no first look-up."""
         if self._inherited is None:
             return ()
         return restore_backends(self._pools().values(), self.prober, self._inherited)
@@ -150,6 +150,6 @@ class BackendWatch:
 
     @property
     def prober(self) -> Prober:
-        """The prober, which only the member has."""
+        """The prober, which only the node's main process has."""
         assert isinstance(self.health, Prober), "workers do not probe"
         return self.health

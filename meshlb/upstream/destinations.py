@@ -38,8 +38,7 @@ from meshlb.upstream.parent_proxies import Parent, is_listed, parents_of
 from meshlb.upstream.pool import Pool
 
 DESTINATIONS_MAX: Final = 1_024
-"""How many hosts, with their ports, a listener remembers; beyond that the least recently used one
-is forgotten."""
+"""How many (host, port) pairs a listener remembers; the least recently used one is dropped."""
 
 FORGET_S: Final = RULE.ttl_s
 """A host that has not been requested for this long is forgotten when a new one is added."""
@@ -177,7 +176,7 @@ class Hops:
         self._parent_hops: dict[tuple[Parent, bool, float], HostHop] = {}
 
     def parents_for(self, destination: Address) -> list[Parent]:
-        """Return the parents of `destination` in the configured order; none: it needs none."""
+        """Return the parent proxies for `destination` in order; empty if it is reached directly."""
         if not self._parents or is_listed(destination, self._direct):
             return []
         return [each for each in self._parents if each.serves(destination)]

@@ -59,7 +59,7 @@ class _Failover:
         if backend is self._leader and tier > self._tier:
             self._rank()
         elif self._pool.settings.close_backups and tier < self._tier and not self._is_due:
-            # A new backend gets its overrides, such as maintenance, right after it has appeared.
+            # Rank later: a new backend gets overrides, such as maintenance, just after it appears.
             self._is_due = True
             self._call_soon(self._rank)
         self._judge(backend)

@@ -14,8 +14,7 @@ class BackendVerdict(enum.Enum):
     """Nothing: no client waited for its response, or something else is to blame."""
     GOOD = enum.auto()
     FAILED = enum.auto()
-    """It has not responded, or has sent a broken response or a status that means that it cannot
-    serve."""
+    """It sent no response, a broken one, or a status that means that it cannot serve."""
     UNREACHED = enum.auto()
     """It has refused the connection, or not accepted it in time."""
 
@@ -39,7 +38,7 @@ class VisitOutcome(NamedTuple):
 
 
 UNUSED: Final = VisitOutcome()
-"""A visit without a result, or without one that says anything new."""
+"""The outcome of a visit that says nothing about the backend's health."""
 
 FAILED: Final = VisitOutcome(verdict=BackendVerdict.FAILED)
 

@@ -65,7 +65,7 @@ class Parent:
         """When the next probe is due; infinite unless the parent is unreachable."""
 
     def serves(self, destination: Address) -> bool:
-        """Return whether `to` has `destination`."""
+        """Return whether the parent's option `to` matches `destination`, or is not set."""
         return not self.settings.to or is_listed(destination, self._to)
 
     def is_resting(self) -> bool:
@@ -78,7 +78,7 @@ class Parent:
             self._rests_until = trio.current_time() + PARENT_REST_S
 
     def note_failure(self, reason: str) -> None:
-        """Let the parent rest."""
+        """Record a failure: the parent is tried last for `PARENT_REST_S`."""
         if not self._has_failed:
             log.warning(
                 "parent proxy is down", listener=self._listener, parent=self.name, reason=reason
@@ -103,7 +103,7 @@ class Parent:
             self._probe_at, self._rests_until = math.inf, -math.inf
 
     def note_response(self) -> None:
-        """Give the parent its place in the order back."""
+        """Record that the parent works, so that it is tried in the configured order again."""
         if self._has_failed:
             log.info("parent proxy is up", listener=self._listener, parent=self.name)
         self._has_failed, self._rests_until, self._probe_at = False, -math.inf, math.inf

@@ -43,7 +43,7 @@ Among = Collection[PoolName] | None
 """The names of the only pools that may have changed, appeared or gone; None: any pool may."""
 
 FOLLOWED_MAX = 8
-"""The most other pools of a group in which a pool looks for a session from before `sessions_of`."""
+"""How many pools of a `sessions_of` group are searched for sessions older than the group."""
 
 _serials = itertools.count()
 
@@ -157,7 +157,7 @@ class Pool:
 
     @property
     def has_rooms(self) -> bool:
-        """Whether clients share the keys of one of its rules."""
+        """Whether a sticky rule is `shared`, so that several clients use one session key."""
         return any(rule.is_shared for rule in self.rules)
 
     @property
@@ -166,7 +166,7 @@ class Pool:
         return self._made_for[1]
 
     def is_like(self, settings: PoolSettings, *, meets_tls: bool, takes_connections: bool) -> bool:
-        """Return whether this pool of pods can stay in place of a new one with these arguments.
+        """Return whether a reload can keep this pool of pods, instead of building a new one.
 
         A cluster has thousands of such pools. A pool with TLS cannot stay, as its files may have
         changed.
@@ -289,7 +289,7 @@ class Pool:
         self.chooser.set_key_secret(key_secret)
 
     def forget_cookies(self) -> None:
-        """Open each cookie again when it comes, because their clock has changed."""
+        """Clear the cache of decrypted cookies, because the cookie clock has changed."""
         if self._sealer is not None:
             self._sealer.forget()
 
@@ -436,7 +436,7 @@ def _listed(
 
 
 def _is_same(one: BackendSettings, other: BackendSettings) -> bool:
-    """Return whether they differ only in their ranking; fast, as a pool may have thousands."""
+    """Return whether only ranking options differ. It must be fast, for thousands of backends."""
     ranks = {name: getattr(other, name) for name in ("weight", "zone", "backup", "sticky")}
     return one.__dict__ | ranks == other.__dict__
 

@@ -7,14 +7,13 @@ happens after a batch of the reactor, when the exchange that made room has relea
 
 A request that begins a session, or has none, may go to any backend of the pool. It waits at one of
 them, and leaves that queue as soon as another backend has room and no queue of its own. No request
-waits for a backend that takes none any more.
+waits for a backend that has stopped taking requests.
 
 The limit is for all nodes together, which exchange their counts ten times a second. Each node may
-always use its part, and at least one place, so that none is kept out by the others. Beyond that it
-may use places that others leave unused, so that a node which gets most of the clients is not held
-to its part. It borrows these step by step, and at each step no more than its part of them: so if a
-backend is suddenly slow, and requests pile up at all nodes at once, they do not take the same
-places. In a partition each side has its part of the limit.
+always use its part (5 of 10 places with two nodes), and at least one place. Beyond that it may
+borrow places that others leave unused, in case it gets most of the clients. It borrows step by
+step, each time at most its part of the unused places, so that nodes do not all take the same ones
+when a backend is suddenly slow. In a partition each side has its part of the limit.
 
 The processes of a node see at once how many places each of them uses. A process admits requests
 from its queue right away only up to its share. Further places are left to whichever process checks
@@ -56,14 +55,13 @@ ROOM_POLL_S: Final = 0.1
 make room without notice."""
 
 BORROW_EVERY_S: Final = 0.25
-"""How often a node borrows more of the places that others leave unused: by then it has heard how
-many they have taken."""
+"""How often a node borrows more unused places; by then it has heard what the others took."""
 
 ROUNDING: Final = 1e-6
 """Makes up for rounding errors: three times a third of the limit is all of it."""
 
 CONTEND_S: Final = 0.02
-"""The average interval of these checks if several processes of a node share the backend."""
+"""The average interval of queue checks if several processes of a node share the backend."""
 
 
 class LimitedBackend(Protocol):
@@ -283,7 +281,7 @@ class Capacity:
         return has_room
 
     def _borrow(self, now: float, most: float, nodes: int) -> None:
-        """Allow this node as many as it had lately, plus its part of those that are unused."""
+        """Set this node's limit to its recent peak plus its part of the unused places."""
         in_use, lately = self.backend.in_use, self._peak
         if now >= self._borrowed_at + 2 * BORROW_EVERY_S:
             lately = min(lately, in_use)
@@ -301,7 +299,7 @@ class Capacity:
         return (is_in_share or self._is_contending) and self._has_room()
 
     def wake_next(self) -> None:
-        """Look at the queue after this batch, as there may be room now, or never again."""
+        """Check the queue after this batch: the backend may have room, or have gone away."""
         if (self.waiting or self.roaming) and not self.will_admit:
             self.will_admit = True
             self._reactor.call_after_batch(self._admit)
@@ -374,7 +372,7 @@ class Capacity:
             self._reactor.in_turns([turn for turn in self.waiting if turn.until <= now], _time_out)
 
     def _allow_for_lag(self, now: float) -> None:
-        """Extend all waits if this check is late, as this process has used no room meanwhile."""
+        """Extend all waits by this process's own lag, in which it could admit no request."""
         lag_s = now - self._check_at
         if lag_s > LATE_S:
             for turn in self.waiting:

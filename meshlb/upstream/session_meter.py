@@ -17,7 +17,7 @@ from meshlb.upstream.backend import Backend
 
 RUN_SAMPLES: Final = 64
 RUN_EVERY_S: Final = 5.0
-"""Pools take turns to sample consecutive exchanges, so that a login after a redirect is seen."""
+"""Pools take turns to sample a run of consecutive exchanges, to catch a login after a redirect."""
 
 WAITING_SAMPLES_MAX: Final = 512
 """The most samples that wait to be judged; the oldest ones are dropped."""

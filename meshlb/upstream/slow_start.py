@@ -41,7 +41,7 @@ class SlowStart:
         self.stand_alone()
 
     def stand_alone(self) -> None:
-        """Do without other nodes, and keep no reference to a membership that has ended."""
+        """Stop using other nodes' observations, and drop the references to the cluster."""
         self.elsewhere: Callable[[BackendId], Iterable[Observation]] = lambda backend: ()
         self.on_change: Callable[[], None] = lambda: None
 

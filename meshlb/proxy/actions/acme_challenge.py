@@ -33,7 +33,7 @@ class AcmeChallenge(Action):
     def proof(self, request: RequestHead) -> bytes:
         """Return the proof that answers an ACME challenge for the host; empty: it is not ours.
 
-        The proof only needs the account's key, and is recognised by its digest. Other challenges
+        A proof is `token.thumbprint`; its digest shows whether the token is ours. Other challenges
         are left to applications, which may also obtain certificates for the host.
         """
         token = token_of(request)

@@ -13,7 +13,7 @@ from meshlb.records import dataclass
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FixedAnswer(Action):
-    """Responds with `status` and `page`; None: the usual page for that status."""
+    """Responds with `status` and `page`, or with that status's default page if `page` is None."""
 
     status: int
     page: Page | None = None

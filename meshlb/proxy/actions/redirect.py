@@ -81,7 +81,7 @@ class Redirect(Action):
 
     @property
     def _may_lead_up(self) -> bool:
-        """Whether `url` has a part of the client's path, which may have `DOUBLE_DOTS`."""
+        """Whether `url` includes a capture from the client's path, which could contain `..`."""
         return any(isinstance(each, UrlSlot) and each.name[1].isdigit() for each in self._parts)
 
     def hindrance(self, request: RequestHead, *, secure: bool) -> str:
@@ -116,7 +116,7 @@ class Redirect(Action):
 
     @property
     def _may_lead_away(self) -> bool:
-        """Whether `location` may have to mend a path that would begin like another site's URL."""
+        """Whether the filled-in `url` could start with `//`, which would name another site."""
         return self.url.startswith((b"/{", b"/\\"))
 
     def plan(self, draft: PlanDraft) -> None:
@@ -159,6 +159,5 @@ class UnconditionalRedirect(Redirect):
 
 
 def _host_and_port(authority: bytes, scheme: bytes) -> tuple[bytes, bytes]:
-    """Return the host and the port, with the scheme's default if it is left out."""
     port = authority.rpartition(b"]")[2].partition(b":")[2]
     return host_of(authority), port or (b"443" if scheme == b"https" else b"80")

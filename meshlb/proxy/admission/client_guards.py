@@ -55,7 +55,7 @@ _WEBSOCKET_LINES: Final = (
 
 
 class GuardedListener(Protocol):
-    """The part of a `ListenerContext` that the guards use."""
+    """The part of a `ListenerContext` that `Guards` uses."""
 
     settings: ListenerSettings
     reactor: Reactor
@@ -67,7 +67,7 @@ class GuardedListener(Protocol):
 
 
 class RequestInHand(Protocol):
-    """The part of a `RequestState` that the guards use."""
+    """The part of a `RequestState` that `Guards` uses."""
 
     request: RequestHead | None
     asked_at: float
@@ -106,7 +106,7 @@ class Admission(NamedTuple):
     """The proof of the client's login, see `RouteLogin.proof_of`; empty if no login was needed."""
 
     def pack(self) -> list[Any]:
-        """Return the admission as another process takes it; `unpack` is the inverse."""
+        """Serialize the admission for another process; `unpack` is the inverse."""
         proof = self.tls
         tls = None if proof is None else [proof.version, sorted(proof.authorities), *proof[2:]]
         return [bytes(self.client), *self[1:3], tls, *self[4:]]
@@ -176,7 +176,7 @@ class Guards:
         tls: ServerTls | None,
         passes_through: Callable[[str], object] = lambda name: False,
     ) -> None:
-        """Judge by the settings of `context`, and by what `tls` demands of clients.
+        """Take the rules from the listener's settings and from its `tls` requirements.
 
         `passes_through` returns whether TLS is passed through for a server name.
         """
@@ -190,7 +190,7 @@ class Guards:
         make_parser = ForwardRequestParser if settings.protocol == "forward" else RequestParser
         self._parser = make_parser(head_bytes_max=sys.maxsize)  # `max_head` is not a guard.
         self._undecided: dict[tuple[Admission, Callable[[], None]], None] = {}
-        """The admissions whose passwords wait for a check, each with the way to refuse it."""
+        """The admissions that wait for a password check, each with its refusal callback."""
 
     @property
     def has_address_rules(self) -> bool:
@@ -202,7 +202,7 @@ class Guards:
         return self._conditions is None or self._conditions.is_within(client)
 
     def review_tunnel(self, tunnel: Tunnel) -> None:
-        """Close `tunnel` if its client would be refused today."""
+        """Close `tunnel` if the current rules refuse its client."""
         admission = tunnel.admission
         if isinstance(admission, Admission) and not (
             self.admit_connection(admission) and self.admit_request(admission, tunnel.cut)
@@ -212,7 +212,7 @@ class Guards:
     def review_request(
         self, admission: Admission, state: RequestInHand, end: Callable[[], None]
     ) -> None:
-        """Call `end` after `GRACE_S` if the request would be refused today, and lasts that long."""
+        """If the current rules refuse the request, give it `GRACE_S` to finish, then call `end`."""
         asked_at = state.asked_at
 
         def refuse() -> None:
@@ -223,7 +223,7 @@ class Guards:
             refuse()
 
     def admit_connection(self, admission: Admission) -> bool:
-        """Return whether the client could connect today, whatever it then requests."""
+        """Return whether the current rules let the client connect, whatever it requests."""
         settings = self._context.settings
         if admission.is_announced != settings.proxy_protocol:
             return False  # Its address was trusted then, or its PROXY header not expected.
@@ -246,7 +246,7 @@ class Guards:
             context.expiries.note_review(found.until)
 
     def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:
-        """Return whether the request in progress, if any, would be let in today.
+        """Return whether the current rules admit the request in progress, if there is one.
 
         A password whose hash has changed takes a while to check. Its request is admitted meanwhile,
         and `refuse_later` is called if the password is wrong.
@@ -299,7 +299,6 @@ class ClosedGuards(Guards):
     """Guards that refuse every connection."""
 
     def admit_connection(self, admission: Admission) -> bool:
-        """Return False."""
         return False
 
 

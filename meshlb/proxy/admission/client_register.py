@@ -44,7 +44,7 @@ class ListenerClients:
     Attributes:
         name: the name of the listener.
         tunnels: the tunnels of all listeners; `tunnels_open` of them have this object as host.
-        owned: the connections or flows that the C code owns; iteration makes their objects.
+        owned: the connections or flows that the C code owns; iterating hands them to Python.
         opening_plan: how the C code begins a new connection; None: Python does.
         accept_credit: how many clients the C code may accept before the `Acceptor` looks again.
             Code that adds a client in another way, or lowers a limit, sets it to 0.
@@ -53,8 +53,8 @@ class ListenerClients:
         draining: each response is the last one of its connection, and no new flow begins.
         allows_first_request: while draining, a client that has sent no request yet may send one.
         parking: connections that can move to another process read no further request.
-        keeps_logins: `draining` is for an upgrade, and like `parking` does not apply to a client
-            that is logged in on its backend connection.
+        keeps_logins: `draining` is due to an upgrade. Then it spares, as `parking` does, a client
+            that is logged in on its backend connection (NTLM, Negotiate).
     """
 
     owned: Sequence[OwnedClient]
@@ -126,7 +126,7 @@ class ListenerClients:
 
     @property
     def descriptors(self) -> list[int]:
-        """The descriptors of the connections that may have requests; this makes no objects."""
+        """The sockets' descriptors, read without creating Python objects for clients in C."""
         return [each.fd for each in (*self._open, *self.owned) if hasattr(each, "fd")]
 
     def enter(self, client: Client) -> None:
@@ -144,7 +144,7 @@ class ListenerClients:
             self._emptied.set()
 
     def sum_up(self) -> None:
-        """Add the clients of the C code to the counters, which a removed listener may share."""
+        """Add the clients in C to the counters, which an old listener of this name may share."""
         self._counters.accepted += self.accepted
         self.accepted = 0
         if self.owned or self._shows_owned:
@@ -189,7 +189,7 @@ class ListenerClients:
     # Upgrades
 
     def announce_upgrade(self) -> None:
-        """Close each connection after its next response, unless it has a login."""
+        """Close each connection after its next response, unless it has an NTLM-style login."""
         if not self.draining:
             self.close_after_response()
             self.keeps_logins = True
@@ -200,7 +200,7 @@ class ListenerClients:
             self.keep_connections()
 
     def park(self) -> None:
-        """Leave the next requests of connections that can move unread."""
+        """Stop reading new requests on the connections that can move to another process."""
         self.parking = True
         for client in self.connections:
             client.park()
@@ -291,7 +291,7 @@ class ClientRegister:
         clients: list[Client | OwnedClient] = []
         for each in self._listeners():
             if each.name == name:
-                # A drain makes the objects of all clients anyway.
+                # A drain creates Python objects for all clients in C anyway.
                 clients += each if each.draining else [*each.without_idle_in_c(), *each.owned]
         return clients, self.tunnels.find(lambda terms: terms.host.name == name)
 
@@ -316,7 +316,7 @@ class ClientRegister:
         return any(client.asked_before(at) for client in self.connections_at(hosts))
 
     def drain_at(self, hosts: Collection[str]) -> bool:
-        """Close the idle connections to these addresses. Return False if there was none at all."""
+        """Drain the connections to these addresses, and return whether there were any."""
         self._reactor.catch_up()
         clients = self.connections_at(hosts)
         self._reactor.in_turns(clients, lambda client: client.drain())
@@ -331,7 +331,7 @@ class ClientRegister:
         await self.tunnels.wait_empty()
 
     async def cut_in_turns(self) -> None:
-        """Do as `cut`, but pause to keep serving members and operators."""
+        """Like `cut`, but in batches, so that the node keeps serving members and operators."""
         ends = [client.cut for each in self._listeners() for client in each]
         ends += [tunnel.cut for tunnel in self.tunnels]
         for number, end in enumerate(ends, 1):

@@ -18,11 +18,11 @@ from meshlb.proxy.admission.client_register import ListenerClients
 
 
 class NewClientGate:
-    """The way in to one listener, in one process.
+    """The admission checks of one listener, in one process.
 
     Attributes:
         guards: the current access rules, which decide which clients may connect and stay.
-        judged_at: when the connected clients were last checked because the guards had changed.
+        judged_at: when the connected clients were last checked against changed access rules.
             It is infinite until all are checked, because a client may become a tunnel meanwhile.
         checks_address: whether `admit` may refuse a client.
         connections_earlier: the connections that earlier processes of the node still have here.
@@ -49,7 +49,7 @@ class NewClientGate:
         self.checks_address = guards.has_address_rules or rate is not None
 
     def count_unchecked(self, change: int) -> None:
-        """Note that more or fewer connected clients wait for a check by the guards."""
+        """Add `change` to the number of clients that await a recheck of their access."""
         self._unchecked += change
         self.judged_at = math.inf if self._unchecked else self._reactor.now
 
@@ -60,7 +60,7 @@ class NewClientGate:
 
     @property
     def has_unchecked(self) -> bool:
-        """Whether any connected client waits for a check by the guards."""
+        """Whether any connected client has yet to be checked against changed access rules."""
         return self._unchecked > 0
 
     @property
@@ -83,7 +83,7 @@ class NewClientGate:
         return reason is None
 
     def refusal_of(self, client: str) -> Reason | None:
-        """Do as `admit`, but return the reason of a refusal, which the caller counts."""
+        """Like `admit`, but return the reason for a refusal, or None. The caller counts it."""
         if not self.checks_address:
             return None
         address, rate = client.encode(), self._rate

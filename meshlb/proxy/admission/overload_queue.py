@@ -55,7 +55,6 @@ class OverloadQueue:
         self._is_enqueued = False
 
     def __len__(self) -> int:
-        """Return the number of clients that wait."""
         return self._queue.size
 
     def join(self, client: Newcomer, resumes: bool) -> None:
@@ -107,7 +106,7 @@ class OverloadQueue:
         return client is not None
 
     def _ask_for_turn(self) -> None:
-        """Wait in the scheduler with one step at a time, so that listeners take turns."""
+        """Ask the scheduler to serve just one more client, so that listeners alternate."""
         self._is_enqueued = True
         self._scheduler.enqueue(self._serve_next, Stage.NEW)
 

@@ -47,7 +47,7 @@ class BufferUsage(NamedTuple):
     memory: memoryview
     disk: memoryview
     own: int
-    """The index of this process in both."""
+    """This process's index in `memory` and `disk`."""
 
     @classmethod
     def alone(cls) -> "BufferUsage":
@@ -112,7 +112,7 @@ def open_unnamed_file(directory: Path | None) -> IO[bytes]:
 
 
 def default_directory() -> Path | None:
-    """Return where buffers are unless the settings say so; None leaves the choice to Python."""
+    """Return the default directory for buffer files; None leaves the choice to Python."""
     usual = (os.environ.get("TMPDIR", ""), "/var/tmp")
     return next((Path(each) for each in usual if os.access(each, os.W_OK)), None)
 

@@ -28,6 +28,6 @@ def expects_stream(request: RequestHead) -> bool:
 
 
 def is_stream(response: ResponseHead) -> bool:
-    """Return whether the backend has to notice that the client reads `response` slowly."""
+    """Return whether `response` is a live stream, or has `X-Accel-Buffering: no`."""
     kind, wish = response.field(b"content-type") or b"", response.field(BUFFERING_FIELD) or b""
     return kind.lower().startswith(STREAM_TYPES) or wish.lower() == b"no"

@@ -7,7 +7,7 @@
 New bytes join `_tail`. Well before that reaches a limit, a task begins to move it to the file, so
 the sender pauses only if the disk is slower than it. The reader gets what the kernel has cached at
 once, and the same task fetches anything else into `_ahead`: the reactor never waits for the disk.
-Bytes that cannot be written stay in `_tail`: whatever was appended can be read. Must not know HTTP.
+Bytes that cannot be written stay in `_tail`: whatever was appended can be read.
 """
 
 import contextlib
@@ -93,7 +93,7 @@ class Spool:
         return self._read_to == self.size_bytes
 
     def append(self, piece: bytes, *, is_last: bool = False) -> None:
-        """Store `piece`, even without room. The last piece is not worth a file of its own."""
+        """Store `piece`, even beyond the limits. The last piece never starts a new file."""
         self._tail += piece
         self.size_bytes += len(piece)
         self._count_memory()
@@ -140,7 +140,7 @@ class Spool:
         return bytes(memoryview(piece)[:size_bytes])
 
     def _should_write(self) -> bool:
-        """Return whether the tail has a quarter of a body's memory, or the node has used half."""
+        """Return whether to write `_tail` to the file now, well before memory runs out."""
         if not self._tail or self.overflow is not None:
             return False
         settings = self._space.settings

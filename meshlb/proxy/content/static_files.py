@@ -1,10 +1,9 @@
 """Serves files from a folder, over a connection like that to any backend.
 
-Owns the folder. Checks apply to the opened file, not to a path that may lead elsewhere a moment
-later. The other end of each connection is a task of this process. Bodies therefore flow as they do
-from backends, with the same back-pressure, counters and logs, and exchanges know nothing of files.
-Threads read the disks, so a slow disk delays only the clients that request files.
-`core.protocols.http.file_response` decides which part of a file a client gets.
+Each connection is a socket pair whose other end is a task of this process. So files get the same
+back-pressure, counters and logs as responses from backends. Threads read the disks, so a slow disk
+delays only the clients that request files. Checks apply to the opened file, because its path may
+lead elsewhere a moment later. `core.protocols.http.file_response` decides which part is sent.
 """
 
 import contextlib
@@ -49,7 +48,7 @@ T = TypeVar("T")
 SERVER: Final = BackendSettings.model_construct(
     name=BackendName("files"), address=Address("127.0.0.1", 0), weight=1
 )
-"""Stands for a backend; nothing connects to its address, and no program can listen there."""
+"""A placeholder backend. Nothing connects to its address, and no program can listen there."""
 
 SETTINGS: Final = PoolSettings().model_copy(update={"backends": (SERVER,)})
 
@@ -74,7 +73,7 @@ PIECE_BYTES: Final = 1 << 20
 """How much of a larger file a thread sends at a time, if the socket has room."""
 
 HEAD_BYTES_MAX: Final = 2 << 20
-"""The largest head of a request. A listener accepts no such head, so the connection is closed."""
+"""The limit for a request head, beyond which the connection is closed. Listeners allow less."""
 
 LOG_EVERY_S: Final = 10.0
 """The shortest interval between two log entries about files that cannot be read."""
@@ -174,7 +173,7 @@ class FileFolder:
         if segments is None:
             return True
         name = self._prefix + b"/".join(segments)
-        # If `name` is a file, the error is another one, so this look-up stands for two.
+        # One look-up rules out both `name` and its index: a file `name` would give ENOTDIR.
         if not is_known_missing(name + b"/" + INDEX):
             return False
         return not self._ending or path.endswith(b"/") or is_known_missing(name + self._ending)
@@ -193,7 +192,6 @@ class FileFolder:
     def _fail(
         self, segments: list[bytes], error: OSError, method: bytes, block: bytes
     ) -> FileReply:
-        """Log, and reply, that a requested file cannot be read."""
         self._log_failure(segments, error)
         if error.errno in _NOT_THERE:
             return self._refuse(404, method, block)
@@ -312,7 +310,6 @@ class FileFolder:
 
 
 def _listing(names: list[bytes], path: bytes, method: bytes) -> FileReply:
-    """Return a page that lists the `names` in a folder."""
     title = html.escape(unquote_to_bytes(path).decode(errors="replace"))
     links = [
         f'<li><a href="./{quote(name)}">{html.escape(name.decode(errors="replace"))}</a></li>\n'
@@ -339,7 +336,7 @@ def _head(status: int, lines: bytes, size_bytes: int | None) -> bytes:
 
 
 def _reply(response: FileResponse, fd: int, *, has_body: bool) -> FileReply:
-    """Return a reply with the content of a small part of a file, or else with the open file."""
+    """Return the reply; a small body is read now, and a large one is sent from `fd` later."""
     size_bytes = response.size_bytes
     has_length = response.status != HTTPStatus.NOT_MODIFIED
     head = _head(response.status, response.lines, size_bytes if has_length else None)

@@ -1,1 +1,1 @@
-"""What all clients of one listener share. Must not know connections or exchanges."""
+"""The state that all clients of one listener share."""

@@ -221,7 +221,7 @@ class ListenerContext:
     # Tunnels
 
     def tunnel_idle_s(self, pool: Pool | None) -> float:
-        """Return how long a tunnel may be silent; `pool` is that of a WebSocket."""
+        """Return a tunnel's idle time-out. For a WebSocket, pass its `pool`; otherwise None."""
         of_pool = None if pool is None else pool.settings.stream_timeout_s
         return max(self.settings.timeouts.tunnel_idle_s, of_pool or 0.0)
 
@@ -245,7 +245,7 @@ class ListenerContext:
         """Hand `client` and `upstream` over to a new tunnel.
 
         Args:
-            admission: what the guards know about the client.
+            admission: what the client has presented, for rechecking the access rules.
             asked_at: when the client asked for the tunnel.
             pool, route: where its outcome is counted.
             has_sent: the backend has already got bytes of the client.
@@ -289,9 +289,9 @@ class ListenerContext:
         admission: Admission | None,
         packed_tally: Mapping[str, Any] | None,
     ) -> None:
-        """Continue a tunnel of another process; `terms` have `clients` as their host.
+        """Take over a tunnel from another process. `terms.host` must be `self.clients`.
 
-        That process may have had other guards. `admission` is None if the tunnel comes from a
+        That process may have had other access rules. `admission` is None if the tunnel comes from a
         release up to 0.2.0.dev0, which did not record it.
         """
         self.clients.tunnel_began()
@@ -308,7 +308,7 @@ class ListenerContext:
         self.gate.guards.review_tunnel(tunnel)
 
     def _log_open_tunnels(self) -> None:
-        """Let the tunnels that began without an access log have a line at their end, too."""
+        """Arrange a log line for each tunnel that opened before the access log was turned on."""
         if not self.clients.tunnels_open:
             return
         for tunnel in self.clients.tunnels.where(lambda terms: terms.host is self.clients):
@@ -320,7 +320,7 @@ class ListenerContext:
     def _late_tally(
         self, terms: TunnelTerms, key: SessionKey | None, admission: Admission
     ) -> TunnelTally:
-        """Return a tally that begins now, with what is still known of the tunnel's start."""
+        """Return a log record for an open tunnel, which counts its traffic only from now on."""
         client, backend = admission.client.decode(), terms.backend.name
         line = ConnectionLine("TCP", client, backend=backend, key=key, is_partial=True)
         if admission.head:

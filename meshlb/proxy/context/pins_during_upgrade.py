@@ -30,7 +30,7 @@ QUESTIONS_MAX: Final = 65_536
 """The most questions that wait in a paused table; a further claim is refused, and gets 503."""
 
 _NEVER_SAME: Final = memoryview(array("Q", [0]))
-"""A value of `StickTable.moves` with which no decision is remembered."""
+"""A value for `StickTable.moves` that keeps routing decisions from being cached."""
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ class PinVerb(enum.StrEnum):
 
 
 class PinQuestion(NamedTuple):
-    """One call of such a method, with its arguments."""
+    """A call of a `StickTable` method, with its arguments."""
 
     verb: PinVerb
     key: SessionKey
@@ -95,7 +95,7 @@ class PinsDuringUpgrade:
         return _NEVER_SAME if self._table is None else self._table.moves
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
-        """Return the live pin of `key`; while paused, it knows none outside of `decide`."""
+        """Return the live pin of `key`. While paused, pins are found only within `decide`."""
         if self._table is not None:
             return self._table.look_up(key, now)
         if self._fetched is None:
@@ -135,7 +135,7 @@ class PinsDuringUpgrade:
             self._table.touch_unseen(key, ttl_s)
 
     async def decide(self, route: Callable[[], T]) -> T:
-        """Return the result of `route`, whose look-ups find their pins even while paused.
+        """Call `route` and return its result, fetching the pins that it looks up while paused.
 
         `route` is interrupted at each key that has to be fetched, and is called again. So it must
         change nothing before its last look-up.
@@ -195,7 +195,7 @@ class PinsDuringUpgrade:
         return {number: self._waiting[number][0] for number in unsent if number in self._waiting}
 
     def ask_again(self, *, is_unheard: bool = False) -> None:
-        """Repeat all open questions, because another process or table answers from now on.
+        """Repeat all unanswered questions, because a new process or table answers from now on.
 
         With `is_unheard`, nobody answers: claims are refused, and look-ups find nothing.
         """
@@ -203,7 +203,7 @@ class PinsDuringUpgrade:
         for number, (question, _) in list(self._waiting.items()):
             self._pass_on(number, question)
 
-    # The table of the membership
+    # Switching the real table
 
     def pause(self) -> None:
         """Stop using the table, which is about to close; its open claims become questions."""

@@ -102,7 +102,7 @@ class RequestRecorder:
         self._tallies: dict[tuple[int, int, int], Tally] = {}
 
     def apply(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
-        """Record by other settings from now on, and keep the counts of `pools` only."""
+        """Apply new log and tracing settings. `sum_up` drops the counts of all but `pools`."""
         self._pools, self._protocol = pools, settings.protocol
         self.access_log = self._access_logs.at(settings.access_log)
         self.access_line = FORMS[settings.access_log_format]
@@ -149,7 +149,7 @@ class RequestRecorder:
         refusal: OwnAnswer | None,
         client: bytes,
     ) -> memoryview:
-        """Return where the C code counts a response of this node's own; log a refusal at once."""
+        """Return the counter that C increments for this response; log a `refusal` at once."""
         tally = self._tallies.setdefault((id(route), status, body_bytes), Tally(route, refusal))
         if refusal is not None:
             tally.client, tally.logged = client, tally.logged + 1
@@ -164,7 +164,7 @@ class RequestRecorder:
         self.requests.forget_others(self._pools)
 
     def close_counts(self, decisions: Decisions) -> None:
-        """Take the last counts of `decisions`, which are dropped."""
+        """Collect the final counts from `decisions` before that cache is discarded."""
         self._count_carried(decisions)
         self._count_answers(decisions)
         self._tallies.clear()
@@ -188,7 +188,7 @@ class RequestRecorder:
                 self._listener_counters.unrouted += times
 
     def _count_carried(self, decisions: Decisions) -> None:
-        """Count the pins that the C code has used, and why Python has carried requests."""
+        """Count the fast path's use of pins, and the reasons why requests fell back to Python."""
         if not (self.served or self.resumed or self.switched or any(decisions.counts)):
             return
         counts = decisions.take_counts()

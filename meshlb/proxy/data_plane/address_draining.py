@@ -58,7 +58,7 @@ def keep_connections(plane: DataPlane) -> None:
 
 
 async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s: float) -> None:
-    """Return once these IP addresses have no clients left, apart from tunnels without WebSocket.
+    """Wait until these IP addresses have no clients left; of tunnels, only WebSockets count.
 
     Call `close_after_response` first, and let no new clients connect there in the meantime.
     """

@@ -31,7 +31,7 @@ class CutOffServer:
 
     @classmethod
     def of(cls, backend: Backend) -> "CutOffServer":
-        """Return the part of `backend` that is cut off."""
+        """Describe the server of `backend`, limited to the addresses that are cut off."""
         return cls(backend.pool, backend.name, str(backend.address), backend.cut_off_at)
 
     def __contains__(self, backend: object) -> bool:
@@ -51,7 +51,7 @@ class CutOffServer:
 
 
 def reset_connections(server: CutOffServer, tunnels: Tunnels, clients: Iterable[Client]) -> None:
-    """End what these `tunnels` and `clients` have open at `server`."""
+    """Reset the tunnels, requests and UDP flows that lead to `server`."""
     for tunnel in tunnels.where(lambda terms: terms.backend in server):
         try:
             if leads_to(tunnel, server.ips):

@@ -115,7 +115,7 @@ class ProcessRole:
     """The part of a node's work that one process does."""
 
     accepts_max: int = ACCEPTS_PER_EVENT_MAX
-    """How many clients a listener accepts at a time; 0: other processes accept at its socket."""
+    """How many clients a listener accepts at a time; 0: this process accepts none."""
     turn: AcceptTurn | None = None
     """Decides when to leave new clients to other processes; None: never."""
     part_of: Callable[[int], int] = _all
@@ -129,8 +129,8 @@ class ProcessRole:
     bind: Callable[[ListenerSettings, bool, bool], socket.socket] = _bind
     """Returns a listener's socket, bound and non-blocking, or raises `ListenError`.
 
-    The arguments say whether the address may be absent, and whether the port is shared with a
-    socket that is about to leave it.
+    The flags say whether the machine may lack the IP address, and whether the port is shared with
+    an old socket that is about to close.
     """
 
     number: int = 0
@@ -186,7 +186,7 @@ class DataPlaneFactory(PoolContext):
     async def pools(
         self, settings: Settings, *, before: Mapping[PoolName, Pool], among: Among
     ) -> dict[PoolName, Pool]:
-        """Return all pools. Backends that were in the pools `before` are reused."""
+        """Return all pools, reusing backends of `before`. `among` limits which are rebuilt."""
         made = {} if among is None else dict(before)
         for name in among or ():
             if name not in settings.pools:
@@ -284,7 +284,7 @@ class DataPlaneFactory(PoolContext):
         return Pool(name, settings, self, on_failure=lambda backend: None)
 
     def first_pools(self, settings: Settings) -> dict[PoolName, Pool]:
-        """Return all pools, already in use."""
+        """Create and activate all pools when the process starts."""
         pools = {pool.name: pool for pool in self._each_pool(settings, {}, None, {})}
         _note_splits(settings, pools)
         _note_old_cookies(pools)
@@ -359,7 +359,7 @@ class DataPlaneFactory(PoolContext):
 
 
 def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
-    """Tell each pool its partners, which splits it is in, and whether other routes lead to it."""
+    """Link each pool to the pools that share its sessions, and to the splits that it is in."""
     splits: dict[PoolName, list[str]] = {}
     versions: dict[PoolName, list[Pool]] = {}
     for split, weights in settings.splits.items():
@@ -377,7 +377,7 @@ def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
 
 
 def _note_old_cookies(pools: Mapping[PoolName, Pool]) -> None:
-    """Tell each pool which values of the old proxy's cookie come from pools with other sessions."""
+    """Tell each pool which values of the `old_proxy` cookie belong to unrelated pools."""
     cookies = {pool: old for pool in pools.values() if (old := pool.chooser.old_cookie)}
     for pool, own in cookies.items():
         own.of_other_pools = frozenset(

@@ -181,13 +181,13 @@ class DataPlane:
         return self._access_logs
 
     def _try_files(self, settings: Settings, *, creates: bool = True) -> None:
-        """Raise `ConfigError` if access logs or buffers cannot be written; one process tries."""
+        """Raise `ConfigError` if logs or buffers are unwritable. Only one process checks this."""
         if self._role.is_first:
             try_out(settings.listeners, settings.redis_clients, creates=creates)
             try_directory(settings.node.buffers)
 
     def _prepare_run(self, known_backends: Mapping[str, Any] | None) -> None:
-        """Make the parts that `run` starts, and set what it fills in or changes."""
+        """Create the parts that `run` starts, and the state that it maintains."""
         self.backend_watch: BackendWatch = BackendWatch(
             lambda: self.pools,
             self._role.probing(self.pools.values()),
@@ -204,7 +204,7 @@ class DataPlane:
         self.listeners = ListenerSet(self._reactor, self._counters, accepts=accepts)
         self._nursery: trio.Nursery | None = None
         self.on_expiry: Callable[[], None] = lambda: None
-        """Called when the certificate of a client that the guards have judged may have expired."""
+        """Called when the certificate of a connected client may have expired."""
         self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
         """Called when the connections to a server have to be reset."""
         self.accepting, self.draining = trio.Event(), False
@@ -223,8 +223,8 @@ class DataPlane:
     def is_settled(self) -> bool:
         """Whether all listeners are at the addresses in the settings.
 
-        They are not while an earlier process still has clients at an address that a listener has
-        left.
+        This is False while a listener cannot move, because an earlier process still has clients at
+        its old address.
         """
         current = self.listeners.current
         return all(is_bound(each.acceptor.address, each.settings) for each in current)
@@ -347,7 +347,7 @@ class DataPlane:
         return change
 
     def _bind(self, settings: Settings, listener: ListenerSettings, shares: bool) -> socket.socket:
-        """Return a socket for a new listener; that of a Gateway may be left from an upgrade."""
+        """Return a socket for a new listener. A Gateway's may be inherited from an upgrade."""
         for sock in self._given.values():
             if listener.scope and address_of(sock) == listener.bind:
                 return sock.dup()
@@ -359,7 +359,7 @@ class DataPlane:
             self._given.popitem()[1].close()
 
     def _users_of(self, settings: Settings, only: SitesChange | None) -> Mapping[Path, Users]:
-        """Return the users of all routes; only a reload reads those of the file's routes again."""
+        """Load each `users_file`. If `only` sites have changed, other routes keep their users."""
         if only is None:
             return users_of(settings.listeners, self._users, settings.sites)
         own = {route.users_file for each in settings.listeners for route in each.routes}
@@ -441,14 +441,14 @@ class DataPlane:
         }
 
     def _review(self, before: Mapping[str, object], change: PreparedChange) -> None:
-        """Let each listener whose guards have changed check its connected clients."""
+        """Recheck the connected clients of each listener whose access rules have changed."""
         guards = self._guards()
         changed = {name for name in guards if before.get(name) not in (None, guards[name])}
         changed |= {name for name, each in change.answering.items() if each.has_new_guards}
         self.review_clients(changed)
 
     def review_clients(self, listeners: Collection[str]) -> None:
-        """Let the guards of these listeners check their connected clients."""
+        """Check the connected clients of these listeners against the current access rules."""
         changed = {
             (each.name, type(each)): each
             for each in reversed([*self.listeners])
@@ -465,7 +465,7 @@ class DataPlane:
             watch_failover(pool, self.cut_off, self._reactor.call_after_batch)
 
     def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
-        """Keep no connection to these addresses of `backend`; see `Backend.cut_off_at`."""
+        """Reset and prevent connections to these `ips` of `backend`; see `Backend.cut_off_at`."""
         if ips == backend.cut_off_at:
             return
         backend.set_cut_off(ips)
@@ -474,7 +474,7 @@ class DataPlane:
         server, in_use = CutOffServer.of(backend), backend.in_use
         self.on_cut_off(server)
         if any(each.is_exhausting and not each.healthy for each in probe_targets([backend])):
-            # A request that has failed is the caller, and has to finish first.
+            # This call comes from a failing request, whose handling has to finish first.
             self._reactor.call_after_batch(partial(self.reset_connections, server))
         else:
             self.reset_connections(server)
@@ -488,12 +488,12 @@ class DataPlane:
             )
 
     def reset_connections(self, server: CutOffServer) -> None:
-        """Reset all that this process has open at `server`."""
+        """Reset this process's connections to `server`."""
         self._reactor.catch_up()
         reset_connections(server, self.tunnels, self.clients.without_idle_in_c())
 
     def _find_new_rooms(self) -> None:
-        """Enter the connections that were open before a rule with `shared` came into force."""
+        """Register open connections with their rooms, after a sticky rule has become `shared`."""
         self._census.hasten()
         self._reactor.in_turns(self.clients.without_idle_in_c(), join_earlier_streams)
 
@@ -646,7 +646,7 @@ class DataPlane:
         return self._factory.files(route, pages, self._nursery)
 
     def _forget_destinations(self) -> None:
-        """Make forward proxies forget destinations, because what they know may be outdated."""
+        """Clear the forward proxies' caches of destinations, which may be outdated."""
         for routes in self._forward.values():
             routes.hops.forget()
 
@@ -659,7 +659,7 @@ class DataPlane:
         self.backend_watch.follow_backends({name})
 
     def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
-        """Find out whether the backend of a pin exists; during an upgrade, nobody can say."""
+        """Find out whether a backend named by a pin exists. An upgrade leaves that undecided."""
         if self.table.is_paused:
             pool.unknown.decide(unknown.name, gone_before=None)
         else:
@@ -773,7 +773,7 @@ class DataPlane:
 
     @property
     def samples(self) -> SampleQueue:
-        """The samples of sticky pools that have not been judged yet."""
+        """The sampled exchanges of sticky pools that have not been analysed yet."""
         return self._factory.samples
 
     def choose_by_hash(self, proposal: Proposal) -> BackendName:

@@ -52,7 +52,7 @@ class BackendTurns:
     )
 
     def __init__(self, target: Pool | Split[Pool], table_ahead_s: Callable[[], float]) -> None:
-        """Choose among the backends of `target`; table time is ahead of the reactor's clock."""
+        """Choose backends of `target`. `table_ahead_s()` is table time minus reactor time."""
         self.prepared = []
         self.until = -math.inf
         self.secure = False

@@ -42,16 +42,16 @@ made again when it is needed.
 """
 
 KNOWN_SESSION_BYTES: Final = 1_000
-"""About what the decision on a session takes with its pin and its cookie, but without its key."""
+"""The approximate size of a cached session, with its pin and cookie but without its key."""
 
 ANSWER_S_MAX: Final = 300.0
-"""How long other decisions are cached, since their clients may have left.
+"""How long decisions that are not about sessions are cached; their clients may have left.
 
-A decision on a session expires as soon, when its pin is due for renewal.
+A decision on a session lasts no longer, because it expires when its pin is due for renewal.
 """
 
 SAMPLED: Final = 32
-"""How many decisions are drawn to see whether some have ended."""
+"""How many random decisions one sample checks for expiry."""
 
 SAMPLES_MAX: Final = 64
 """How many samples are drawn before clients are served again: some milliseconds of work."""
@@ -60,10 +60,10 @@ SESSION_BYTES_MAX: Final = 2_048
 """The longest key of a remembered session; most of it is cookies."""
 
 ANSWER_BYTES_MAX: Final = 512
-"""The longest key of any other decision. Clients choose these facts freely, and need no pin."""
+"""The longest key of any other decision; it is shorter since any client can invent such keys."""
 
 _REPEATED: Final = (KeySource.HEADER, KeySource.SOAP)
-"""The sources of keys that many servers repeat in each response."""
+"""The kinds of session keys that many servers echo in every response."""
 
 
 class KnownSession(NamedTuple):
@@ -113,11 +113,11 @@ class Remembered(dict[bytes, T]):
     )
 
     def __init__(self, until: Callable[[T], float], entry_bytes: int) -> None:
-        """`until` returns when a value ends; each takes `entry_bytes` in addition to its key."""
+        """`until(value)` is a value's expiry time, and `entry_bytes` its size without the key."""
         super().__init__()
         self._until, self._entry_bytes = until, entry_bytes
         self._keys: list[bytes] = []
-        """The keys to draw from. One that was popped stays here until it is drawn."""
+        """The keys, for random picks. A key that left the dict stays here until it is picked."""
         self._most = self.size_bytes = 0
         self.room_bytes = GRANT_BYTES
 
@@ -139,7 +139,7 @@ class Remembered(dict[bytes, T]):
             self._drop(int(random() * len(self._keys)))
 
     def age(self, now: float) -> float:
-        """Drop values that have ended, as Redis does: draw samples until one has few of them."""
+        """Drop expired values as Redis does, by sampling until few are found."""
         self._most = max(self._most, len(self))
         if all(self._drop_ended(now) > SAMPLED // 8 for _ in range(SAMPLES_MAX)):
             return now
@@ -165,7 +165,7 @@ class Remembered(dict[bytes, T]):
 
 
 class SessionFacts:
-    """The facts that decide on the sessions of one pool or split, whichever route leads there.
+    """Builds the cache keys for the sessions of one pool or split, whichever route leads there.
 
     Attributes:
         pieces: the facts that its rules read.
@@ -177,9 +177,9 @@ class SessionFacts:
 
     def __init__(self, target: Pool | Split[Pool]) -> None:
         pools = pools_of(target)
-        # A pool that replaces one of the same name must not find the decisions of that one.
+        # Use serial numbers, so that a new pool does not inherit the decisions of its namesake.
         name = b"+".join(b"%d" % pool.serial for pool in pools) + b"+" * isinstance(target, Split)
-        # The rules are the same, but a pool that also takes connections does not ask the last one.
+        # A split's pools share their rules, but one that also serves TCP or UDP skips the last.
         rules = max((pool.chooser.rules_asked for pool in pools), key=len)
         self.pieces = list(filter(None, map(fact_of_rule, rules)))
         for old in filter(None, (pool.chooser.old_cookie for pool in pools)):
@@ -235,7 +235,7 @@ class Decisions:
     Attributes:
         sessions: the decisions on sessions, by `SessionFacts.template`.
         facts: the facts that these depend on, by pool or split.
-        answers: all other decisions by `Question.key`, each behind the time until which it holds.
+        answers: all other decisions by `Question.key`, as (expiry time, decision) pairs.
         moves: see `StickTable.moves`.
         counts: by `Count`, since `take_counts`.
         only, nowhere, hosts, closes: see `RouteTable`.
@@ -299,9 +299,9 @@ class Decisions:
         )
 
     def recall(self, key: bytes, now: float) -> KnownSession | None:
-        """Return the decision on a session while it holds; `session_holds` does the same in C.
+        """Return the cached session for `key` if it is still valid, like `session_holds` in C.
 
-        Only the C code has keys with issued ids, whose decisions may have an `other_place`.
+        `other_place` is ignored: only keys with backend-issued ids have one, and only C uses those.
         """
         session, moves = self.sessions.get(key), self._ordered_moves
         if (
@@ -371,5 +371,5 @@ class Decisions:
 
 
 def packed_names(cookies: Sequence[bytes]) -> bytes:
-    """Return each name with and without a prefix such as `__Host-`, and a zero behind each."""
+    """Return each name with and without a prefix such as `__Host-`, as NUL-terminated strings."""
     return b"".join([b"%b\0%b\0" % (name, plain_name(name)) for name in cookies])

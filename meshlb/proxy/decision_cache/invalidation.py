@@ -52,7 +52,7 @@ class DecisionCache:
         table_ahead_s: Callable[[], float],
         on_dropped: Callable[[Decisions], None],
     ) -> None:
-        """Call `apply` next. `on_dropped` gets decisions that are dropped, for their counts."""
+        """Call `apply` next. `on_dropped` gets each flushed cache, to collect its counts."""
         self._table, self._table_ahead_s, self._on_dropped = table, table_ahead_s, on_dropped
         self._pools: ListenerPools | None = None
         self._turns: dict[Pool | Split[Pool], BackendTurns] = {}
@@ -79,7 +79,7 @@ class DecisionCache:
             self.clear()
 
     def clear(self) -> None:
-        """Make all decisions again, because something that they depend on has changed."""
+        """Flush the cache, because something that the decisions depend on has changed."""
         assert self._pools is not None, "`apply` comes first"
         if hasattr(self, "decisions"):
             self._on_dropped(self.decisions)

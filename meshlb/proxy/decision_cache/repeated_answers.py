@@ -22,8 +22,9 @@ _MARKS: Final[Mapping[bytes, Template]] = {
     new_request_id(): (Piece(fact),)
     for fact in (Fact.ADDRESS, Fact.HOST, Fact.REQUEST_ID, Fact.USER)
 }
-"""The pieces for each field of `RequestVariables`. No configured text has such a random mark, no
-page escapes it, and it is as long as a request id."""
+"""Maps a random mark for each field of `RequestVariables` to the template that replaces it. No
+configured text contains a mark, no page escapes it, and it is as long as a request id.
+"""
 
 _ADDRESS, _HOST, _REQUEST_ID, _USER = _MARKS
 _VARIABLES: Final = RequestVariables(_ADDRESS, _HOST, _REQUEST_ID, _USER)
@@ -36,8 +37,8 @@ class Tally:
     """Counts how often the C code has sent the responses of one kind.
 
     Attributes:
-        refusal: the limit's refusal that they are; None: they are the route's own responses.
-        client, logged: the client of the last refusal that was logged at once, and their number.
+        refusal: the response, if a limit such as a rate limit caused it; otherwise None.
+        client, logged: the last client whose refusal was logged, and how many were logged already.
         times: one number, which the C code increments.
     """
 
@@ -69,5 +70,5 @@ def render(
 
 
 def shows_request_id(body: bytes) -> bool:
-    """Return whether a body from `render` is only right for an id that this node has drawn."""
+    """Return whether a body from `render` shows the request id, and so assumes a generated one."""
     return _VARIABLES.request_id in body

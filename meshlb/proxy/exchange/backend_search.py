@@ -90,7 +90,7 @@ class BackendSearch:
         self.choose_backend(pool, has_inquired=False)
 
     def leaves_pool(self, split: Split[Pool], error: UpstreamError) -> bool:
-        """Note that the request's pool has failed, and return True, if another can take over."""
+        """If `error` is the pool's failure, record it and return whether `split` has another."""
         state, pool = self._state, self._state.route.pool
         if pool is None or pool in state.failed_pools or not has_failed(pool, error):
             return False
@@ -103,7 +103,7 @@ class BackendSearch:
     # The backend
 
     def choose_backend(self, pool: Pool, *, has_inquired: bool) -> None:
-        """Let the chooser of `pool` decide on a request for which nothing is remembered."""
+        """Choose a backend in `pool` for a request that has missed the decision cache."""
         context, self._state.connector = self._context, pool.connector
         if not context.table.is_paused:
             if (
@@ -135,7 +135,7 @@ class BackendSearch:
         return pool.chooser.route(self._request, self._client, now)
 
     async def _route_in_upgrade(self, pool: Pool) -> None:
-        """Decide by the pins of the node's next process; see `PinsDuringUpgrade`."""
+        """Choose a backend, asking the node's new process for pins; see `PinsDuringUpgrade`."""
         decision = await self._context.table.decide(partial(self._route, pool))
         self._context.reactor.catch_up()
         if not self._exchange.closed:

@@ -23,7 +23,7 @@ class BegunExchange(NamedTuple):
     left_bytes: int
     """What is still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
     unsent: bytes
-    """The bytes that the backend has not taken; or the client, once the response has begun."""
+    """The bytes still to be sent to the backend or, once the response has begun, to the client."""
     upstream: Upstream | None
     """None if the request waits for a `turn` or a `claim`."""
     session: KnownSession
@@ -58,6 +58,6 @@ class BegunExchange(NamedTuple):
     is_overdue: bool
     """Whether the request has already been counted as keeping its client waiting."""
     is_stalled: bool
-    """Whether `unsent` has been waiting for room."""
+    """Whether `unsent` has been waiting for the socket to become writable."""
     compressor: ChangedBody | None
     """The compressor for the rest of a response that has begun."""

@@ -27,7 +27,7 @@ class RequestOwner(Protocol):
     """The part of an `Exchange` that its buffered request uses."""
 
     def body_is_buffered(self, request: RequestHead) -> None:
-        """Find a backend for `request`, the head that states the length of the complete body."""
+        """Find a backend for `request`, whose head now states the length of the buffered body."""
 
     def buffer_failed(self, error: DownstreamError) -> None:
         """End the exchange, whose body cannot be buffered."""
@@ -142,7 +142,7 @@ class BufferedRequest:
         self.send_on()
 
     def send_on(self) -> None:
-        """Send as much as the backend takes, and the disk has delivered."""
+        """Send more of the body, until the backend is full or the disk has to be read."""
         while (upstream := self._upstream) is not None:
             if self._spool.is_read:
                 self._upstream, self.is_sent = None, True
@@ -154,7 +154,7 @@ class BufferedRequest:
                 upstream.send(piece)
 
     def stop_sending(self) -> None:
-        """Leave the backend connection, which does not get the whole body."""
+        """Detach from the backend connection without sending the rest of the body."""
         self._upstream, self.is_sent = None, False
 
     # The spool
@@ -183,7 +183,7 @@ class BufferedRequest:
 
 
 def _with_length(request: RequestHead, size_bytes: int) -> RequestHead:
-    """Return a copy of `request` for a body that is here, and has `size_bytes`."""
+    """Return a copy of `request` with a fixed body length of `size_bytes`, and no `Expect`."""
     whole = copy(request)
     whole.body = Body(LENGTH, size_bytes) if size_bytes else NO_BODY
     whole.expect_continue = False

@@ -2,7 +2,7 @@
 
 Nothing is held back: a piece is stored only while the client has not taken the one before it. If
 there is no room for more, the backend is paused until the client has caught up, and the rest of the
-response streams. Must not know how the body is framed, nor how the exchange ends.
+response streams.
 """
 
 from collections.abc import Callable
@@ -20,11 +20,12 @@ from meshlb.proxy.exchange.request_state import RequestState
 from meshlb.upstream.connections.http1 import Upstream
 
 EXTRA_READS_MAX: Final = 15
-"""How often a backend is read again after its event. With one read in each batch, it would get no
-more attention than each of the hundreds of clients that it has served, and wait for them."""
+"""The most extra reads from a backend after one epoll event. With one read per batch, the backend
+would be read no faster than each of its hundreds of clients is served.
+"""
 
 EXTRA_BYTES_MAX: Final = 786_432
-"""These reads end once they have taken this much, all of which may have had to be compressed."""
+"""The most bytes in those extra reads together, since they may all have to be compressed."""
 
 LARGE_READ_BYTES: Final = 262_144
 """The size limit of one extra read. Few large pieces cost Python less than many small ones."""
@@ -97,13 +98,13 @@ class BufferedResponse:
         self._will_read = False
 
     def end_with(self, on_end: Callable[[], None]) -> None:
-        """Leave the backend, and call `on_end` once the client has been given what is stored."""
+        """Detach from the backend, and call `on_end` once all stored bytes have been sent."""
         self._upstream, self._on_end = None, on_end
 
     def drained(self) -> None:
         """Send more, because the client has taken everything."""
         self._is_client_full = False
-        # A stream of HTTP/2 says so in the middle of its turn, in which it cannot take more.
+        # An HTTP/2 stream calls this while it is writing, when it cannot accept more.
         self._after_batch(self._send_on)
 
     def _after_batch(self, step: Callable[[], None]) -> None:
@@ -161,7 +162,7 @@ class BufferedResponse:
         self._connection.abort()
 
     def close(self) -> None:
-        """Free what is stored, and call nobody any more."""
+        """Free the stored bytes, and drop all callbacks."""
         spool, self._spool, self._upstream, self._on_end = self._spool, None, None, None
         if spool is not None:
             spool.close()

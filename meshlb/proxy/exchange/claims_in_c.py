@@ -16,7 +16,7 @@ ClaimResult = KnownSession | bytes | None
 """The session of a request, or the bytes of a response; None: Python has to continue."""
 
 AfterClaim = Callable[[int, "AwaitedClaim", ClaimResult], None]
-"""Continues in C with the exchange of a client's descriptor that waits for a claim."""
+"""A callback that resumes an exchange in C, given the client's descriptor, claim and result."""
 
 
 class AwaitedClaim:

@@ -81,7 +81,7 @@ def _take(exchange: RunningExchange, backend: Backend, request: RequestHead) -> 
 
 
 def _client_key(exchange: RunningExchange, request: RequestHead) -> ClientKey:
-    """Return which other requests may share a backend connection with this one; see `reuse`."""
+    """Return the key that limits which requests may share a backend connection; see `reuse`."""
     if request.minor <= 1:
         return None
     return exchange.connection.fd, exchange.state.client_of(request).address
@@ -156,7 +156,7 @@ class ConnectionSearch:
     ) -> None:
         """Find a connection that is open or opens soon; otherwise let a task find one.
 
-        `turn`: the wait by which the request has got its place at the backend.
+        `turn` is the request's entry in the backend's queue, if it has had to wait there.
         """
         backend, upstream, needs_task = decision.backend, None, False
         if backend is not None and backend.endpoints:

@@ -12,7 +12,7 @@ from meshlb.upstream.backend import Backend
 
 
 def end_event_streams(clients: Iterable[Abortable], backend: Backend, upto: int) -> None:
-    """End the streams from `backend` whose sessions have a position below `upto`."""
+    """End the streams from `backend` whose `position` in the closing order is below `upto`."""
     for client in clients:
         try:
             for exchange in getattr(client, "exchanges", ()):  # Only clients of HTTP have any.

@@ -13,8 +13,9 @@
 
 A request begins with `serve`, and a phase ends by calling the method that begins the next one, such
 as `await_pin`. The object of a phase exists only while a request needs it: one with a known cookie
-goes from 1 to 7 without any. Only 2, 3, an unknown session id or a claim of a pool in 5, a
-handshake or failure in 6, and a buffer's file cost a task. `timeouts` watches all phases.
+goes from 1 to 7 without any. A task is needed only in phases 2 and 3, in 5 for an unknown session
+id or a split's claim, in 6 for a handshake or failure, and for a buffer's file. `timeouts` watches
+all phases.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
@@ -115,7 +116,7 @@ class Exchange(ResponseReceiver):
         connection: ClientConnection,
         kind: type[RequestState] = RequestState,
     ) -> None:
-        """Serve the requests of `connection`, one after the other, in a state of this `kind`."""
+        """Serve the requests of `connection` in sequence; `kind` is the class for their state."""
         self.context = context
         self.connection = connection
         self.state = kind(context, connection.client, secure=connection.secure)
@@ -126,7 +127,7 @@ class Exchange(ResponseReceiver):
         # Set in phase 5.
         self._decisions: Decisions | None = None
         self._session_key = b""
-        """Where the decision on this request may be remembered; None: it need not be."""
+        """The cache (None: do not cache) and the key for this request's routing decision."""
         # Set while a task waits.
         self._scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
@@ -196,7 +197,7 @@ class Exchange(ResponseReceiver):
             search.choose_backend(route.pools[0], has_inquired=has_inquired)
 
     def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:
-        """Return the decision for the same session keys, or note where to remember the next one."""
+        """Return the request's cached session. On a miss, note the key for caching it later."""
         decisions = self.context.cache.decisions
         key = decisions.facts[route.split or route.pools[0]].key_of(request, client)
         if not key or request.upgrade or self.kept or self.state.failed_pools:
@@ -266,7 +267,7 @@ class Exchange(ResponseReceiver):
         state.forwarded_at = context.reactor.now
         if context.has_hurried_pools or state.route.time_limit:
             timeouts.plan_check(self, state.forwarded_at)
-        # A reload replaces the decisions, which must not learn one of the earlier settings.
+        # A reload replaces the cache; a decision made under the old settings must not enter it.
         if self._decisions is context.cache.decisions and decision and state.route.pool:
             context.remember(self._session_key, state.route.pool, decision, upstream.backend)
         join_if_stream(self)
@@ -319,7 +320,7 @@ class Exchange(ResponseReceiver):
         self.wants_plain_body |= self._changed_body is not None
 
     def unconnected(self, upstream: Upstream, waited_s: float) -> None:
-        """Let a task try this backend again, and then others: it has not accepted in time."""
+        """Retry in a task, here and then at other backends: `upstream` has failed to connect."""
         self._detach_upstream()
         release(upstream, UNUSED, reusable=False)
         if not self.closed:
@@ -381,7 +382,7 @@ class Exchange(ResponseReceiver):
             upstream.pause()
 
     def _resume_learning(self, begun: BegunExchange, upstream: Upstream) -> None:
-        """Continue to wait for the session that the response begins, or may begin."""
+        """Take over the fast path's wait for a response's pin, or for an event with its id."""
         if (claim := begun.claim) is not None:
             assert claim.response is not None
             self.state.wait_for(None).change_to(Wait.PIN, claim.began_at)
@@ -448,7 +449,7 @@ class Exchange(ResponseReceiver):
             self.response_ended(self.upstream, reusable=False)
 
     def end_after_body(self) -> None:
-        """Continue once the backend has the whole request, whose end came after the response."""
+        """Finish an exchange whose upload outlasted the response, once the body has been sent."""
         upstream = self.upstream
         if upstream is not None and not upstream.backlog:
             self.response_ended(upstream, reusable=True)
@@ -500,7 +501,7 @@ class Exchange(ResponseReceiver):
         return True
 
     def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:
-        """Do as `learn`, once the `envelope` of the response has been read."""
+        """Like `learn`, for session ids found in the start of the body (`envelope`)."""
         self.state.note_issued(envelope.found)
         return self.state.connector.learn(
             response.forward, upstream.backend, upstream, envelope.found
@@ -690,9 +691,9 @@ class Exchange(ResponseReceiver):
     # 9. Awaiting the download
 
     def _await_download(self, on_end: Callable[[], None]) -> bool:
-        """Return whether a buffer has more for the client, now that the backend has finished.
+        """Return whether buffered bytes remain for the client after the backend has finished.
 
-        If so, the request is finished and `on_end` is called once the client has been given that.
+        If so, finish the request and call `on_end` once those bytes have been sent.
         """
         download, state = self.download, self.state
         if download is None or not download.is_behind:
@@ -747,7 +748,7 @@ class Exchange(ResponseReceiver):
     # In any phase: the request ends early
 
     def refuse(self, status: int, *, failed: Backend | None = None, location: bytes = b"") -> None:
-        """Answer in place of a backend, which may have `failed`, and end the connection.
+        """Send an error and end the connection. `failed` is the backend at fault, if any.
 
         `location`: the URL to which the client is redirected.
         """
@@ -786,7 +787,7 @@ class Exchange(ResponseReceiver):
     def drop_upstream(self, outcome: VisitOutcome | None = None) -> None:
         """Drop the backend of the current request, and what is buffered of its response.
 
-        `outcome` says how it has served; None: judge by its response so far.
+        `outcome` is reported to the backend; by default it follows from the response so far.
         """
         upstream = self.upstream
         if self.download is not None:

@@ -61,11 +61,11 @@ class ExpectContinue:
         return not self._is_met and (is_held or not self._upstream.logs_in)
 
     def close(self) -> None:
-        """Forget what is held, because the connection no longer has the request."""
+        """Discard the held body, because the request has left this backend connection."""
         self._unasked = None
 
     def _resend_without_expect(self, body: bytes) -> None:
-        """Begin again with the `body` so far, of which the backend has received nothing."""
+        """Retry on a new connection; `body` is the held part, which the backend never got."""
         state = self._state
         assert state.request is not None
         state.request = without_expectation(state.request)

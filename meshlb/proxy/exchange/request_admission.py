@@ -42,7 +42,7 @@ class AdmittingExchange(RunningExchange, Protocol):
 
 
 class RequestAdmission:
-    """The phases 2 to 4 of one request, which end with `await_pin` or with a response."""
+    """Phases 2 to 4 of a request (see `exchange`); they end with `await_pin` or a response."""
 
     __slots__ = ("_context", "_exchange", "_receiver", "_state")
 
@@ -77,7 +77,7 @@ class RequestAdmission:
     def change_route(
         self, route: Route, request: RequestHead, *, failed_pools: tuple[Pool, ...] = ()
     ) -> None:
-        """Continue on the `route` that new settings have for a request that has been admitted."""
+        """Move an admitted request to `route`, which matches it after a reload."""
         state = self._state
         earlier = state.route.filters
         left = [each for each in earlier.admit if route.filters.find(type(each)) is None]
@@ -117,7 +117,7 @@ class RequestAdmission:
     # 3. Awaiting a file
 
     def _await_file(self, request: RequestHead) -> None:
-        """Choose between the route's files, if it has one for `request`, and its pool."""
+        """Serve a static file if the route has one for `request`; otherwise go on to the pool."""
         if self._state.route.lacks_file(request.method, request.target):
             self._await_body(request)
         else:
@@ -146,7 +146,7 @@ class RequestAdmission:
         self._exchange.await_pin(request)
 
     def body_is_buffered(self, request: RequestHead) -> None:
-        """Find a backend for `request`, the head that states the length of the complete body."""
+        """Find a backend for `request`, whose head now states the length of the buffered body."""
         state = self._state
         state.enter(IDLE)
         state.request = request

@@ -127,7 +127,7 @@ class RequestState:
         phase: the current phase; only `enter` changes it.
         request: None before the first request, and if the head could not be parsed.
         decision: the choice of a backend; None: this node answers itself.
-        connector: that of the pool for which `decision` is made.
+        connector: the connector of the pool for which `decision` is made.
         turn: the request's place in the queue of a backend, while it waits there.
         forwarded_at: when the request went to a backend, or began to wait for its client.
         known_variables: the result of `variables`, once it has been called.
@@ -237,7 +237,6 @@ class RequestState:
         self.known_variables = RequestVariables(self._client, b"", new_request_id())
 
     def enter(self, phase: RequestPhase) -> None:
-        """Change to `phase`."""
         assert phase in NEXT[self.phase], f"{phase.name} after {self.phase.name}"
         self.phase = phase
         if self.waits is not None:
@@ -276,14 +275,14 @@ class RequestState:
     # By the current settings
 
     def client_of(self, request: RequestHead) -> ClientFacts:
-        """Return the facts about the client of `request`, which may be the next one."""
+        """Return the client's address and scheme for `request`, which need not be current yet."""
         if request is not self._described:
             self._facts = self._context.forwarding.facts(self._client, request, secure=self._secure)
             self._described = request
         return self._facts
 
     def find_route(self, request: RequestHead) -> Route:
-        """Return the route of `request`, which may be the next one."""
+        """Return the route of `request`, which need not be the current request yet."""
         routes = self._context.routes
         if routes.tls_hosts is not None and routes.is_misdirected(request, self._client):
             return routes.refusing(421)
@@ -294,7 +293,7 @@ class RequestState:
         return routes.answering(request, client=client.address, secure=client.secure)
 
     def needed_envelope(self, request: RequestHead) -> Envelope | None:
-        """Return the body of the next request, if its SOAP Header may have the session key."""
+        """Return a reader for the body's SOAP Header, if that may contain the session key."""
         for pool in self.find_route(request).pools:
             if pool.chooser.sessions.needs_body(request, self._client, self._context.table_now):
                 return open_envelope(request, pool.chooser.soap_names)
@@ -313,7 +312,7 @@ class RequestState:
         return may_be_request_trailer(name) and not self.route.filters.withholds(name)
 
     def find_pool(self) -> Pool:
-        """Return the request's pool, or the one that has the request if its route has changed."""
+        """Return the request's pool under the current routes, or else its original pool."""
         assert self.request is not None
         route, pool = self.find_route(self.request), self.route.pool
         pool = pool if route.leads_to(pool) else route.pool or pool
@@ -357,7 +356,7 @@ class RequestState:
             key=key,
         )
         old = pool.chooser.old_cookie
-        # A cookie that this node does not correct stays wrong after its session has begun here.
+        # Only an inserted cookie gets corrected, so report others only for sessions without a pin.
         if (
             old
             and (old.is_inserted or not self.pinned_to)
@@ -504,7 +503,7 @@ class RequestState:
         return outcome
 
     def _offer_sample(self, latest: Latest, reason: Reason) -> None:
-        """Offer the request for the samples, if its outcome depends on the page that it names."""
+        """Offer the request as a sample, if its outcome may depend on the requested page."""
         some = latest.some_served if reason is Reason.SERVED else latest.some_refused
         request = self.request
         if len(some) >= CANDIDATES_MAX or request is None or reason is Reason.BODY_STALLED:
@@ -683,7 +682,7 @@ class RequestState:
         return PinResult.KEPT if serving in ("", pinned) else PinResult.BYPASSED
 
     def count_retry(self, backend: Backend) -> None:
-        """Count that the request is sent again, because `backend` has not begun to process it."""
+        """Count a retry of a request that `backend` has not begun to process."""
         self._context.counters.retries += 1
         self._note_tried(backend.name)
         self._context.recorder.requests.add_retry(self.route.pool, backend)

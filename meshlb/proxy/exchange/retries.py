@@ -45,9 +45,9 @@ class Retries:
         """Return whether to send the request again after `error`.
 
         Any request can be repeated if the backend has not begun to process it and the body is
-        complete. If that is unknown, because the backend was `unanswered` on a connection that had
-        been idle, the request has to be idempotent (RFC 9110 9.2.2); the last attempt then uses a
-        new connection.
+        complete. `unanswered` means that a reused connection ended without a response, so this is
+        unknown. Then the request has to be idempotent (RFC 9110 9.2.2); the last attempt then uses
+        a new connection.
         """
         if error.is_untouched:
             self.refusals += 1
@@ -57,7 +57,7 @@ class Retries:
     def may_follow_buffered(self, error: UpstreamError, *, is_cut_short: bool) -> bool:
         """Do as `may_follow`, for a request whose body is buffered, and so may have any size.
 
-        `is_cut_short`: the connection has ended before it had the whole body, without an answer.
+        `is_cut_short`: the backend connection ended during the upload, without a response.
         """
         self.refusals += 1
         return self.refusals <= REFUSALS_MAX and (error.is_untouched or is_cut_short)

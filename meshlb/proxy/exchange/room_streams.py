@@ -18,13 +18,14 @@ from meshlb.tunnel.room_register import RoomPlace
 from meshlb.upstream.connections.http1 import Upstream
 
 IN_C_S_MAX: Final = 0.4
-"""When Python takes over an exchange of a pool with rooms, since C cannot register streams."""
+"""The age at which Python takes over an exchange of a pool with rooms; C cannot register it."""
 
 UNARY_S_MIN: Final = 0.25
 UNARY_S_MAX: Final = 30.0
 SLOW_BYTES_PER_S: Final = 16_000
-"""A call is taken for a stream once it has lasted longer than one message with all its bytes would
-need on a slow link, within these limits."""
+"""A gRPC call counts as a stream once it has lasted `UNARY_S_MIN` plus the time that its bytes
+would need at `SLOW_BYTES_PER_S`, or at most `UNARY_S_MAX`.
+"""
 
 _UNAVAILABLE: Final = b"grpc-status: 14\r\ngrpc-message: the session has moved; call again\r\n"
 

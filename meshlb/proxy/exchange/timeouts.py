@@ -1,8 +1,8 @@
 """Decides when an exchange has made no progress for too long, and which side is to blame.
 
 The client's connection has the timer, and calls these functions. They keep no state, so a request
-that is answered in time pays nothing for them. The C code keeps an exchange until `due_at`, whose
-numbers it has from the `Plan`; see `native/timeouts.h`.
+that is answered in time pays nothing for them. The fast path computes the same `due_at` from the
+`Plan`, and keeps an exchange until then; see `native/timeouts.h`.
 """
 
 import math
@@ -72,7 +72,7 @@ def _limit_at(exchange: TimedExchange) -> float:
 
 
 def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:
-    """End a request without blaming its backend, which more patient routes may share."""
+    """End a request without blaming its backend, which routes with longer time-outs may share."""
     is_answering = upstream.answering
     reason = "the request took longer than the route's `timeout` or `try_timeout`"
     outcome = Reason.BODY_STALLED if is_answering else Reason.BACKEND_TIMEOUT
@@ -192,7 +192,7 @@ def client_left(exchange: TimedExchange) -> None:
 
 
 def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
-    """Return for how long the client has got nothing; 0 if that is its own doing, or usual."""
+    """Return how long the client has got nothing; 0 if it is itself slow, or expects pauses."""
     state, upstream, connection = exchange.state, exchange.upstream, exchange.connection
     if upstream is None or state.request is None:
         return now - state.asked_at if state.phase in DECIDING else 0.0

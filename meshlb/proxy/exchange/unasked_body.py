@@ -4,8 +4,7 @@ A backend may refuse `Expect: 100-continue`, expect no body, and keep its connec
 the body for the next request, which no route has checked. Other backends ignore Expect and wait for
 the body. Silence does not tell them apart, so a silent backend gets the body after `SILENCE_S`. If
 the body begins like a request, it follows a new head without Expect, on another connection. That
-needs an idempotent method, because a silent backend may already be acting on the first head. Must
-not know the client's protocol.
+needs an idempotent method, because a silent backend may already be acting on the first head.
 """
 
 from collections.abc import Callable
@@ -41,7 +40,7 @@ class UnaskedBody:
         It is None if the request must not be sent twice.
         """
         self._reactor, self._upstream, self._resend = reactor, upstream, resend
-        # A server that logs in the connection answers early, and still reads the body.
+        # A server that authenticates the connection (NTLM) answers early, but still reads the body.
         self._due_at = reactor.now + (0 if upstream.logs_in else SILENCE_S)
         self._is_holding, self._is_whole = True, False
         self.held = bytearray()

@@ -25,7 +25,7 @@ class UnreadBodyLimits:
     __slots__ = ("_is_missing", "_since", "_taken_bytes")
 
     def __init__(self, now: float, *, is_missing: bool) -> None:
-        """Start at `now`, on the reactor's clock. `is_missing`: the request is not complete yet."""
+        """Start at `now`, in reactor time. `is_missing`: part of the request is still to come."""
         self._since = now
         self._is_missing = is_missing
         self._taken_bytes = 0

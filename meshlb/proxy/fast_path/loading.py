@@ -54,7 +54,7 @@ def tls_callbacks() -> Callbacks | None:
 
 @cache
 def _with_openssl() -> ModuleType | None:
-    """Return the C code once it knows OpenSSL's functions; None without it or OpenSSL 3."""
+    """Return the C module, bound to OpenSSL; None if that module or OpenSSL 3 is missing."""
     openssl = openssl_of_python() if is_compiled() else None
     if openssl is None:
         return None

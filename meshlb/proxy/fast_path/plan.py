@@ -97,14 +97,14 @@ def _draft(context: ListenerContext, route: Route) -> PlanDraft:
 
 
 def _without_plan(context: ListenerContext, route: Route) -> Count | None:
-    """Return the reason if the action has no steps, or if this node has added `route` itself."""
+    """Return why Python must serve `route` (its action, or a built-in route); else None."""
     if route.settings is None:
         return None if route is context.routes.nowhere else Count.OWN_ANSWER
     return route.action.left_to_python
 
 
 def _obstacle(context: ListenerContext, route: Route) -> str:
-    """Return the option because of which Python carries all requests of `route`, or nothing."""
+    """Return the name of an option that keeps `route` off the fast path; empty if none does."""
     levels = [
         ("listener", context.settings),
         ("listener.routes", route.settings),
@@ -185,7 +185,7 @@ def _has_issued_id_in(pools: Sequence[Pool]) -> Callable[[bytes], bool]:
 
 
 def _look_at_response(pool: Pool) -> Iterator[Step]:
-    """Yield the steps that find the responses which Python has to see for their session."""
+    """Yield the steps that show Python the responses which may affect their session."""
     if pool.chooser.knows_handed_out:
         yield Step(Do.WATCH_EVENTS, SESSION_STATUS)
     if any(rule.by is KeySource.COOKIE for rule in pool.rules):

@@ -70,7 +70,7 @@ class AskedRequest:
         return bool(facts.key_of(self.request, self.client.address))
 
     def repeated(self, answer: OwnAnswer, location: Template = ()) -> Decided:
-        """Return a `RepeatedAnswer`, which holds as long as its Date; None: Python answers."""
+        """Return a `RepeatedAnswer`, valid until its Date changes; None: Python answers."""
         context, until = self.context, self.now + 1 - time.time() % 1
         text, body = render(self.route, self.request, answer, location)
         if context.cache.decisions.has_proxies and shows_request_id(body):
@@ -92,7 +92,7 @@ def answer(
     key: bytes | None,
     elements: bytes | None = None,
 ) -> Any:
-    """Return what `decide` decides, and remember that under `key` unless it is None.
+    """Call `decide` on the parsed request, and cache the result under `key` unless it is None.
 
     For `elements`, see `Fact.SOAP_ELEMENTS`.
     """
@@ -109,7 +109,7 @@ def answer(
 
 
 def who_asks(asked: AskedRequest) -> Decided:
-    """Decide who the client is. If two fields name it, that depends on earlier requests."""
+    """Identify the client; with both Forwarded and X-Forwarded-For, earlier requests matter."""
     is_disputed = {b"forwarded", b"x-forwarded-for"} <= dict(asked.request.forwarded).keys()
     return ONCE if is_disputed else ALWAYS, asked.client
 
@@ -130,7 +130,7 @@ WHO_ASKS: Final = Question(
 
 
 def which_route(asked: AskedRequest) -> Decided:
-    """Decide on the route of a request whose host is new, or whose path has several readings."""
+    """Choose the route of a request whose host is not cached, or whose path is ambiguous."""
     routes, client = asked.context.routes, asked.client
     return ONCE, routes.answering(asked.request, client=client.address, secure=client.secure)
 
@@ -175,7 +175,7 @@ def request_head(
     request_id: bytes,
     user: bytes,
 ) -> bytes:
-    """Return the head for the backend, without its last line."""
+    """Return the head for the backend, without the final empty line."""
     state, request = RequestState(context, peer, secure=secure), context.heads.parser.parse(head)
     state.take_over(request, route, request_id=request_id, user=user)
     return route.filters.backend_head(state, request)[:-2]
@@ -194,7 +194,7 @@ def response_head(
     body: bytes,
     is_whole: bool,
 ) -> tuple[int, bytes, bytes]:
-    """Return the status, the head without its last line, and the body that the client gets.
+    """Return the status, the head without its final empty line, and the body for the client.
 
     Args:
         received_head, body: the head of the response, and as much of its body as has arrived.
@@ -240,7 +240,7 @@ def take_sample(
 
 
 def begin_counts(context: ListenerContext, route: Route, backend: Backend) -> Latest:
-    """Return where the C code counts the requests of `backend`, which has had none so far."""
+    """Create the counters that the C code increments for the requests to `backend`."""
     return context.recorder.requests.begin(route.pool, backend)
 
 

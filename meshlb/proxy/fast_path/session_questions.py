@@ -26,7 +26,7 @@ from meshlb.upstream.pool import Pool
 
 
 class UnparsedHead(RequestHead):
-    """A head that the C code has found valid. It is only parsed if a rule needs more than this.
+    """A head that C has validated. It is parsed only if a sticky rule reads further attributes.
 
     Most decisions on sessions read one field or the cookies, and take less time than the parser.
     """
@@ -45,7 +45,7 @@ class UnparsedHead(RequestHead):
         return field_value(self._head, name)
 
     def __getattr__(self, name: str) -> Any:
-        """Return any other attribute."""
+        """Parse the head for an attribute that `__init__` has not set."""
         if name == "upgrade" and self.field(b"upgrade") is None:  # Each new session asks for it.
             return b""
         return getattr(self._parser.parse(self._head), name)
@@ -89,7 +89,7 @@ def which_session(
     has_id: bool,
     is_last: bool,
 ) -> KnownSession | Literal[False] | None:
-    """Return the decision on a request with a session key, and remember it under `key` if it lasts.
+    """Choose the backend for a request with a session key; cache it under `key` if reusable.
 
     If the key is new, the decision has `Count.PINS_CLAIMED`, and `claim_for_request` comes next.
     Return None if the session has to move, or if the cluster has to be asked about an id.

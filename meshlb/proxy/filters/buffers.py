@@ -1,6 +1,6 @@
 """Keeps slow clients from occupying backends: `buffer_requests` and `buffer_responses`.
 
-Owns which bodies are buffered; `proxy.buffers` stores them.
+This filter decides which bodies are buffered; `proxy.buffers` stores them.
 """
 
 from typing import Self

@@ -28,7 +28,7 @@ _PHASES: Final = (
 
 
 class FilterChain:
-    """The filters of a route. An attribute with the name of a phase has those that override it.
+    """The filters of a route. Each phase has an attribute, such as `admit`, with its filters.
 
     Attributes:
         all: all filters, in their order.
@@ -77,7 +77,7 @@ class FilterChain:
         return self if applying == self.all else FilterChain(*applying)
 
     def backend_target(self, target: bytes) -> bytes:
-        """Return the client's `target` as the backend gets it: the same object if it stays."""
+        """Return `target` as the backend gets it, or the same object if no filter changes it."""
         for each in self.edit_target:
             if (edited := each.edit_target(target)) is not None:
                 return edited

@@ -86,7 +86,7 @@ class CompressorOutput:
     """A body compressed by an object with the interface of zlib's compressors."""
 
     def __init__(self, compressor: Any, flush_block: int, *, is_held: bool) -> None:
-        """Flush with `flush_block` after each piece, unless `is_held`: then output may wait."""
+        """Flush in the mode `flush_block` after each piece, unless `is_held` allows buffering."""
         self._compressor = compressor
         self._flush_block = flush_block
         self._is_held = is_held
@@ -187,10 +187,10 @@ class CompressedResponse(ChangedBody):
 
 
 class ResponseCoding(NamedTuple):
-    """What happens to a response that is long enough. The C code reads the fields in this order."""
+    """How to treat a response of `LEAST_BYTES` or more. C reads the fields in this order."""
 
     lines: bytes
-    """The lines that go in front of all others."""
+    """The `Content-Encoding` and `Vary` lines, which go in front of the other fields."""
     pack: Callable[[bytes], bytes] | None
     """Compresses a whole body; None: this client gets it unchanged."""
     begin: Callable[[bool, bool], CompressedResponse]

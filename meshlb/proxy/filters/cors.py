@@ -164,7 +164,7 @@ class Cors(Filter):
         return bool(origin) and (self._is_exclusive or self._allows(origin))
 
     def granted_method(self, request: RequestHead) -> bytes:
-        """Return the method that a preflight asks for; empty unless all that it asks is allowed."""
+        """Return the method that a preflight asks for, or empty if the policy denies any part."""
         if not (self.is_preflight(request) and self._allows(_origin_of(request))):
             return b""
         names = (request.field(_REQUEST_HEADERS) or b"").lower().replace(b",", b" ").split()
@@ -210,7 +210,7 @@ class Cors(Filter):
 
 
 def _spellings(methods: Iterable[str]) -> Iterator[str]:
-    """Yield the methods as browsers may send them; they heed case when they compare them."""
+    """Yield each spelling in which browsers may send the methods, since case matters to them."""
     for method in methods:
         yield method.upper()
         if method.upper() not in _NORMALIZED:

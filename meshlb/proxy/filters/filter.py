@@ -67,7 +67,7 @@ class WaitingClient(NamedTuple):
     Attributes:
         fd, ends: describe its connection; see `ClientConnection`.
         receiver: receives a response on the client's behalf, such as a login service's.
-        hand_over: makes `receiver` take the response that a connection of a pool is about to begin.
+        hand_over: gives `receiver` a backend connection and its pool, to forward the response.
     """
 
     reactor: Reactor
@@ -81,7 +81,7 @@ Deferred = Callable[[WaitingClient], Awaitable[OwnAnswer | bool]]
 """Decides in a task. True: the request goes on; False: the client has a response, or has left."""
 
 Objection = OwnAnswer | Deferred | None
-"""Why a request cannot go on at once: it is answered, or has to wait. None: it can."""
+"""The result of `Filter.admit`: a response, a task that will decide, or None to go on."""
 
 
 class Responder(Enum):
@@ -91,7 +91,7 @@ class Responder(Enum):
     """The route's static files, which are tried before its pool."""
     LOGIN_SERVICE = auto()
     ROUTE_TABLE = auto()
-    """The search for a route, which refuses the client before any filter admits it."""
+    """Route matching, which may refuse the client before any filter runs."""
 
 
 class Filter(ABC):
@@ -121,7 +121,7 @@ class Filter(ABC):
         """Return what the filter does, for `meshlb explain`."""
 
     def for_responder(self, responder: Responder) -> "Filter | None":
-        """Return the filter that applies if `responder` responds; None: none does."""
+        """Return the variant of this filter for a response from `responder`; None: skip it."""
         return None if responder is Responder.ROUTE_TABLE else self
 
     # 1. The request arrives
@@ -145,7 +145,7 @@ class Filter(ABC):
 
     @property
     def may_admit_again(self) -> bool:
-        """Whether the node's next process may begin an admitted request again, in an upgrade."""
+        """Whether it is safe to run `admit` again, if an upgrade hands the request over."""
         return True
 
     def admit_body(self, size_bytes: int) -> OwnAnswer | None:
@@ -155,7 +155,7 @@ class Filter(ABC):
     def collect_body(self, state: FilteredRequest, request: RequestHead) -> int | None:
         """Return a limit in bytes, to have the whole body collected before a backend is chosen.
 
-        0: the node's limit applies. None: the next filter decides, and in the end the body streams.
+        0 means the node's limit. None leaves it to the next filter; if all do, the body streams.
         """
         return None
 
@@ -184,7 +184,7 @@ class Filter(ABC):
     # 3. The backend at `origin` responds
 
     def wants_retry(self, response: ResponseHead, retries: int) -> bool:
-        """Return whether to discard `response` and send its request again, after so many `retries`.
+        """Return whether to discard `response` and retry; `retries` counts earlier retries.
 
         Only requests that are safe to repeat get here. The filter has to limit their retries.
         """
@@ -226,7 +226,7 @@ class Filter(ABC):
     def error_page(
         self, status: int, request: RequestHead | None, variables: Variables, pool: Pool | None
     ) -> Page | None:
-        """Return the body of a response in place of `pool`; None: the next filter decides."""
+        """Return the page for this node's own response; None: the next filter decides."""
         return None
 
     def edit_answer(

@@ -43,7 +43,7 @@ FILTERS: Final[tuple[type[Filter], ...]] = (
     BodyLimit,
     # Before the login, so that it also limits the guessing of passwords.
     RateLimit,
-    # Before the login, so that the C code asks for none if it leaves the request to Python anyway.
+    # Before the login, so that C checks no password of a request that it leaves to Python anyway.
     Buffers,
     # The last to admit, because it is the most expensive. After the header rules, which must not
     # change the fields that it grants.

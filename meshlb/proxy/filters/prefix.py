@@ -94,7 +94,7 @@ class Prefix(Filter):
         return lines
 
     def within(self, path: bytes) -> bytes | None:
-        """Return `path` without `strip`, as the backend knows it; None: it is not below that."""
+        """Return `path` without the prefix `strip`, or None if it is outside that prefix."""
         plain = compared_path(path)
         if not (plain + b"/").startswith(self.strip + b"/"):
             return None

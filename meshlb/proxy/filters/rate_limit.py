@@ -67,7 +67,7 @@ class RateLimit(Filter):
     def _key_of(
         self, target: Pool | Split[Pool], request: RequestHead, client: bytes, table_now: float
     ) -> bytes:
-        """Return the key of the `client` of `request`; it reveals neither session nor header."""
+        """Return the key that counts `request`; a session id or header value in it is hashed."""
         key: bytes | None = None
         if self._header is not None:
             value = request.field(self._header.token)
@@ -108,7 +108,7 @@ class RateLimit(Filter):
             return ONCE, key  # Its pin decides whether an id outranks a cookie.
         if key != key_of_address(client):
             return asked.now + min(rule.reseal_s for rule in pool.rules), key
-        # A session key counts from the moment at which it has a pin.
+        # Do not cache this for a session key, which replaces the address once it has a pin.
         return ONCE if asked.has_session_key else ALWAYS, key
 
     def _which_refusal(self, target: Pool | Split[Pool], asked: PlanRequest) -> Decided:
@@ -155,7 +155,7 @@ def too_many(route: str, wait_s: float) -> OwnAnswer:
 
 
 def repeated_s(wait_s: float) -> float:
-    """Return how long a client that has to wait for `wait_s` gets the same Retry-After."""
+    """Return how long the `Retry-After` for `wait_s`, in whole seconds, stays the same."""
     return wait_s - max(0, math.ceil(wait_s) - 1)
 
 
@@ -172,7 +172,7 @@ def counter_of(settings: RouteSettings, limits: Limits | LimitPlan) -> Limit:
 
 
 def contested(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
-    """Return the places that several listeners limit on different terms; see `Limits`."""
+    """Return the ids of the limits whose rate or burst differs between listeners; see `Limits`."""
     terms: dict[bytes, set[tuple[float, int]]] = {}
     for listener in listeners:
         for route in listener.routes:
@@ -182,7 +182,7 @@ def contested(listeners: Iterable[ListenerSettings]) -> frozenset[bytes]:
 
 
 def _terms_of(limit: LimitSettings) -> tuple[float, int]:
-    """Return the requests allowed per second, and those allowed at once."""
+    """Return the rate per second, and the burst."""
     return limit.requests / limit.per_s, limit.burst or limit.requests
 
 

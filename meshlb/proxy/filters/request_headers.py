@@ -34,7 +34,7 @@ class RequestHeaders(Filter):
         if source.identity_fields:
             settings = withholding(settings, source.identity_fields)
         if settings.files and not settings.pools and source.error_pages_of(settings):
-            # Error pages show the number of the request, which is not for clients to choose.
+            # Error pages show the request id, so clients must not be able to choose it.
             numbered = (_REQUEST_ID, *settings.headers.set_request)
             headers = settings.headers.model_copy(update={"set_request": numbered})
             settings = settings.model_copy(update={"headers": headers})

@@ -32,7 +32,7 @@ from meshlb.records import dataclass
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResponseHeaders(Filter):
-    """Applies the same rules to all responses, but for the fields that their source protects.
+    """Applies the header rules to all responses; each kind of response exempts some fields.
 
     Attributes:
         edits: the changes to the responses of the route's pool.
@@ -61,7 +61,7 @@ class ResponseHeaders(Filter):
         of_pool: Callable[[int], Matches],
         of_node: Callable[[int], Matches],
     ) -> Self | None:
-        """Take the fields that are protected in responses of the pool, and in this node's own."""
+        """`of_pool` and `of_node` match the exempt fields of proxied and of local responses."""
         edits = edits_for_clients(*levels, protected=of_pool)
         file_edits = edits and edits_for_clients(*levels, protected=from_files)
         answer_edits = edits and edits_for_clients(*levels, protected=of_node)

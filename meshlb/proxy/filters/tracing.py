@@ -1,6 +1,6 @@
 """Traces the requests of a route: its option `trace`, and the listener's `tracing`.
 
-Owns which routes are traced, and the `traceparent` for backends. `proxy.traces` exports the spans.
+This filter sets the `traceparent` for backends; `proxy.traces` exports the spans.
 """
 
 from typing import Self
@@ -53,7 +53,7 @@ def caller_of(request: RequestHead) -> TraceParent | None:
 
 
 def with_trace(state: FilteredRequest, request: RequestHead, head: bytes) -> bytes:
-    """Return a `head` that is sent on behalf of `request` with its `traceparent`, if it has one."""
+    """Add the request's `traceparent`, if any, to a `head` for a backend or login service."""
     if state.trace is None:
         return head
     return with_parent(head, state.trace, is_continued=caller_of(request) is not None)

@@ -1,9 +1,8 @@
 """Serves a client's HTTP/1 connection: its requests arrive in order, and one exchange handles them.
 
-Owns the socket, the framing of heads and bodies, time-outs, and how the connection ends or moves to
-another process. Requests that a client pipelines wait in the buffer until the response before them
-has been sent. The `Exchange` that the connection holds decides what a request means and which
-backend answers it.
+This module handles the socket, framing, time-outs, and how the connection ends or moves to another
+process; its `Exchange` routes and forwards each request. Pipelined requests wait in the buffer
+until the previous response has been sent.
 
 Phases, and what ends them:
 
@@ -56,10 +55,10 @@ from meshlb.upstream.connections.reuse import close_announced, release
 from meshlb.upstream.outcome import UNUSED
 
 OWED_BYTES_MAX: Final = 64 << 10
-"""The most unread bytes with which a client's connection is closed immediately.
+"""The most undelivered response bytes with which a connection is still closed immediately.
 
-The kernel keeps them for minutes, whether the client reads or not; with more, the connection stays
-open until that is clear.
+After a close, the kernel keeps them for minutes even if the client reads nothing. With more bytes,
+the connection stays open until it is clear whether the client is reading.
 """
 
 
@@ -234,7 +233,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._expect_body(request)
             begun = begun._replace(body_bytes=0, kept_body=None)
         if begun.is_stalled and begun.upstream is not None:
-            # The kernel might take the bytes by now, and a time-out would blame the wrong side.
+            # Only queue the bytes. If the kernel took them, a time-out would blame the wrong side.
             (self if begun.response else begun.upstream).begin_backlog(begun.unsent)
             self.watch_reading(begun.response is not None)
             begun = begun._replace(unsent=b"")
@@ -256,7 +255,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.linger()
 
     def begin_websocket(self, opened: OpenedWebSocket, upstream: Upstream, unsent: bytes) -> None:
-        """Do as `become_tunnel`, once the fast path has forwarded the 101 but for `unsent`."""
+        """Start a tunnel after the fast path has forwarded a 101; `unsent` is what remains."""
         if unsent and not self.send(unsent) and self.closed:
             release(upstream, UNUSED, reusable=False)
             return
@@ -296,7 +295,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._watch(interest)
 
     def _ends_with_stream(self) -> bool:
-        """Return whether the end of the client's stream also ends the current request."""
+        """Return whether a FIN from the client aborts the current request (`abort_on_close`)."""
         return self.phase is EXCHANGE and self._context.settings.abort_on_close
 
     def _read(self) -> None:
@@ -389,7 +388,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self.reject(error)
 
     def _speaks_http2(self, begun: bytes) -> bool:
-        """Hand over a client that opens with HTTP/2 (RFC 9113 3.3). Return whether it does."""
+        """Switch a client that opens with HTTP/2 (RFC 9113 3.3); return False if not allowed."""
         context = self._context
         if not (self._is_new and context.settings.http2):
             return False
@@ -436,7 +435,6 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._begin_exchange(with_soap_header(request, envelope.found))
 
     def _begin_exchange(self, request: RequestHead) -> None:
-        """Hand a complete request head to the exchange."""
         self.phase = EXCHANGE
         self._asked, self._is_new = b"", False
         if request.expect_continue and self._buffer:
@@ -526,7 +524,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def write_interim(self, response: ResponseHead) -> None:
         """Forward a 1xx response; HTTP/1.0 has none (RFC 9110 15.2).
 
-        A client that has not taken the last one gets no more of them, so that they do not pile up.
+        It is dropped while earlier bytes are unsent, so that such responses cannot pile up.
         """
         if response.status == CONTINUE:
             self._awaits_continue = False
@@ -536,8 +534,8 @@ class Http1Connection(ReactorStream, ClientConnection):
     def _outlives_early_answer(self, response: ResponseHead) -> bool:
         """Return whether the connections survive a `response` that precedes the request's end.
 
-        A server sends the next step of a login as soon as it has seen the head, and the login is
-        lost with its connection.
+        A server sends the next step of an NTLM login as soon as it has seen the head, and the login
+        is lost with its connection.
         """
         upstream = self.exchange.upstream
         return response.keep_alive and upstream is not None and upstream.logs_in
@@ -696,7 +694,7 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     @property
     def _admission(self) -> Admission:
-        """The facts about the client and its current request that guards check."""
+        """The facts about the client and its current request that access rules check."""
         state = self.exchange.state if self.phase is EXCHANGE else None
         return admission_of(self._context, self.client, self._sock, secure=self.secure, state=state)
 
@@ -707,7 +705,7 @@ class Http1Connection(ReactorStream, ClientConnection):
         return [self.exchange] if self.phase is EXCHANGE else []
 
     def review(self, guards: Guards) -> None:
-        """Disconnect a client that `guards` would refuse today. A response in progress may end."""
+        """Disconnect a client that `guards` refuse. A response in progress gets time to finish."""
         self._leave_fast_path()
         if self.closed:
             return
@@ -716,7 +714,7 @@ class Http1Connection(ReactorStream, ClientConnection):
             self._keep_alive = False
             request = self.exchange.state.request if is_asking else None
             may_switch = request is not None and (request.upgrade or request.method == b"CONNECT")
-            # The listener's own guards check a new tunnel, and may admit what `guards` refuse.
+            # A new tunnel is checked by the listener's rules, which may be laxer than `guards`.
             if is_asking and (guards is self._context.gate.guards or not may_switch):
                 Farewell(self._reactor, self.cut)
             else:

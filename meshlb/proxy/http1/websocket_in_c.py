@@ -38,7 +38,7 @@ class OpenedWebSocket(NamedTuple):
     def describe(
         self, context: ListenerContext, sock: SocketChannel | None, client: bytes, secure: bool
     ) -> tuple[Admission, ConnectionLine | None]:
-        """Return the tunnel's admission, and its line if there is an access log."""
+        """Return the tunnel's admission, and its access-log line if there is a log."""
         route = self.route
         assert route.pool is not None
         admission = Admission(
@@ -61,7 +61,7 @@ class OpenedWebSocket(NamedTuple):
 
 
 class WebSocketPlan(TunnelPlan):
-    """How C connects the WebSockets of one route to one backend, if their clients are structs.
+    """How C connects one route's WebSockets to one backend, for clients that C owns.
 
     The origin of such a tunnel is its client's channel, address and scheme, and its request's head.
     If there is a login or an access log, `describe_now` makes the admission at once.

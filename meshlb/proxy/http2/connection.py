@@ -1,9 +1,9 @@
 """Serves a client's HTTP/2 connection: many requests at a time, each with an exchange of its own.
 
-Owns the socket and the bytes that wait for the client; the `Http2Session` owns frames and windows.
-Each request is an `Http2Stream`, unless the fast path carries it: then the session only counts it,
-until this code needs the requests of the connection and takes them over. After a TLS handshake the
-C code begins with the session alone, and this object is made only if it is needed.
+This module handles the socket and its send buffer; the `Http2Session` handles frames and windows.
+Each request is an `Http2Stream`, except on the fast path, where the session only counts it until
+Python takes it over. After a TLS handshake in C there is only a session, and the `Http2Connection`
+is created on demand.
 
 A request that is cancelled in the same read in which it arrived is not even begun. Requests that a
 client cancels later, and frames without effect, are limited by an `Allowance`.
@@ -49,20 +49,20 @@ STREAMS_MAX: Final = 128
 WINDOW_BYTES: Final = 64 << 10
 """How much of a new body a client may send before the backend has taken it.
 
-The connection's window has room for all of them, so that no stream blocks another.
+The connection's window is large enough for all streams, so that no stream blocks another.
 """
 
 WINDOW_BYTES_MAX: Final = 1 << 20
-"""The limit once the body flows: on a link with high latency, the window limits the speed."""
+"""The limit to which a stream's window may grow; with high latency, it limits the speed."""
 
 SPARE_WINDOW_BYTES: Final = 4 << 20
 """The most bytes by which the windows of all bodies of a client may grow together."""
 
 TURN_BYTES_MAX: Final = 256 << 10
-"""How much one client gets before others have their turn."""
+"""How many bytes are written to one client before other clients are served."""
 
 TURN_S_MAX: Final = 0.1
-"""How long the requests of one client are begun before others have their turn.
+"""The most time spent on starting one client's requests before other clients are served.
 
 A kilobyte holds a hundred requests, and each may need many slow regular expressions.
 """
@@ -80,7 +80,7 @@ log = structlog.get_logger()
 
 
 def new_session(context: ListenerContext) -> Http2Session:
-    """Return the session for a new client, whose requests only the C code can take so far."""
+    """Return a new client's session. Until it has an `Http2Connection`, only C can serve it."""
     return Http2Session(
         _no_stream,
         list_bytes_max=context.heads.bytes_max,
@@ -143,7 +143,7 @@ class Http2Connection(ReactorStream):
         begun: bytes = b"",
         session: Http2Session | None = None,
     ) -> None:
-        """Own `sock`, from whose client `begun` has already arrived, or continue `session`."""
+        """Own `sock`. `begun` has the bytes already read; `session` is one that C has started."""
         super().__init__(context.reactor, sock)
         self.context = context
         self.client = client_at(sock, client) if context.has_tls else client.encode()
@@ -363,7 +363,7 @@ class Http2Connection(ReactorStream):
         return self._spare.pop() if self._spare else Http2Stream(self)
 
     def recycle(self, stream: Http2Stream) -> None:
-        """Keep `stream`, which has finished, for another request while the client sends some."""
+        """Keep the finished `stream` object for reuse, until the next check of time-outs."""
         self._spare.append(stream)
 
     def _drop_spare(self) -> None:
@@ -390,7 +390,7 @@ class Http2Connection(ReactorStream):
                 self.abort()
 
     def write_of(self, stream: Http2Stream) -> None:
-        """Write as `write_soon`, including `stream`, which now has something to send."""
+        """Schedule a write, like `write_soon`, that includes the pending data of `stream`."""
         stream.is_writing = True
         self._writers.append(stream)
         self.write_soon()
@@ -458,7 +458,7 @@ class Http2Connection(ReactorStream):
         return [stream.exchange for stream in self.streams]
 
     def review(self, guards: Guards) -> None:
-        """End the connection if `guards` would refuse the client; responses in progress may end."""
+        """End the connection if `guards` refuse the client; open responses get time to finish."""
         if guards.admit_connection(self.admission()):
             for stream in self.streams:
                 stream.review(guards)
@@ -471,7 +471,7 @@ class Http2Connection(ReactorStream):
         Farewell(self._reactor, self.cut)
 
     def admission(self, state: RequestState | None = None) -> Admission:
-        """Return what guards check: facts about the client, and about a stream's request."""
+        """Return the facts about the client, and a stream's request, that access rules check."""
         return admission_of(self.context, self.client, self._sock, secure=self.secure, state=state)
 
     # The end of the connection
@@ -497,12 +497,12 @@ class Http2Connection(ReactorStream):
         self._departure.begin(self, self._reactor.now)
 
     def park(self) -> None:
-        """End soon, as another process takes requests; a client that has sent none may send one."""
+        """Begin to close for an upgrade, unless the client has yet to send its first request."""
         if self.has_asked:
             self.dismiss()
 
     def dismiss(self) -> None:
-        """End as soon as no request is in progress, and ask a client that sends more to go."""
+        """Close once no request is in progress, and announce a GOAWAY if another one arrives."""
         self._departure.is_urgent = True
         self.drain()
 
@@ -513,7 +513,7 @@ class Http2Connection(ReactorStream):
             self._departure.on_request(self)
 
     def note_late_request(self, stream_id: int) -> bool:
-        """Ask the client to go, as it keeps sending requests; return whether to serve this one."""
+        """Handle a request that arrives in a drain or an upgrade; return whether to serve it."""
         if self.takes_requests:
             self._departure.on_request(self)
         else:

@@ -18,14 +18,14 @@ from meshlb.core.protocols.http2.session import Http2Session
 GIVEN_UP_MAX: Final = 2_000
 """The most requests that a client may cancel at once.
 
-These are the requests of sixteen pages, or of a map from the world down to a street. Each response
-makes up for one. Beyond the limit, the connection ends and is counted as a flood.
+That is enough for sixteen pages, or for zooming a map from the world down to a street. Each
+response restores one. Beyond the limit, the connection ends and is counted as a flood.
 """
 
 GIVEN_UP_PER_S: Final = 128
 """How many cancelled requests are forgiven each second.
 
-A client that waits for a second before it cancels has no more than this.
+This equals `STREAMS_MAX`, so a client that waits a second before it cancels stays within it.
 """
 
 USELESS_FRAMES_MAX: Final = 10_000

@@ -68,7 +68,7 @@ class GracefulClose:
     def on_request(self, connection: Departing) -> None:
         """Announce a GOAWAY if a client sends another request although the close is urgent.
 
-        It may never be without a request, because a WebSocket or a download stays here.
+        The connection may never become idle, because a WebSocket or a download stays open on it.
         """
         if self.is_urgent and not (self.is_announced or connection.session.has_sent_goaway):
             self.is_announced = True

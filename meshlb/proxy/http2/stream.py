@@ -1,8 +1,7 @@
 """Serves one request of a client's HTTP/2 connection.
 
-A request is translated into an HTTP/1.1 head (see `core.protocols.http2.translation`) and is then
-like any other: the `Exchange` that its stream holds decides what it means and which backend answers
-it. Must not know the client's socket, which the connection owns.
+A request is translated into an HTTP/1.1 head (see `core.protocols.http2.translation`), which the
+stream's `Exchange` then routes and forwards like any other.
 
 No body is buffered completely. A client's bytes count against its window until the backend has
 taken them, and a backend's bytes wait for the client's window, while the backend is not read.
@@ -77,7 +76,7 @@ class StreamOwner(Protocol):
         """Check the time-outs of all streams by `at`."""
 
     def admission(self, state: RequestState) -> Admission:
-        """Return the facts about the client and a request that guards check."""
+        """Return the facts about the client and a request that access rules check."""
 
     def note_late_request(self, stream_id: int) -> bool:
         """Note a request while the listener drains or is parked; return whether to serve it."""
@@ -141,7 +140,7 @@ class Http2Stream(RequestStream, ClientConnection):
         self.is_writing = self.uploading = False
         self._block = self._last_block = b""
         self._websocket_id = -1
-        """The latest stream that has asked for a WebSocket; this object serves many in turn."""
+        """The id of the latest WebSocket stream, since this object is reused for other streams."""
         self._is_answered = self._is_complete = False
         self._pipe = None
         self._expect_body()
@@ -483,7 +482,7 @@ class Http2Stream(RequestStream, ClientConnection):
             time_out(self.exchange)
 
     def challenged(self, request: RequestHead) -> None:
-        """Make the client use HTTP/1.1, because its HTTP/2 requests share a connection."""
+        """Make the client retry with HTTP/1.1, since the backend authenticates the connection."""
         self._reset(ErrorCode.HTTP_1_1_REQUIRED)
 
     # Upgrades and tunnels

@@ -28,7 +28,7 @@ class TunnelledStream(Protocol):
 
 
 def pipe_to_tunnel(reactor: Reactor, stream: TunnelledStream) -> "tuple[StreamPipe, ReactorStream]":
-    """Return the two ends of such a connection: the one of `stream`, and the one for the tunnel."""
+    """Open a loopback connection; return its end for `stream` and its end for the tunnel."""
     near, far = connected_pair()
     end = ReactorStream(reactor, far)
     end.open(0)  # The tunnel reads it.
@@ -118,7 +118,7 @@ class StreamPipe(ReactorStream):
             self._end_input()
 
     def _end_input(self) -> None:
-        """Send the FIN. If the tunnel has ended first, the stream is over and closes nothing."""
+        """Send the FIN. If the tunnel has already ended, also close: the stream no longer will."""
         self.shutdown_writing()
         if self._has_tunnel_ended:
             self.close()

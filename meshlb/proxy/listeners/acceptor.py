@@ -10,7 +10,7 @@ The kernel's queue has only the order of arrival, and keeps clients that have le
 that is behind moves new clients from there to its own `OverloadQueue`. Clients with TLS join
 that queue once their ClientHello has arrived.
 
-While none of that applies, the C code gets a credit of clients that it may accept on its own.
+Without overload, the C code gets a *credit*: a number of clients that it may accept on its own.
 """
 
 import math
@@ -43,9 +43,9 @@ from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.listeners.handshakes import WaitingClient
 
 ACCEPTS_PER_EVENT_MAX = 16
-"""How many clients are accepted before others have their turn."""
+"""How many clients are accepted before the reactor handles other events."""
 ACCEPTS_BEHIND_MAX = 64
-"""The same for a process that is behind, whose new clients only join a queue."""
+"""The same limit for an overloaded process, which only has to queue its new clients."""
 ACCEPT_PAUSE_S = 0.1
 
 CREDIT_MAX = 256
@@ -84,7 +84,7 @@ class Acceptor:
 
     _clients: ListenerClients
     _ready_in_batch: int
-    """The latest batch with an event of the socket; two in a row mean that clients queue."""
+    """The latest reactor batch in which the socket was ready; two in a row mean a backlog."""
 
     __slots__ = (
         "_accepting",
@@ -301,7 +301,7 @@ class Acceptor:
         """End a pause, unless its reason still holds."""
         if self.sock is not None:
             if self._accepting and (self._gate.is_full or _is_short_of_descriptors(self.sock)):
-                # Other processes with room have had the pause to accept these.
+                # Other processes could have accepted these clients during the pause, but have not.
                 queued = queued_clients(self.sock)
                 self._on_crowded(queued and max(1, self._part_of(queued)))
             is_full = self._gate.is_full

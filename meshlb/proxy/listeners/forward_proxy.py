@@ -1,9 +1,7 @@
 """Serves a forward proxy: clients name their destination, in CONNECT or in an absolute target.
 
-Owns what differs from a listener with pools: which clients may use it
-(`proxy.logins.password_check`), which destination a request names, the order of the checks, and
-what the destination gets to see. `upstream.destinations` decides which address to connect to;
-everything else is an ordinary `Exchange`.
+This module adds the following checks to an ordinary `Exchange`, and builds the head for the next
+*hop*: the destination itself, or a parent proxy. `upstream.destinations` chooses the address.
 
     user known?      otherwise 407, or a task checks the password first
     within limit?    otherwise 429; a limit by address comes before the password
@@ -101,7 +99,7 @@ class ForwardRoutes(RouteTable):
         self.users = users
 
     def use_pools(self, pools: Mapping[PoolName, Pool]) -> None:
-        """Take the pools of the parents."""
+        """Set the pools that serve as parent proxies."""
         self.hops.pools = pools
 
     def admits(
@@ -142,7 +140,7 @@ def _destination(request: RequestHead) -> Address | None:
 def forward_routes(
     settings: ListenerSettings, context: PoolContext, before: ForwardRoutes | None
 ) -> ForwardRoutes:
-    """Return the routes of a listener. Users whom `before` knows stay known if none has changed.
+    """Return a forward proxy's routes, reusing `before`'s password cache if no user changed.
 
     Raises:
         ConfigError: a file of users or credentials cannot be used.
@@ -218,7 +216,7 @@ class ForwardedRequest(RequestState):
         return line
 
     def tunnel_line(self, backend: Backend, *, is_websocket: bool) -> ConnectionLine | None:
-        """Do as in `RequestState`, from the line of the request if that has been made."""
+        """Return the tunnel's log line, reusing the request's line if there is one already."""
         if self._line is None or self._context.recorder.access_log is None:
             return super().tunnel_line(backend, is_websocket=is_websocket)
         line = line_after(self._line, is_websocket=is_websocket, received_bytes=self.received_bytes)
@@ -239,7 +237,7 @@ class ForwardExchange(Exchange):
         """The hop that has the request, and those to try after it."""
         self._routed_by: RouteTable | None = None
         self._pinned: Endpoint | None = None
-        """The client's address of that hop, before any attempt to connect."""
+        """The hop's IP address to which this client was pinned before any connection attempt."""
         self._silent: tuple[Parent, ...] = ()
         """The parents that did not answer. They count as down only if another parent answers."""
 
@@ -258,7 +256,7 @@ class ForwardExchange(Exchange):
             self._log_in(request)
 
     def _is_within_limit(self, by: str) -> bool:
-        """Count the request if `request_limit` identifies clients `by` this; refuse the excess."""
+        """Apply `request_limit` if it counts by `by` ("client" or "user"); False: refused."""
         terms, limit = self.context.settings.request_limit, self._routes.request_limit
         if terms is None or limit is None or terms.by != by:
             return True
@@ -405,7 +403,7 @@ class ForwardExchange(Exchange):
         return decision
 
     def _deny(self, error: DownstreamError | UpstreamError) -> None:
-        """Refuse the request, and log the reason. A client that has not logged in is asked to."""
+        """Refuse the request and log why. A 403 becomes a 407 if the client could still log in."""
         if error.status == 403 and self._routes.users is not None and not self.state.user:
             error = DownstreamError(407, NO_LOGIN)
         self.state.log_failure(error)
@@ -437,7 +435,7 @@ class ForwardExchange(Exchange):
     # A hop fails
 
     def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
-        """Try today's settings or the next parent, as the hop cannot be reached; or else refuse."""
+        """Handle an unreachable hop: retry with reloaded settings or the next parent, or refuse."""
         hop, decision, routes = self._hops[0], self.state.decision, self.context.routes
         if isinstance(hop, HostHop) and self._pinned is not None and decision is not None:
             hop.addresses.move_back(decision, self._pinned)
@@ -588,7 +586,7 @@ class ForwardConnection(Http1Connection):
         return False
 
     def establish(self, said: bytes) -> bytes:
-        """Tell the client that it is connected, and forward what the destination has `said` since.
+        """Answer the CONNECT with 200, followed by the destination's first bytes (`said`).
 
         Returns:
             The bytes that the client has already sent to the destination.

@@ -112,7 +112,7 @@ async def check_addresses(clearance: Clearance, destination: Address, *, is_dire
 
 
 async def _addresses_of(destination: Address) -> list[Ip]:
-    """Return no address for a name that does not exist: perhaps only a parent proxy knows it."""
+    """Resolve `destination`. An unknown name gives an empty list: a parent proxy may know it."""
     failure = f"`{destination.host}` cannot be looked up for the networks in `access`"
     try:
         with own_time.fail_after(LOOK_UP_S):

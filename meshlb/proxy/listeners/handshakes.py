@@ -49,8 +49,8 @@ from meshlb.records import dataclass
 HANDSHAKES_SHARE: Final = 0.5
 """The share of a full listener's clients that may be in a TLS handshake.
 
-Beyond it, the oldest stalled handshakes are closed for clients that wait for a place, so that those
-that merely connect do not keep others out. A listener that has room closes none.
+Beyond it, the oldest stalled handshakes are closed to make room for waiting clients, so that silent
+connections cannot keep others out. A listener that is not full closes none.
 """
 
 CROWDED_OUT_MAX: Final = 512
@@ -63,7 +63,7 @@ One whose client is waiting for this node is not stalled, however long that take
 """
 
 LOOKS_MAX: Final = 8
-"""How many of the oldest handshakes are checked for each place that is needed."""
+"""How many of the oldest handshakes are examined for each client that needs room."""
 
 PLAIN, BROKEN_OFF, TIMED_OUT, CROWDED_OUT, REFUSED = FAILURES = (
     "plain-text",
@@ -190,7 +190,7 @@ class WaitingClient(ReactorStream):
         return heads.has_session_cookie(begun)
 
     def take_turn(self) -> None:
-        """Leave the socket to the first step."""
+        """Stop waiting, and pass the socket on to be served."""
         self.spend()
         self._done()
         self._context.clients.forget(self)
@@ -219,7 +219,7 @@ class WaitingClient(ReactorStream):
         self.abort()
 
     def spend(self) -> None:
-        """Leave the connection to the first step, or to its end."""
+        """Give up the socket, which is handed on or closed, and leave the queue."""
         super().spend()
         self._context.newcomers.leave(self)
 
@@ -319,14 +319,14 @@ class TlsHandshakes:
     def __init__(self) -> None:
         self._open: dict[TlsHandshake, None] = {}
         self.passes_through: Callable[[str], object] | None = None
-        """Returns whether TLS is passed through for a server name; None: it is for none."""
+        """Returns whether TLS is passed through for a server name; None: it never is."""
 
     def enter(self, handshake: "TlsHandshake") -> None:
         """Add a handshake."""
         self._open[handshake] = None
 
     def make_room(self, places: int, clients: int, in_c: int = 0) -> None:
-        """Close the oldest stalled handshakes, to free `places` at a listener full of `clients`.
+        """Close up to `places` of the oldest stalled handshakes; `clients` counts all clients.
 
         The C code has `in_c` further handshakes, none of which is stalled.
         """
@@ -348,7 +348,7 @@ class BegunHandshake(NamedTuple):
     progress_at: float
     due_at: float
     waiting: Newcomer | None
-    """C's struct if it waits for a turn. It keeps its place, and passes the turn on."""
+    """The client's C struct, if it is queued. It stays queued, and passes its turn to Python."""
     has_waited: bool
 
 
@@ -415,7 +415,7 @@ class TlsHandshake(Handshake[TlsResult]):
             self.check_by(self._due_at)
             if not self._is_waiting:
                 self.open()
-        # In a crowd, the ClientHello is here already, and the reactor would only report that.
+        # Under load the ClientHello has usually arrived, so queue the client without an event.
         elif self._reactor.scheduler.is_idle or not self._join_newcomers():
             self.open()
 
@@ -436,7 +436,7 @@ class TlsHandshake(Handshake[TlsResult]):
             return False
 
     def drain(self) -> None:
-        """Shorten the time-out, as the node is leaving. A client in time may send one request."""
+        """Shorten the time-out for a drain. A client that meets it may still send one request."""
         self._due_at = min(self._due_at, self._reactor.now + self._context.settings.timeouts.head_s)
         self.check_at(self._due_at)
 
@@ -450,7 +450,7 @@ class TlsHandshake(Handshake[TlsResult]):
         self.close()
 
     def check_deadline(self, now: float) -> float | None:
-        """Fail if the client has used up its time, which stands still while it waits."""
+        """Fail if the handshake has timed out; time spent waiting for a turn does not count."""
         if self._is_waiting and not self.closed:
             return now + STALLED_S
         return super().check_deadline(now)
@@ -613,7 +613,7 @@ class TlsHandshake(Handshake[TlsResult]):
         self._finish(channel)
 
     def spend(self) -> None:
-        """Leave the connection to the next step, or to its end."""
+        """Give up the socket, which is handed on or closed, and stop tracking the handshake."""
         super().spend()
         self._others.leave(self)
         if self._is_waiting:

@@ -74,11 +74,11 @@ class HttpOpening:
     """How the connections of one listener begin; each reload makes a new plan.
 
     Attributes:
-        idle_s: after this long without a request, C closes a connection that is owed nothing.
+        idle_s: after this long without a request, C closes a connection with no undelivered bytes.
         recheck_s: see `ListenerContext`.
         brief_s: how long C keeps a handshake, or a client that does not close after its last
             response. Python has the time-outs of both.
-        handshakes: how many of them C has now.
+        handshakes: how many TLS handshakes are in progress in C.
     """
 
     context: ListenerContext
@@ -193,7 +193,7 @@ class HttpOpening:
         """Return a `TlsHandshake` that takes over a client from C."""
         assert self._tls is not None
         sock, tls = socket_of(channel or fd), self._tls
-        # Beyond `brief_s`, it is this node that is late.
+        # Any delay beyond `brief_s` is this node's fault, so it does not count against the client.
         until = self.context.reactor.now if waiting is None else progress_at
         due_at = max(check_at, until) - self.brief_s + self.idle_s
         begun = BegunHandshake(channel, progress_at, due_at, waiting, has_waited)

@@ -45,7 +45,7 @@ class StreamListener:
         turn: AcceptTurn | None,
         part_of: Callable[[int], int],
     ) -> None:
-        """Set the listener up; its `acceptor` owns `sock`, and describes the last arguments."""
+        """Set the listener up. See `Acceptor`, which owns `sock`, for the last three arguments."""
         self.name = settings.name
         self.context, self.clients = context, context.clients
         self._reactor = context.reactor
@@ -96,8 +96,8 @@ class StreamListener:
         if self._reviewed_proxy_protocol == self.settings.proxy_protocol:
             self._reactor.in_turns(clients, partial(self._review_client, None))
         else:
-            # Only tunnels record how they have learned their client's address. A client that became
-            # one before its turn would record the new setting, so none may wait.
+            # Connections do not record their `proxy_protocol` setting, so refuse all of them, and
+            # at once: one that first became a tunnel would record the new setting.
             self._reviewed_proxy_protocol = self.settings.proxy_protocol
             guards = ClosedGuards(self.context, self.tls)
             for client in clients:
@@ -121,7 +121,7 @@ class StreamListener:
     # Upgrades and drains
 
     def park(self) -> None:
-        """Leave new clients, and the next requests of connections that can move, unread."""
+        """Pause for an upgrade: accept no clients, and read no requests on movable connections."""
         self.acceptor.pause_accepting()
         self.clients.park()
 

@@ -23,7 +23,7 @@ class ListenerSet:
 
     Attributes:
         current: the listeners of the settings in force, in their order.
-        unbound: why listeners of Gateways are missing from these, by their names.
+        unbound: the bind error of each Gateway listener that is missing from `current`, by name.
     """
 
     def __init__(self, reactor: Reactor, counters: ProxyCounters, *, accepts: bool) -> None:
@@ -77,7 +77,7 @@ class ListenerSet:
         wanted: Sequence[ListenerSettings],
         set_up: Callable[[ListenerSettings, Listener | None], Listener],
     ) -> None:
-        """Complete a reload. `set_up` updates a listener that stays, or makes one for None."""
+        """Complete a reload. `set_up` updates a kept listener, or creates one if given None."""
         staying = {listener.name: listener for listener in self.current}
         self.current = []
         for settings in wanted:
@@ -110,5 +110,5 @@ class ListenerSet:
 
 
 def _speaks_alike(one: ListenerSettings, other: ListenerSettings) -> bool:
-    """Return whether backends may see the clients of one listener as clients of the other."""
+    """Return whether both have the same protocol and use of TLS, so that clients may stay."""
     return one.protocol == other.protocol and (one.tls is None) == (other.tls is None)

@@ -17,7 +17,7 @@ def pool_at_once(
     client: bytes,
     failed: Collection[Pool] = (),
 ) -> Pool | None:
-    """Return the pool for `client`; None if that takes the cluster, see `agreed_pool`."""
+    """Return the pool for `client`, or None if the cluster must be asked (`agreed_pool`)."""
     if isinstance(target, Pool):
         return target
     if context.table.is_paused:
@@ -35,7 +35,7 @@ async def agreed_pool(
     client: bytes,
     failed: Collection[Pool] = (),
 ) -> Pool:
-    """Return the pool for `client`, which could not reach the pools that have `failed`.
+    """Agree with the cluster on a pool for `client`; `failed` lists the unreachable ones.
 
     Raises:
         UpstreamError: this node may not begin a session.

@@ -157,7 +157,7 @@ class ProtocolChoice:
     def _may_go_on(self, sock: SocketChannel, client: str, began_at: float, name: str = "") -> bool:
         """Return whether a client may be served whose handshake began at `began_at`.
 
-        The guards may have changed since then. A client that they refuse is disconnected.
+        The access rules may have changed since then. A client that they refuse is disconnected.
         `name`: the server to which its TLS is passed through.
         """
         if began_at > self._context.gate.judged_at:
@@ -256,7 +256,7 @@ class ProtocolChoice:
     ) -> None:
         """Take over an idle client from another process, which has read `begun` of a request.
 
-        That process may have had other guards, and the client speaks plain text.
+        That process may have had other access rules, and the client speaks plain text.
         """
         self._context.clients.accept_credit = 0
         shown = admission_of(self._context, client.encode(), sock, secure=False)

@@ -33,7 +33,7 @@ from meshlb.net.sockets.tcp import (
 from meshlb.records import dataclass
 
 Bind = Callable[[ListenerSettings, bool], socket.socket]
-"""Returns a new socket; with True, one that shares its port with the sockets that leave it."""
+"""Returns a new socket. The flag makes it share its port with the sockets that it replaces."""
 
 
 class HeldSocket(NamedTuple):
@@ -53,11 +53,11 @@ class ListenerSockets:
     fresh: frozenset[socket.socket]
     """The new sockets, which no listener owns yet."""
     held_back: Mapping[socket.socket, Sequence[socket.socket]]
-    """The new sockets that get no clients before `begin`, each with the old ones that still do."""
+    """Maps each new socket that gets no clients before `begin` to the old ones it replaces."""
     followed: frozenset[socket.socket]
     """The old sockets at whose addresses new ones listen."""
     unbound: Mapping[str, str]
-    """Why listeners with a scope have no socket; one Gateway must not hold up all changes."""
+    """The bind errors of Gateway listeners, by name; one Gateway must not fail the reload."""
 
     def begin(self) -> None:
         """Direct clients to the new sockets. The old ones are still open."""
@@ -124,7 +124,7 @@ def _open_all(
     *,
     listening: bool,
 ) -> tuple[dict[str, socket.socket], dict[socket.socket, Sequence[socket.socket]]]:
-    """Return new sockets by the names of their listeners, and `held_back`; fill `unbound`."""
+    """Return new sockets by listener name, and `ListenerSockets.held_back`; fill `unbound`."""
     fresh: dict[str, socket.socket] = {}
     held_back: dict[socket.socket, Sequence[socket.socket]] = {}
     faults: list[str] = []

@@ -89,7 +89,7 @@ class TcpClient(ReactorStream):
         self._context = context
         self._plan, self._decisions, self._waited_s = plan, context.cache.decisions, 0.0
         self._decision: Decision[Backend] | None = None
-        """The decision in `_pool` that the task begins with."""
+        """A choice of backend in `_pool` that has already been made; the task tries it first."""
         self._scope: trio.CancelScope | None = None
         self._upstream: Upstream | None = None
         if failed is not None:
@@ -118,7 +118,7 @@ class TcpClient(ReactorStream):
             pool.connector.claim_soon(decision, self)
 
     def claimed(self) -> None:
-        """Connect after the first claim, but in turns: a crowd's claims are decided together."""
+        """Connect once the pin is agreed, through the scheduler: many claims may end at once."""
         if not (
             self.closed or self._reactor.scheduler.try_now(self._follow_decision, Stage.ADMITTED)
         ):
@@ -245,7 +245,7 @@ class TcpClient(ReactorStream):
         )
 
     def review(self, guards: Guards) -> None:
-        """Disconnect the client if `guards` would refuse it today."""
+        """Disconnect the client if the access rules in `guards` refuse it."""
         if not guards.admit_connection(self._admission):
             self._failure = Reason.DENIED
             self.close()

@@ -41,7 +41,7 @@ A distant backend could miss two shorter attempts, so Python then makes one with
 """
 
 SHORT_OF_PORTS_S: Final = 1.0
-"""How long Python connects to a backend once the kernel has found no port; see `local_ports`."""
+"""How long C leaves connecting to Python after local ports have run out; see `local_ports`."""
 
 
 class FailedAttempt(NamedTuple):
@@ -68,8 +68,8 @@ class ConnectAttempt:
 class TcpTunnelPlan(TunnelPlan):
     """The plan for one backend.
 
-    The origin of a tunnel is its client's address. If Python has begun with the client, it is the
-    admission and the number of bytes that were read by then.
+    A tunnel's *origin*, which C keeps for `describe`, is the client's address. For a client that
+    began in Python, it is the pair (`Admission`, number of bytes already read).
     """
 
     __slots__ = ("_context", "_is_announced", "_pool", "_retry")
@@ -156,7 +156,7 @@ class TcpPlan:
         self._is_sticky = False
 
     def begins_with(self, pool: Pool) -> bool:
-        """Lead the clients that begin in the C code to `pool`; return False if none can."""
+        """Set the pool for clients that C accepts; return False if C cannot connect to it."""
         if pool.settings.tls is not None or pool.connector.announces:
             return False
         self._pool = pool

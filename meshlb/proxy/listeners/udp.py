@@ -1,10 +1,10 @@
 """Runs a UDP listener: the flows of its clients' datagrams, and the replies to them.
 
-Owns the listening socket and the table of flows. A flow is identified by its client's address, and
-has a socket that is connected to a single backend. Replies are sent from the address to which the
-client has sent, even if the listener is bound to the wildcard address. A new flow passes the
-same `NewClientGate` as a connection, and is entered in the same register. In a compiled node, the C
-code reads the socket and owns most flows; see `udp_plan`.
+A *flow* is the traffic of one client address and port, and has a socket that is connected to a
+single backend. Replies are sent from the address to which the client has sent, even if the listener
+is bound to the wildcard address. A new flow passes the same `NewClientGate` as a connection, and is
+entered in the same register. In a compiled node, the C code reads the socket and owns most flows;
+see `udp_plan`.
 
 UDP does not signal an end, so a flow ends when it has been silent for a while. Source addresses can
 be forged, so a full table must not shut out new clients: the flow whose client has been silent for
@@ -49,7 +49,7 @@ DATAGRAMS_PER_EVENT_MAX = 64
 """How many datagrams are read before others have their turn."""
 
 READS_MAX = 1_024
-"""The most reads of this size that empty a socket's queue, which holds less than that."""
+"""The most batches read to empty a socket's queue; no queue holds that many datagrams."""
 
 WAITING_BYTES_MAX = 4 << 20
 """The most bytes of all datagrams of a listener that wait for a backend."""
@@ -150,7 +150,7 @@ class UdpListener:
 
     @property
     def acceptor(self) -> "UdpListener":
-        """The owner of the socket, which is the listener itself: datagrams are not accepted."""
+        """The listener itself, which stands in for the `Acceptor` of a TCP listener."""
         return self
 
     @property

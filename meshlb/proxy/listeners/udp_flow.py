@@ -1,7 +1,6 @@
 """Serves one client of a UDP listener: chooses its backend, and forwards its datagrams.
 
-Owns the socket towards the backend, and the datagrams that wait for it. Must not know the listening
-socket, or other flows. Its states:
+A flow has its own socket to the backend, and is in one of these states:
 
     deciding  a pool and a backend are chosen by the client's address, and claimed if the cluster
               has to agree; `_sock` is None, and datagrams are buffered
@@ -144,7 +143,7 @@ def is_rolled_back(pools: ListenerPools, pool: Pool) -> bool:
 
 
 def may_leave_stand_in(pool: Pool, backend: Backend, client: bytes, now: float) -> bool:
-    """Return whether `backend` is not sticky, and `client` could be at its own backend again."""
+    """Return whether `client` can leave a non-sticky `backend` for its own or a preferred one."""
     if backend.whole.is_sticky:
         return False
     session = pool.chooser.sessions.find(None, client, now)
@@ -286,7 +285,7 @@ class UdpFlow:
             self._count(Reason.UNANSWERED)
 
     def _count(self, reason: Reason) -> None:
-        """Count what has become of the datagrams since the last outcome."""
+        """Count `reason` as the outcome of the datagrams since the previous outcome."""
         self._asked_at = 0.0
         self._listener.listener_counters.count(reason, self._place)
 
@@ -378,7 +377,7 @@ class UdpFlow:
 
     @property
     def _current_pool(self) -> Pool:
-        """The pool that has been chosen, as the latest reload has left it."""
+        """The chosen pool, or its replacement after a reload."""
         assert self._pool is not None
         return self._listener.pools.every.get(self._pool.name, self._pool)
 
@@ -653,7 +652,7 @@ class UdpFlow:
             return
         if self._failed or self._failed_endpoints or self._failed_pools:
             return
-        # Work that takes turns, such as a review, may have this object on its list.
+        # Scheduled work, such as a recheck of access rules, may still refer to this object.
         if listener.clients.draining or not listener.reactor.scheduler.is_idle:
             return
         self._count_bytes()
@@ -664,7 +663,7 @@ class UdpFlow:
         self._end()
 
     def take_from_c(self, pool: Pool, backend: Backend, state: FlowState) -> None:
-        """Continue a flow of the C code, which has entered `backend`."""
+        """Take over a flow from the C code, which has already counted it at `backend`."""
         self._pool, self._backend, self._place = pool, backend, place_of(pool, backend)
         self._decision = copy(state.decision)  # Other flows may share it.
         self._latest = None if state.latest is None else bytearray(state.latest)
@@ -731,7 +730,7 @@ class UdpFlow:
     # The end
 
     def review(self, guards: Guards) -> None:
-        """End the flow if `guards` would refuse its client today."""
+        """End the flow if the access rules in `guards` refuse its client."""
         if not guards.has_place_for(self._client):
             self.close()
 

@@ -39,8 +39,9 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
 TURNS_PREPARED_S: Final = 1.0
-"""How long a prepared choice may wait for its flow. It has no cookie that could age, and a change
-of the backends takes it back."""
+"""How long a backend chosen in advance stays valid. This can be long, since there is no cookie that
+could age, and any change of the backends discards the choice.
+"""
 
 SPARE_SOCKET_S: Final = 2.0
 """How long the socket of a flow that has timed out waits for a new flow. Each new flow uses or
@@ -119,7 +120,7 @@ class UdpPlan:
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
         turns: the next backends if the pool has no sticky rule; else None.
         spares: the sockets that wait for a new flow; see `native/owned/udp_sockets.h`.
-        plans: those of the backends that have had flows since `sum_up`.
+        plans: the `FlowPlan` of each backend that has had flows since `sum_up`.
         unread: the latest result of `dropped_by_kernel` that the C code has seen.
         up_bytes, down_bytes, unsent, evicted, pins_hit: what it has counted since `sum_up`.
     """
@@ -254,7 +255,7 @@ class UdpPlan:
             self.spares[0].abort()
 
     def on_datagrams(self, event: int) -> None:
-        """Read the listening socket. The C code knows this handler, and acts in its place."""
+        """Read the listening socket. C recognises this handler, and runs its own code instead."""
         self._listener.on_datagrams(event)
 
     def abort(self) -> None:
@@ -295,7 +296,7 @@ class UdpPlan:
         return None
 
     def _choose(self, pool: Pool, client: bytes) -> tuple[Decision[Backend], Backend | None]:
-        """Return the decision on a new flow, and where it leads if nothing has to be awaited."""
+        """Return a new flow's decision and backend; the backend is None if the flow must wait."""
         context, now = self.context, self.context.reactor.now
         if (turns := self.turns) is not None:
             if not turns.prepared or now >= turns.until:
@@ -333,7 +334,7 @@ class UdpPlan:
     def adopt(
         self, plan: FlowPlan, ends: bytes, fields: tuple[Any, ...], error: int, unsent: bytes | None
     ) -> None:
-        """Make the object of a flow that the C code gives up.
+        """Create the `UdpFlow` for a flow that the C code hands to Python.
 
         Args:
             fields: those of its `FlowState`.

@@ -30,7 +30,7 @@ REST_S: Final = 120.0
 """How long a port rests, which is as long as a NAT has to wait for replies (RFC 4787, REQ-5)."""
 
 PORT_DRAWS_MAX: Final = 64
-"""A flow takes a resting port after this many draws; other programs then hold all the others."""
+"""After this many tries a flow accepts a resting port, as other programs must hold the rest."""
 
 
 class FlowOwner(Protocol):
@@ -57,7 +57,7 @@ class FlowPorts:
         self.read_limits()
 
     def read_limits(self) -> None:
-        """Follow the present limits of the machine and the process."""
+        """Compute `flows_max` from the current port range and descriptor limit."""
         try:
             first, last = map(int, PORT_RANGE.read_bytes().split())
             self._ports = last - first + 1
@@ -76,7 +76,7 @@ class FlowPorts:
 
     @property
     def _fullest(self) -> FlowOwner:
-        """The listener that has to make room, so that a flood at it leaves the others alone."""
+        """The listener with the most flows. Evicting there keeps a flood from hurting others."""
         return max(self.owners, key=lambda owner: len(owner.flows))
 
     def open(self, address: Address) -> socket.socket:

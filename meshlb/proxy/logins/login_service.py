@@ -1,13 +1,13 @@
 """Implements forward authentication: the operator's service admits each request or answers it.
 
-Owns what the service is told and what its response means. The service gets the head of the request
-without a body, and with the fields that nginx's `auth_request`, Traefik's ForwardAuth and the
-services behind them agree on. A 2xx admits the request; any other response is forwarded to the
-client as it arrives, by the client's own exchange. If anything goes wrong, the request is refused.
+The service gets the head of the request without a body, and with the fields that nginx's
+`auth_request`, Traefik's ForwardAuth and the services behind them agree on. A 2xx admits the
+request; any other response is forwarded to the client as it arrives, by the client's own exchange.
+If anything goes wrong, the request is refused.
 
-Only this node tells the service about the client: its address, in each field in which services look
-for it, and the path as the backend gets it. If backends may read that path in several ways, such as
-`/a;b` and `/a`, the service has to admit the client at each.
+The node itself sets the client's address, in each field in which services look for it, and sends
+the path as the backend gets it. If backends may read that path in several ways, such as `/a;b` and
+`/a`, the service is asked about each, and has to admit all of them.
 
 The service is reached like any backend: `upstream` has its connections, health and TLS.
 """
@@ -38,10 +38,7 @@ from meshlb.upstream.outcome import FAILED, UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.pool import Pool
 
 TRIES_MAX: Final = 3
-"""How often the service is asked if connections end without a response.
-
-Then the request is refused.
-"""
+"""The most attempts if the service's connections end unanswered; then the request is refused."""
 
 _OURS: Final = (
     b"x-forwarded-method",
@@ -70,7 +67,7 @@ _is_clients_own = re.compile(
     rb"|trailer|transfer-encoding|upgrade(?:-.+)?|user-agent|via"
     rb"|x-(?:correlation-id|csrf-token|request-id|requested-with|xsrf-token)"
 ).fullmatch
-"""Matches fields that requests and responses share.
+"""Matches ordinary fields that clients may send even if the service's response has them too.
 
 They neither name the client nor prove its identity.
 """
@@ -93,7 +90,7 @@ class ServiceLogin:
     judges_paths = True
 
     def __init__(self, settings: AuthSettings, pool: Pool, edits: HeaderEdits | None) -> None:
-        """Apply `edits`, which the listener makes to all requests, to the service's as well."""
+        """`edits` are the listener's header rules, which also apply to requests to the service."""
         self.key: tuple[str | None, ...] = settings.pool, settings.path, settings.host
         if settings.method != "GET":
             self.key += (settings.method,)
@@ -184,8 +181,8 @@ class ServiceLogin:
     def _is_for_people(self, inquiry: "AuthRequest") -> bool:
         """Return whether a response looks like a login page.
 
-        A client that gets one is not logged in. At a configured `path`, the page may well be one
-        that only logged-in users see.
+        Such a page does not count as approval. The check is skipped if `auth.path` is set, because
+        the page there may be one that only logged-in users see.
         """
         assert inquiry.response is not None
         is_encoded = inquiry.response.field(b"content-encoding") is not None
@@ -229,7 +226,7 @@ class ServiceLogin:
 
 
 def _site(question: LoginRequest) -> bytes:
-    """Return the scheme and host that the client has requested, perhaps from a proxy in front."""
+    """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
     block = b"\n" + question.lines
     stated = (field_value(block, b"x-forwarded-host") or b"").partition(b",")[0].strip()
     host = stated if is_host(stated) else question.request.host
@@ -277,7 +274,7 @@ async def _ask(
 class AuthRequest(ResponseReceiver):
     """One request to the service, and its response.
 
-    If the response is meant for the client, the asker forwards it by its own rules; only the
+    If the response is meant for the client, the client's exchange (`asker`) forwards it; only the
     service's connection still refers to this object.
 
     Attributes:
@@ -372,10 +369,7 @@ class AuthRequest(ResponseReceiver):
         return is_flowing
 
     def send(self, chunk: bytes) -> bool:
-        """Forward a piece of the body, unless the client sent a HEAD.
-
-        The service was asked with GET.
-        """
+        """Forward a piece of the body, unless the client (unlike this request) used HEAD."""
         asker = self._question.asker
         if not self.is_passed:
             if len(self.beginning) < BEGINNING_BYTES:

@@ -1,9 +1,8 @@
 """Checks whether a request comes from a user of a forward proxy or a route (RFC 7617).
 
-Owns the password hashes, and the results of earlier checks. A hash is slow to compute on purpose.
-So only a few are computed at a time: bcrypt in a thread, and the others, which need the
-interpreter, in steps of the scheduler. The result is cached under a keyed hash that is useless
-outside this process. Passwords are never stored.
+A password hash is slow to compute on purpose. So only a few are computed at a time: bcrypt in a
+thread, and the others, which need the interpreter, in steps of the scheduler. The result is cached
+under a keyed hash that is useless outside this process. Passwords are never stored.
 """
 
 import base64
@@ -58,7 +57,7 @@ class PasswordCheck(NamedTuple):
 
 
 class _Places:
-    """Lets `CHECKS_MAX` checks run at a time; the others wait as new clients do."""
+    """A semaphore for `CHECKS_MAX` checks, whose waiters are ordered by an `AdaptiveQueue`."""
 
     def __init__(self) -> None:
         self._free = CHECKS_MAX
@@ -66,7 +65,7 @@ class _Places:
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[None]:
-        """Hold a place during the block. A cancellation counts as a client that has given up."""
+        """Hold the semaphore in the block. A cancellation counts as a client that has given up."""
         turn = trio.Event()
         self._waiting.join(turn, trio.current_time())
         self._give_turn()
@@ -114,7 +113,7 @@ class Users:
         return self._known.get(digest) or self._wrong.get(digest)
 
     async def check(self, credentials: bytes, scheduler: Scheduler) -> str:
-        """Do as `recall`, however long that takes; equal credentials are checked only once.
+        """Return the user with `credentials`, or `ANONYMOUS`; equal ones are hashed only once.
 
         Raises:
             UpstreamError: 503, because too many others are waiting.
@@ -146,7 +145,7 @@ class Users:
     ) -> bool | PasswordCheck:
         """Return whether a client that was admitted earlier is one of these users.
 
-        A `proof` with the current hash saves the check. Another hash may be of the same password.
+        A `proof` with the current hash suffices. After a new hash, the password may still be right.
         """
         if len(proof) == 2:
             hashed = self.hashes.get(str(proof[0]))

@@ -57,7 +57,7 @@ class LoginRequest:
         now: table time.
         scheduler: gives expensive work its turns.
         asker: gets the response of a login service that does not admit the request.
-        hand_over: makes the asker take the response that a connection of a pool is about to begin.
+        hand_over: gives `asker` the login service's connection and pool, to forward its response.
         traced: returns a head with the request's `traceparent`, if the route is traced.
     """
 
@@ -110,9 +110,9 @@ class RouteLogin(Protocol):
         """Return the proof that a client was admitted as `user`, for `accept`."""
 
     def accept(self, proof: Proof, request: RequestHead) -> bool | PasswordCheck:
-        """Return whether a client with `proof` may go on with `request`, or what decides that.
+        """Return whether a client with `proof` may go on, or the `PasswordCheck` that will tell.
 
-        The proof may come from an earlier login of the same place, or from none.
+        The proof may come from the login that the route had before a reload, or be empty.
         """
 
 

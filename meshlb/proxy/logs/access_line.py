@@ -26,7 +26,7 @@ CLIENT_CLOSED_REQUEST: Final = 499
 """The status in the access log if the client disconnected before its response, as in nginx."""
 
 SECONDS_KEPT: Final = 8
-"""How many seconds have their text cached; most responses end soon after they have begun."""
+"""How many formatted timestamps (whole seconds) are cached; most responses end quickly."""
 
 _unsafe = re.compile(rb"[^ !#-\[\]-~]")
 
@@ -42,7 +42,7 @@ class PinResult(enum.StrEnum):
 
 
 _BY_COUNT: Final = (b"", b'"kept"', b'"new"', b'"new"')
-"""The `pin` of a request that the C code has carried, by the `Count` of its session."""
+"""The JSON value of `pin` for a fast-path request, indexed by its session's `Count`."""
 
 
 @dataclass(slots=True, kw_only=True)  # A frozen one takes three times the bytecodes to make.
@@ -202,7 +202,7 @@ def _json_text(text: str | bytes | None) -> bytes:
 
 
 def _user_member(user: bytes) -> bytes:
-    """Return nothing for a preflight, which is answered before the login."""
+    """Return the JSON member "user"; empty for a CORS preflight, which precedes the login."""
     return user and b', "user": ' + _json_text(user)
 
 

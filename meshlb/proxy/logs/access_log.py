@@ -1,10 +1,10 @@
 """Writes the access logs: one line for each response.
 
-Owns the destinations; `access_line` formats the lines. Requests only queue their lines here, and a
-thread writes them once a second, so that a slow disk or reader delays no request. Each batch opens
-its file again, so log rotation needs no signal to the node. Several processes may write to the same
-destination: a batch is appended to a file with a single write, and goes to a pipe or socket in
-pieces of whole lines, which the kernel does not mix with those of others.
+`access_line` formats the lines. Requests only queue their lines here, and a thread writes them once
+a second, so that a slow disk or reader delays no request. Each batch opens its file again, so log
+rotation needs no signal to the node. Several processes may write to the same destination: a batch
+is appended to a file with a single write, and goes to a pipe or socket in pieces of whole lines,
+which the kernel does not mix with those of others.
 """
 
 import errno
@@ -48,7 +48,7 @@ SYSLOG_BYTES_MAX: Final = 65_000
 
 SPREAD_S: Final = 0.8
 GAP_S_MAX: Final = 0.01
-"""A batch goes out by UDP evenly over `SPREAD_S`, and a small one with this gap between its lines.
+"""Syslog by UDP spreads a batch over `SPREAD_S`, with at most `GAP_S_MAX` between two lines.
 
 The usual receive buffer holds fewer than 200 lines, and nothing tells a sender that it is full.
 """
@@ -63,7 +63,7 @@ STREAMS: Final = {STDOUT: 1, STDERR: 2}
 """The descriptors of the standard streams."""
 
 MODE: Final = 0o640
-"""The mode of a new log file. It is private because targets and addresses are the clients' own."""
+"""The mode of a new log file: not world-readable, since it has clients' URLs and addresses."""
 
 NOTE: Final = "note"
 """The method of an `AccessLog` that the C code calls."""
@@ -170,7 +170,7 @@ class AccessLogs:
     """All access logs of a data plane; listeners may share one."""
 
     def __init__(self, counters: ProxyCounters, before_batch: Callable[[], None]) -> None:
-        """Count dropped lines in `counters`; `before_batch` notes the lines that others hold."""
+        """Count dropped lines in `counters`; `before_batch` queues lines buffered elsewhere."""
         self._counters, self._before_batch = counters, before_batch
         self._logs: dict[LogDestination, AccessLog] = {}
 
@@ -219,8 +219,8 @@ def try_out(
 ) -> None:
     """Open the file of each `access_log` once, to find out whether it can be written.
 
-    A syslog server is not tried, because it may start later. Unless it `creates` new files, it
-    tries their folders with a file that has no name.
+    A syslog server is not tried, because it may start later. If `creates` is False, a missing file
+    is not created; its folder is tested with a temporary file instead.
 
     Raises:
         ConfigError: a file cannot be written, for a reason that will not go away without a change.

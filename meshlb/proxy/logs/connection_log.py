@@ -42,7 +42,7 @@ _CAUSES: Final = {
     Reason.UNANSWERED: Cause.BACKEND_TIMEOUT,
     Reason.PORT_UNREACHABLE: Cause.CONNECT_FAILED,
 }
-"""The words for the failures that are not errors of requests."""
+"""The log's `error` for failures of connections and flows; `cause_of` covers the rest."""
 
 _STATUSES: Final = {
     Cause.BAD_REQUEST: 400,

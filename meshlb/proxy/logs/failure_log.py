@@ -1,9 +1,8 @@
 """Logs why clients wait, requests are refused and responses break off, without flooding the log.
 
-Owns the rate: each reason is logged when it first occurs, and then at most once a minute with the
-number of occurrences since, so that neither an attacker nor a broken backend fills the disk. Knows
-only reasons, never the content of a request: its target, fields and cookies are the client's own.
-The reasons for a backend's failure name the field that is wrong, but no values.
+Each reason is logged when it first occurs, and then at most once a minute with a count, so that
+neither an attacker nor a broken backend fills the disk. A request's target, fields and cookies are
+private and never logged. A backend's failure names the field that is wrong, but not its value.
 """
 
 import re
@@ -34,7 +33,7 @@ log = structlog.get_logger()
 
 
 def _holder_of(certificate: bytes) -> dict[str, str]:
-    """Return the fields that say whose a certificate claims to be, without caching its texts."""
+    """Return the log fields that identify `certificate`, bypassing the cache of identities."""
     if not certificate:
         return {}
     texts = read_identity.__wrapped__(certificate)._asdict()

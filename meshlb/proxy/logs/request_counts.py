@@ -52,7 +52,7 @@ class Latest:
         ended: the other requests, up to `ENDED_MAX`.
         served: the number of all requests that were served, by the name of their route.
         errors: the number of error responses that the C code has forwarded, by route and status.
-        some_served, some_refused: the first clients since the last samples were taken.
+        some_served, some_refused: the first few requests since the last sampling, as candidates.
     """
 
     name: str
@@ -113,7 +113,7 @@ class RequestCounts:
         return latest
 
     def sample_refusal(self, reason: Reason, client: str) -> None:
-        """Offer a client for the samples that has failed before its first request."""
+        """Offer a sample of a client that has failed before its first request."""
         if len(some := self.begin(None, None).some_refused) < CANDIDATES_MAX:
             some.append(("", reason, 0, 0.0, 0, b"", client.encode()))
 

@@ -27,8 +27,9 @@ UPLOAD_BYTES_MIN: Final = 16_384
 """From this body size on, the response time is ignored: it may reflect the client's slow link."""
 
 Candidate = tuple[str, Reason | None, int, float, int, bytes, bytes]
-"""The route; the outcome, unless the status says it; the status; the seconds to the response; the
-size of the request's body; its head, or nothing before the first request; the client's address."""
+"""A request that may be sampled: (route, outcome or None if the status implies it, status, seconds
+to the response, request body size, head or b"" if there was no request, client address).
+"""
 
 _HOST: Final = re.compile(rb"\nhost:[ \t]*([^\r]*)", re.IGNORECASE)
 _AGENT: Final = re.compile(rb"\nuser-agent:([^\r]{0,300})", re.IGNORECASE)
@@ -45,7 +46,7 @@ class Sampler:
         self._second_began_at, self._room = 0.0, 0
 
     def take(self, waiting: Iterable[tuple[str, list[Candidate]]], samples: Counter[str]) -> None:
-        """Empty the lists, each of a `pool/backend`; if this second has no room, they stay full."""
+        """Sample and empty the lists of each "pool/backend", unless this second's quota is used."""
         now, lists = time.monotonic(), list(waiting)
         if now - self._second_began_at > KEPT_S:
             samples.clear()

@@ -43,7 +43,7 @@ class Fact(IntEnum):
     QUERY = auto()
     """The query with its `?`."""
     PROTOCOL = auto()
-    """One of three texts, for HTTP/1.0, HTTP/1.1 and HTTP/2."""
+    """One of the argument's three texts, for HTTP/1.0, HTTP/1.1 and HTTP/2."""
     FIELD = auto()
     """The value of the header field with the given lower-case name."""
     FIELDS_FROM = auto()
@@ -90,7 +90,7 @@ class Fact(IntEnum):
     QUEUE_MS = auto()
     CONNECT_MS = auto()
     PIN = auto()
-    """The given text at the index of the session's `Count`; absent if this node has answered."""
+    """The argument's text at the index of the session's `Count`; absent if this node answered."""
 
 
 class Escape(IntEnum):
@@ -122,7 +122,7 @@ SERVER_NAME: Final = "server_name"
 """The attributes of a `TlsClient` that the C code reads."""
 
 FINGERPRINT: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("fingerprint"))
-"""Stands for all of a client's certificate in the key of a decision."""
+"""The fingerprint, which represents a client's whole certificate in cache keys."""
 
 VERIFIED: Final = Piece(Fact.CERTIFICATE, ClientIdentity._fields.index("verify"))
 
@@ -225,4 +225,4 @@ READERS: Final[Mapping[Fact, Callable[[Any, RequestHead, bytes], bytes | None]]]
         pack_elements(names, request.soap_elements) or None
     ),
 }
-"""Each returns a fact for its argument, a request and the client's address; None: it is absent."""
+"""Each fact's reader: `(argument, request, client address) -> value`, or None if absent."""

@@ -33,11 +33,13 @@ class Do(IntEnum):
     LOOK_FOR_FILE = auto()
     """Leave unless it is certain that the route has no file for the request."""
     LEAVE_IF_LINE_HAS = auto()
-    """Leave if the request line contains one of some texts, unless it opens a WebSocket: Python
-    sees each response to that but a 101 (texts, `Count`)."""
+    """Leave if the request line contains one of the texts. A WebSocket handshake stays, since
+    Python sees every response to it except a 101 anyway (texts, `Count`).
+    """
     READ_SOAP = auto()
-    """Read `Fact.SOAP_ELEMENTS`, or leave if the SOAP Header is incomplete. A head waits for the
-    start of its body if the first rule needs that (names, whether it does)."""
+    """Read `Fact.SOAP_ELEMENTS`, or leave if the SOAP Header is incomplete. If the first sticky
+    rule reads SOAP, wait for the start of the body (element names, whether to wait).
+    """
 
     # Change the head of a request or a response.
     SET_TARGET = auto()
@@ -66,16 +68,17 @@ class Do(IntEnum):
     ASK_IF_COOKIE_SET = auto()
     """Ask if a Set-Cookie field contains a name (lower-case name)."""
     ASK_IF_LOGIN = auto()
-    """Ask if the response may begin a login, and the client's cookie is no longer young."""
+    """Ask if the response may begin a login, from `KnownSession.check_logins_from` on."""
     COMPRESS = auto()
     """Compress the response (`ResponseCodings`; the names of the fields on which that depends, and
     of those that it removes). If another step asks, leave unless the body is complete."""
     WATCH_EVENTS = auto()
-    """If an event stream answers a GET, leave once its first event may issue a session id; at once
-    unless it is chunked, not compressed, and has the usual status (status)."""
+    """For an event stream that answers a GET, leave if its first event may issue a session id.
+    Leave at once unless the stream is chunked, uncompressed and has the given status (status).
+    """
     LEAVE_IF_STREAM = auto()
-    """Leave if the response is incomplete and may be another stream than one of events, because
-    Python buffers the rest for a slow client (beginnings of media types, lower-case field names).
+    """Leave if the response is incomplete and may be a live stream, other than Server-Sent Events:
+    Python would buffer the rest for a slow client (media type prefixes, lower-case field names).
     """
 
     # Let Python pin the session that a response may begin; the response waits for that.
@@ -137,7 +140,7 @@ class IdPlaces(NamedTuple):
 
     fields: tuple[bytes, ...]
     parameters: tuple[bytes, ...]
-    """Their names, each with its equals sign."""
+    """The names of the query parameters, each with its equals sign, such as `b"sid="`."""
     is_in_line: Callable[[bytes], bool]
     """Returns whether such a parameter of a request line may really be an issued id."""
 

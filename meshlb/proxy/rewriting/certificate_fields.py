@@ -14,7 +14,7 @@ from meshlb.core.protocols.http.placeholders import names_certificate
 from meshlb.model import PoolName
 
 IdentityFields = Mapping[PoolName, Collection[str]]
-"""The names of these fields for each pool that gets any, as `hyphenated` writes them."""
+"""The certificate headers of each pool, in `hyphenated` form: `{"api": {"client-cert"}}`."""
 
 
 def identity_fields_of(settings: Settings) -> IdentityFields:
@@ -49,7 +49,7 @@ def withholding(route: RouteSettings, fields: IdentityFields) -> RouteSettings:
 
 
 def for_login_service(route: RouteSettings, fields: IdentityFields) -> HeaderSettings:
-    """Return the changes by which the login service of `route` gets only true identity fields."""
+    """Return the header edits that keep forged certificate fields from the login service."""
     assert route.auth is not None
     return HeaderSettings.model_construct(
         set_request=tuple(each for each in route.headers.set_request if names_certificate(each[1])),

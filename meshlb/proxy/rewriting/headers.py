@@ -139,14 +139,14 @@ class HeaderEdits:
 
     def edit_response(self, response: ResponseHead) -> ResponseHead:
         """Return the edited `response`, without the fields from `varying`."""
-        # After HEAD, the same bytes are another response, so comparing the bytes is not enough.
+        # The same bytes parse differently in response to HEAD, so compare the objects too.
         known = self._edited.get(response.head)
         if known is not None and known[0] is response:
             return known[1]
         earlier, kept = b"", without_fields(response.forward, self.removed)
         if self.appended and (others := without_fields(kept, self.appended)) != kept:
             earlier, kept = _only_fields(kept, self.appended), others
-        # The framing is at the end, where nothing changes it.
+        # New lines go in front, because the framing field has to stay last.
         edited = response.carrying(earlier + self.constant + kept)
         self._edited.keep(response.head, (response, edited))
         return edited
@@ -189,7 +189,7 @@ class StatusEdits(HeaderEdits):
 
 
 def _parts(name: str, value: str) -> list[str]:
-    """Return a line split at its placeholders, which are every second part."""
+    """Return a field line split into text (even indexes) and placeholders (odd indexes)."""
     return _split_at_placeholders(f"{name}: {value}\r\n")
 
 
@@ -253,7 +253,7 @@ def from_redirection(status: int) -> Matches:
 def from_node(status: int) -> Matches:
     """Return which fields are protected in an error or a redirect to a login.
 
-    Caches must not keep these as long as the page itself.
+    This includes the caching fields, or caches would keep an error as long as the real page.
     """
     return _describes_message_or_caching
 

@@ -46,7 +46,7 @@ class SiteMap:
     own: Sequence[bytes]
     """The names that the backend may use for itself, at which clients cannot reach it."""
     there: tuple[bytes, ...] = ()
-    """Paths with one of these prefixes are already below the prefix."""
+    """Path prefixes, such as `/wiki/`, that show that a URL needs no further prefix."""
     only_own: bool = False
     """Whether only URLs with one of the backend's `own` names are mapped."""
 
@@ -93,9 +93,7 @@ class SiteMap:
 
 
 def destined(lines: bytes, *, host: bytes, within: Callable[[bytes], bytes | None]) -> bytes:
-    """Return the field `lines` of a WebDAV request, with its URLs as the backend knows them.
-
-    These are in the fields Destination and If.
+    """Map the URLs in a WebDAV request's Destination and If `lines` to the backend's paths.
 
     A Destination that belongs to another backend of the same site is removed: without it, the
     request is refused, and nothing is written to a wrong place (RFC 4918 10.3).
@@ -145,6 +143,5 @@ def _plain(authority: bytes) -> bytes:
 
 
 def _name(authority: bytes) -> bytes:
-    """Return a host without its port."""
     name, colon, _ = authority.rpartition(b":")
     return name if colon and not authority.endswith(b"]") else authority

@@ -50,7 +50,7 @@ class WebdavUrls:
             self._held = b""
             return _hrefs.sub(self._map, text)
         self._held = text[end:]
-        # The tag that is held ends the text of the previous one.
+        # The pattern needs the held tag's `<` to see where the previous element's text ends.
         return _hrefs.sub(self._map, text[:end] + b"<")[:-1]
 
     def rest(self) -> bytes:
@@ -59,7 +59,7 @@ class WebdavUrls:
 
     def _map(self, match: re.Match[bytes]) -> bytes:
         if self._knows_prefix is None:
-            # The first one is the requested resource, or within it.
+            # The first `href` is the requested resource, or lies within it.
             path = re.sub(rb"\A\w++://[^/]*+", b"", match[2])
             self._knows_prefix = (_plain(path) + b"/").startswith(self._path + b"/")
         return match[0] if self._knows_prefix else match[1] + self._place(match[2])

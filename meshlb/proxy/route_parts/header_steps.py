@@ -24,7 +24,7 @@ _IN_FIELDS: Final[Mapping[str, Piece]] = {
 
 
 class _StepsByStatus(dict[int, tuple[Step, ...]]):
-    """The steps for each status that has occurred; there are only 900."""
+    """The steps for each status, compiled on first use; there are at most 900 statuses."""
 
     def __init__(self, edits: StatusEdits) -> None:
         super().__init__()

@@ -112,7 +112,7 @@ def place_in(settings: RouteSettings | UnlessSettings) -> RoutePlace:
 
 
 def without_double_dots(path: bytes) -> bytes:
-    """Return a `path` that was filled from stars without the segments that would lead upwards."""
+    """Remove the dots of `..` segments from a `path` that contains captured text."""
     return _leads_up.sub(b"", path)
 
 

@@ -90,13 +90,13 @@ Asked = TypeVar("Asked", bound=PlanRequest)
 
 
 def question(facts: Sequence[Piece] | None, decide: Callable[[Asked], Decided]) -> Question:
-    """Return a question whose answer depends on `facts`; None: these are not known."""
+    """Return a question whose result is cached under `facts`; with None, it is not cached."""
     key = None if facts is None else key_template(b"%d" % next(_numbers), facts)
     return Question(key, decide)
 
 
 def filled(parts: Sequence[str], facts: Mapping[str, Piece]) -> Template | None:
-    """Return the template for `parts`, of which every second is a placeholder; None: unknown."""
+    """Build a template from alternating text and placeholders; None if `facts` lacks one."""
     if not facts.keys() >= set(parts[1::2]):
         return None
     return template(*(facts[part] if at % 2 else part.encode() for at, part in enumerate(parts)))

@@ -45,7 +45,7 @@ class RouteSource:
     _shared: dict[Hashable, Any] = field(default_factory=dict)
 
     def shared(self, key: Hashable, make: Callable[..., T], *arguments: object) -> T:
-        """Return the one object for `key`, because thousands of routes may need the same."""
+        """Return `make(*arguments)`, cached under `key`, as thousands of routes may share it."""
         found: T = self._shared.get(key, _MISSING)
         if found is _MISSING:
             found = self._shared[key] = make(*arguments)

@@ -23,7 +23,7 @@ CLIENTS_MAX: Final = 65_536
 
 Named = Iterable[tuple[str, str]]
 _Value = Sequence[bytes] | Expression
-"""The pieces of a pattern, or an expression."""
+"""A wildcard pattern, split at its stars, or a regular expression."""
 
 
 class FieldConditions:
@@ -43,9 +43,9 @@ class FieldConditions:
         expressions: tuple[Named, Named, Named] = ((), (), ()),
         certificate: tuple[Named, Named] = ((), ()),
     ) -> None:
-        """Take names, each with a pattern for its value; `expressions` has the same three parts.
+        """Take (name, pattern) pairs; `expressions` has (name, regex) pairs of the same kinds.
 
-        `certificate` has patterns and expressions, by the names in `ClientIdentity`.
+        `certificate` is (patterns, regexes), whose names are fields of `ClientIdentity`.
         """
         place_of = ClientIdentity._fields.index
         certificate = [(n, as_matched(n, text)) for n, text in certificate[0]], certificate[1]

@@ -18,7 +18,7 @@ from meshlb.proxy.routing.route import Route
 T = TypeVar("T")
 
 WORK_MAX: Final = 2_000_000
-"""The most instructions that searches may need at worst before they are timed.
+"""The worst-case RE2 instructions of one request; beyond that, its searches are timed.
 
 A search cannot be interrupted, so a single one that may need more is not begun.
 """
@@ -69,7 +69,7 @@ class RegexBudget:
                 self._charge(work, 431, any, map(expression.matches, texts))
 
     def _charge(self, work: int, status: int, search: Callable[[T], object], text: T) -> None:
-        """Charge for a search that needs `work` at worst; time a trial if that is not left."""
+        """Charge a search its worst-case `work`; once over budget, run it and charge its time."""
         self._left -= work
         most_s = work * INSTRUCTION_S
         if self._left >= 0 or most_s <= FREE_S:
@@ -84,7 +84,7 @@ class RegexBudget:
 
 
 def sizes_of(route: Route) -> tuple[int, int]:
-    """Return the most work of `route` for each byte of a path, and of the whole head."""
+    """Return the worst-case regex work of `route` per byte of the path, and of the head."""
     expression, conditions = route.place.expression, route.conditions
     of_path = 0 if expression is None else expression.size
     if conditions is None:

@@ -53,7 +53,7 @@ from meshlb.upstream.pool import Pool
 
 PLACES_MAX: Final = 4_096
 PLACE_BYTES_MAX: Final = 256
-"""The most host and path pairs whose routes are cached (then all are dropped), and the longest."""
+"""The route cache's most entries (a full cache is emptied), and its longest host plus path."""
 
 LABELS_MAX: Final = 128
 """The most labels of a client's host that are considered; DNS allows no more (RFC 1035 2.3.4)."""
@@ -75,7 +75,7 @@ _has_whole_labels = re.compile(rb"(?:\*\*?\.)?[^*~]*").fullmatch
 
 
 class _Hosts(HostMemo["tuple[Paths, ...]"]):
-    """The host cache. Clearing it clears the route cache too, as only a miss there refills it."""
+    """The host cache. It is refilled only on a miss of the route cache, so it clears that too."""
 
     __slots__ = ("_forget_routes",)
 
@@ -206,7 +206,7 @@ class RouteTable:
         return route
 
     def is_misdirected(self, request: RequestHead, client: bytes) -> bool:
-        """Return whether the host of `request` has other CAs than its connection was checked by."""
+        """Return whether the request's host and the TLS server name have different client CAs."""
         checks = self.tls_hosts
         return checks is not None and checks.differ(host_of(request.host), server_name_of(client))
 
@@ -249,7 +249,7 @@ class RouteTable:
     def admits(
         self, request: RequestHead, *, client: bytes, secure: bool, target: str, login: Proof
     ) -> bool | PasswordCheck:
-        """Return whether these routes would admit a request that earlier ones have admitted.
+        """Return whether a request that was admitted before a reload is still admitted now.
 
         A request that no longer matches a route is not refused: removing a route disconnects no
         client.
@@ -300,9 +300,9 @@ class RouteTable:
         *,
         client: bytes | None = None,
     ) -> Route:
-        """Find the first route that `takes` the request, without the cache.
+        """Find the first route for which `takes(route, path)` is true, without the route cache.
 
-        None: any route does. Without a `client`, no certificate is required.
+        Without `takes`, host and path suffice. Without a `client`, no certificate is required.
         """
         places = self._places(request.host)
         has_expressions = any(
@@ -342,7 +342,7 @@ class RouteTable:
         return self._as_added(Route(name=route.name, id=route.id, filters=filters, action=refusal))
 
     def _as_added(self, route: Route) -> Route:
-        """Return `route` as one that this node has added, which the listener's default traces."""
+        """Return a copy of `route` that counts as built-in, with the listener's default tracing."""
         others = (each for each in route.filters.all if type(each) is not Tracing)
         filters = in_order(self.nowhere.filters.find(Tracing), *others)
         return replace(route, filters=filters, settings=None)
@@ -395,7 +395,7 @@ def _leads_to(route: Route, pool: str) -> bool:
 
 
 def is_host_pattern(host: bytes) -> bool:
-    """Return whether a route's host is an expression, or has a `*` but for whole leading labels."""
+    """Return whether `host` is a regex, or has a `*` other than a leading `*.` or `**.`."""
     return _has_whole_labels(host) is None
 
 
@@ -494,7 +494,7 @@ class Paths:
             self._patterns.append((path, route, kind.value))
 
     def add(self, route: Route) -> None:
-        """Add a route for another path than the others."""
+        """Add a route, whose path must differ from those added before."""
         self._count_work(route)
         if route.place.is_exact:
             self._exact[route.place.path] = route

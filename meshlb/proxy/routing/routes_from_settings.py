@@ -55,7 +55,7 @@ from meshlb.upstream.pool import Pool
 _HEALTH_CHECK = RouteSettings.model_validate({"path": "/healthz", "exact": True, "answer": {}})
 """The route for a cloud's load balancer, at hosts without a site of their own.
 
-It comes before the site for any host, or one namespace could have all nodes taken for dead.
+It precedes the catch-all site, or one namespace could make all nodes fail this health check.
 """
 
 
@@ -73,7 +73,7 @@ class ListenerPools:
         passes_through: TLS is passed through for some names; see `passed_through`.
         has_new_guards: a site that has changed may refuse clients that were admitted before.
         outdated: how many routes of `before` are no longer used.
-        lineage: the same object for as long as only sites change.
+        lineage: a token that stays the same while only sites change, so that caches can be kept.
     """
 
     def __init__(
@@ -148,13 +148,13 @@ class ListenerPools:
         self.passes_through = bool(settings.sni) or any(passed)
 
     def _stale_pools(self, old: "ListenerPools", change: SitesChange) -> set[PoolName]:
-        """Return the pools whose routes in `old` have to be made again."""
+        """Return the names of the pools whose routes in `old` have to be rebuilt."""
         return {*change.pools, *(old._login_pools ^ self._login_pools)} & old.every.keys()
 
     def _identifies_otherwise(self, old: "ListenerPools") -> bool:
         """Return whether sites have changed the checks of client certificates, or their headers."""
         was, now = ({} if each._checks is None else each._checks.of_sites for each in (old, self))
-        # A new host may leave the demands of a pattern, and a removed one come under them.
+        # A new host may escape a wildcard's certificate check, and a removed one fall under it.
         has_patterns = any(not host or "*" in host for host in now)
         claimed = ({*filter(each.claims, each.hosts)} for each in (old._sites, self._sites))
         moves_hosts = has_patterns and next(claimed) != next(claimed)
@@ -183,7 +183,7 @@ class ListenerPools:
         }
 
     def _make_own_routes(self, source: RouteSource, admin: AdminSettings) -> None:
-        """Make the routes of the file; the last one is for the listener's `pool`, if it has one."""
+        """Build the configured routes, ending with one for the listener's `pool`, if it has one."""
         settings = source.listener
         routes = [*_misdirected(settings), *with_status_pages(settings.routes, admin)]
         if settings.pool is not None:
@@ -386,7 +386,7 @@ def _route(settings: RouteSettings, number: int, source: RouteSource) -> Route:
 
 
 def _misdirected(listener: ListenerSettings) -> list[RouteSettings]:
-    """Return the routes for hosts whose TLS should not have ended here (RFC 9110 15.5.20)."""
+    """Return 421 routes for hosts whose TLS should be passed through (RFC 9110 15.5.20)."""
     names = [name for sni in listener.sni for name in sni.names] if listener.speaks_http else []
     return [RouteSettings(host=name, refuse=421) for name in names]
 
@@ -445,9 +445,9 @@ def _conditions(settings: RouteSettings) -> RouteConditions | None:
 
 
 def _clearing(routes: Sequence[Route], pools: Collection[int]) -> list[Route]:
-    """Return `routes` with `Prefix.clears_site` set on each.
+    """Return `routes`, with `Prefix.clears_site` set where that is safe.
 
-    A route may delete cookies of the whole site only if no other of `pools` sets any.
+    A route may delete site-wide cookies only if no other pool in `pools` (by `id`) can set any.
     """
     others = {id(pool) for r in routes if not _cookie_mapper(r) for pool in r.pools} & set(pools)
     return [
@@ -473,7 +473,7 @@ def _completed_in_order(routes: Sequence[Route], further: Iterator[int]) -> Iter
 
 
 def _bare_prefix(route: Route) -> bytes:
-    """Return the prefix that a route strips if it is exactly the one that it matches."""
+    """Return `/app` for a route that both matches and strips `/app`; otherwise empty."""
     place, prefix = route.place, route.filters.find(Prefix)
     if prefix is None or place.is_exact or place.is_beginning or place.is_pattern:
         return b""

@@ -1,7 +1,7 @@
 """Describes a request by OpenTelemetry's semantic conventions for HTTP servers.
 
 Reads the same `AccessLine` as the access log. Spans leave the machine, and URLs may have session
-ids, so the values of all parameters are redacted. Must not know the SDK.
+ids, so the values of all parameters are redacted.
 
 A running node of release 0.3.1 may import this module late; its lines lack the newer attributes.
 """
@@ -14,7 +14,7 @@ from meshlb.errors import Cause
 from meshlb.proxy.logs.access_line import CLIENT_CLOSED_REQUEST, AccessLine
 
 TEXT_BYTES_MAX: Final = 1_024
-"""The longest text of a client in a span; a longer one is cut, to limit the size of the queue."""
+"""The longest client-supplied text in a span; longer ones are cut, to keep the queue small."""
 
 METHODS: Final = frozenset(b"CONNECT DELETE GET HEAD OPTIONS PATCH POST PUT QUERY TRACE".split())
 """The methods that may be in the name of a span; others would make the names unlimited."""

@@ -1,8 +1,8 @@
 """Sends spans to one collector, with OpenTelemetry's SDK and its OTLP exporter.
 
 A request only queues its span. The SDK's thread encodes and sends them, and reads the standard
-environment variables. Spans are made as finished ones, not by a tracer of the SDK, because the C
-code has drawn their ids and sampled them long before.
+environment variables. Spans are built already finished, without the SDK's tracer, because the C
+code has generated their ids and sampled them long before.
 """
 
 import logging
@@ -64,7 +64,7 @@ class SpanExport(SpanExporter):
     """The spans on their way to one collector. The SDK's thread calls `export` and `shutdown`."""
 
     def __init__(self, endpoint: str | None, service: str | None, counters: ProxyCounters) -> None:
-        """Start the thread; the environment decides on the arguments that are None.
+        """Start the export thread. Arguments that are None come from environment variables.
 
         Raises:
             Exception: the SDK cannot use an environment variable.

@@ -1,7 +1,6 @@
 """Gives each listener with `tracing` a tracer, which samples its requests.
 
-Owns the lifetime of the exporters. The SDK is an extra, so `export` is only imported once a
-listener needs it.
+The OpenTelemetry SDK is optional, so `export` is imported only once a listener needs it.
 """
 
 import time
@@ -51,7 +50,7 @@ class Tracer:
     def begin(self, caller: TraceParent | None, *, is_relayed: bool) -> TraceParent:
         """Return the `traceparent` for the backend; `begin_trace` does the same in C.
 
-        The draw does not depend on the trace id, because a client can choose that.
+        Sampling does not depend on the trace id, because a client can choose that.
         """
         share, follows_proxies, follows_others = self.sampling
         span_id, flags = token_hex(8).encode(), SAMPLED * (random() < share)

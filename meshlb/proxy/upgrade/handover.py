@@ -12,9 +12,9 @@ The old process (giver) and the new one (taker) exchange these messages over a s
     taker   taken, taken …
     giver   done
 
-A giver may have several lines, each to another taker, and a taker several of its own. If a line
-breaks, nothing is lost: the connections sent last continue in the giver, and move over another
-line. The code that exchanges these messages must not depend on the content of a load.
+Each giver may have lines to several takers, and each taker from several givers. If a line breaks,
+nothing is lost: the unconfirmed connections continue in the giver, and move over another line. The
+code that exchanges these messages must not depend on the content of a load.
 """
 
 import contextlib
@@ -52,8 +52,9 @@ Each has up to two descriptors, and the kernel sends at most 253 at a time.
 """
 
 MOVE_S_MAX: Final = 2.0
-"""How long to wait for exchanges to end, so that their connections can move, if they may stay
-otherwise. No client waits for this."""
+"""The longest wait for busy connections to become movable, if the old process could also keep them.
+No client is delayed by this wait.
+"""
 
 Facts: TypeAlias = dict[str, Any]
 
@@ -123,7 +124,6 @@ class HandoverLoad:
     _moving: list[Http1Connection | Tunnel] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        """Return whether the load has any connections."""
         return bool(self._moving)
 
     def left(self) -> None:
@@ -212,7 +212,7 @@ def close_unmovable(plane: DataPlane) -> None:
 
 
 def _may_move_later(plane: DataPlane) -> bool:
-    """Return whether a connection is left that could move once it is at rest."""
+    """Return whether any remaining connection could move once it is idle."""
     return any(tunnel.is_plain for tunnel in plane.tunnels) or any(
         isinstance(client, Http1Connection) and client.is_plain and not client.login_backend
         for client in plane.clients.connections
@@ -276,7 +276,7 @@ def _adopt_tunnel(plane: DataPlane, facts: Facts, downstream: socket, upstream: 
     )
     key = None if facts["key"] is None else SessionKey(facts["key"])
     shown = facts.get("admission")  # Releases up to 0.2.0.dev0 do not record it.
-    # The guards of another listener say nothing about the clients of one that was removed.
+    # If the tunnel's listener was removed, its stand-in's access rules must not apply to it.
     admission = Admission.unpack(shown) if shown and listener.name == facts["listener"] else None
     tally = None if admission is None else facts.get("tally")  # Releases up to 0.3.2 have none.
     listener.context.adopt_tunnel(terms, key, down, up, admission, tally)
@@ -381,7 +381,7 @@ class _Giver:
         self._lines = deque(lines)
         share = math.ceil(count(plane) / max(len(self._lines), 1))
         self.load_size = min(max(share, 1), MOVES_PER_PARCEL_MAX)
-        """So that every taker gets some connections, even if one parcel would hold them all."""
+        """The connections per message, few enough that every taker gets some."""
         self.moved = 0
 
     async def prepare(self) -> None:

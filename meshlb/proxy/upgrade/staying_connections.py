@@ -32,7 +32,7 @@ ARRIVING_S: Final = 0.5
 """A client that has been silent for longer is not about to send a request."""
 
 QUESTIONS_MAX: Final = 256
-"""The most admissions that are judged at a time, each with the head of a request; others follow."""
+"""The most admissions, each with a request head, sent to the new process at a time."""
 
 
 class BackendPlace(NamedTuple):
@@ -57,7 +57,7 @@ class LoginTerms(NamedTuple):
     backend: BackendPlace
 
     def hold_in(self, plane: DataPlane, fingerprints: "Fingerprints") -> bool:
-        """Return whether `plane` would treat these requests in the same way."""
+        """Return whether `plane` has the same listener settings, and can still use the backend."""
         backend = self.backend.find(plane)
         if backend is None or not backend.takes_pinned or not self.fingerprint:
             return False
@@ -81,7 +81,7 @@ class Fingerprints:
 
 
 def _fingerprint_of(settings: ListenerSettings) -> bytes:
-    """Return a digest of how a listener treats requests; empty if files of users decide, too."""
+    """Return a digest of a listener's settings; empty for a forward proxy or a `users_file`."""
     if settings.protocol == "forward" or any(route.users_file for route in settings.routes):
         return b""
     # Defaults are left out, as another release has other options. Admissions cover TLS.
@@ -90,7 +90,7 @@ def _fingerprint_of(settings: ListenerSettings) -> bytes:
 
 
 class DelegatedGuards(Guards):
-    """The guards of a listener whose current rules only the node's current process knows.
+    """The old process's access checks, which it delegates to the new process and its rules.
 
     A client is admitted until that process has judged it.
 
@@ -105,11 +105,11 @@ class DelegatedGuards(Guards):
         self.verdicts: dict[Admission, Sequence[bool]] = {}
 
     def admit_connection(self, admission: Admission) -> bool:
-        """Return whether the client could connect today, as far as that is known."""
+        """Return the new process's verdict on the connection; True until there is one."""
         return self._verdict(admission)[0]
 
     def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:
-        """Return whether the request would be let in today, as far as that is known."""
+        """Return the new process's verdict on the request; True until there is one."""
         return self._verdict(admission)[1]
 
     def _verdict(self, admission: Admission) -> Sequence[bool]:
@@ -149,7 +149,7 @@ class StayingConnections:
         }
 
     def stand_down(self) -> None:
-        """Give up the listening sockets, the probes and the guards: the handover is complete."""
+        """Stop listening and probing, and delegate access checks: the handover is complete."""
         self._plane.stand_down()
         self._since = trio.current_time()
         for listener in self._plane.stream_listeners:
@@ -214,7 +214,7 @@ class StayingConnections:
     # Logins by NTLM and Negotiate
 
     def logins(self) -> dict[LoginTerms, list[Http1Connection]]:
-        """Return the clients that may send further requests, by the terms for that."""
+        """Return the clients with such a login, grouped by what must not change for them."""
         found: dict[LoginTerms, list[Http1Connection]] = {}
         gone = BackendPlace(PoolName(""), BackendName(""), "")
         for listener in self._plane.stream_listeners:
@@ -227,10 +227,10 @@ class StayingConnections:
                     found.setdefault(terms, []).append(client)
         return found
 
-    # Guards
+    # Access rules
 
     def forget_verdicts(self) -> None:
-        """Have every client judged again, as the guards may have changed."""
+        """Have every client checked again, because the access rules may have changed."""
         for guards in self._guards.values():
             guards.verdicts.clear()
         self.review()

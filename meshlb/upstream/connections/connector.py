@@ -177,7 +177,7 @@ class Connector:
         self._parser = ResponseParser()
         self._counters = context.counters
         self._connect_timeout_s = settings.connect_timeout_s
-        # Under `max_connections`, a slow claim would take the place of a request that has a pin.
+        # Under `max_connections`, counting a slow claim would keep out a request that has a pin.
         self._counts_claims = (
             settings.balance == "least-connections" and settings.max_connections is None
         )
@@ -231,7 +231,7 @@ class Connector:
     def _expect(self, proposal: Proposal) -> Backend | None:
         """Count a connection to the proposed backend during a claim, for least-connections.
 
-        The member chooses for shared keys, and counts them itself.
+        Shared keys are exempt: the node's main process chooses their backends, and counts them.
         """
         backend = None if proposal.is_shared else self._chooser.proposed_backend(proposal)
         if backend is not None:
@@ -350,7 +350,7 @@ class Connector:
         on_end: Callable[[QueuedRequest], None],
         owner: Abortable,
     ) -> QueuedRequest | None:
-        """Let the request of `decision` wait for `backend`, which is full; see `Capacity.join`."""
+        """Queue the request of `decision` at `backend`, which is full; see `Capacity.join`."""
         capacity = backend.whole.capacity
         assert capacity is not None
         return capacity.join(on_end, owner, _is_free(decision))
@@ -434,7 +434,7 @@ class Connector:
     def adopt(self, backend: Backend, fd: int, since: float, has_request: bool) -> Upstream:
         """Return the object for a connection that the C code has opened for an upgrade.
 
-        It has been waiting `since` then: for the response if it `has_request`, else to connect.
+        `since` is when it began to wait: for the response if `has_request`, otherwise to connect.
         """
         sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, proto=0, fileno=fd)
         self._counters.connects += 1
@@ -539,7 +539,7 @@ class Connector:
         on_failed: Callable[[Backend], None],
     ) -> Upstream:
         failed: dict[BackendName, UpstreamError] = {}
-        # A first attempt has half of the time. If it has taken longer, this node was late.
+        # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
         for attempt in range(ATTEMPTS_MAX):
             if decision.proposal is not None:
@@ -556,7 +556,7 @@ class Connector:
                 await self.identify(decision, backend)
                 continue
             is_free = _is_free(decision)
-            roams = is_free and attempt < ATTEMPTS_MAX - 1  # In the end it takes the one it has.
+            roams = is_free and attempt < ATTEMPTS_MAX - 1  # The last attempt stays in its queue.
             wish = replace(wish, is_free=is_free or bool(failed), roams=roams)
             try:
                 if backend.endpoints:
@@ -750,7 +750,7 @@ class Connector:
                     backend, wish.client, fresh=wish.fresh, timeout_s=timeout_s
                 )
         except UpstreamError as error:
-            if error.status != 503:  # This node is to blame.
+            if error.status != 503:  # A 503 is the fault of this node.
                 self._counters.connect_failures += 1
             raise
         finally:
@@ -807,8 +807,7 @@ class _Requirements:
     turn: QueuedRequest | None
     waits: Waits
     is_free: bool
-    """Whether the request may go to any backend: none knows the session yet, or the one that did
-    was given up."""
+    """Whether the request may go to any backend: it has no session yet, or its backend failed."""
     roams: bool
     """Whether another backend will do as well if the first one has no room."""
     host: str

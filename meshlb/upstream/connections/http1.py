@@ -1,9 +1,8 @@
 """A connection to a backend: sends a request, and streams the response to the client.
 
-Owns the response of one exchange at a time: reads the head, lets the `ResponseReceiver` respond to
-the client, then passes on the body as it arrives. Must not decide what a failure means: the
-receiver does. The latest head is remembered, so that an identical one is neither parsed nor
-searched for a session again.
+An `Upstream` serves one exchange at a time. It passes the response's head and body to a
+`ResponseReceiver`, which also decides what a failure means. The latest head is cached, so that an
+identical one is neither parsed nor searched for a session again.
 
 The states of an `Upstream`:
 
@@ -65,7 +64,7 @@ CUT_OFF = "the node has closed the connection, because of `close_when_down` or `
 
 
 class BegunResponse(NamedTuple):
-    """A response whose head, and perhaps a part of its body, was passed on by other code."""
+    """A response whose head, and perhaps a part of its body, the fast path has forwarded."""
 
     status: int
     answered_at: float
@@ -74,8 +73,7 @@ class BegunResponse(NamedTuple):
     """How much of the body was sent to the client."""
     is_chunked: bool
     left_bytes: int
-    """How much is still to come: of the body, or of the current chunk, see
-    `ChunkedReader.resume`."""
+    """The bytes still due of the body, or of the current chunk; see `ChunkedReader.resume`."""
     idle_s: float
     """See `ResponseHead`."""
     keep_alive: bool
@@ -110,7 +108,7 @@ class ResponseReceiver(ABC):
 
     @abstractmethod
     def resume_upload(self) -> None:
-        """Send on the body, of which the backend takes more now."""
+        """Resume sending the request body, because the backend accepts more of it."""
 
     @abstractmethod
     def stop_upload(self) -> None:
@@ -282,7 +280,7 @@ class Upstream(ReactorStream):
 
     @property
     def may_refuse(self) -> bool:
-        """Whether the backend may yet turn out not to have begun with a request that was sent."""
+        """Whether a request that was sent may still be refused unprocessed, and need resending."""
         return self.connect_s > 0
 
     def log_in(self) -> None:
@@ -306,7 +304,7 @@ class Upstream(ReactorStream):
         return is_flowing
 
     def await_writable(self) -> None:
-        """Watch the connection for the fast path, whose request it has not taken yet."""
+        """Wait for the socket to become writable, because the fast path has a request to send."""
         self._watch_writing(True)
         if self.connect_s:
             self.check_at(self._reactor.now + self.connect_s)
@@ -322,7 +320,7 @@ class Upstream(ReactorStream):
             self.client.unconnected(self, self.connect_s)
 
     def resume(self, client: ResponseReceiver, *, begun_in: int) -> None:
-        """Receive the response to a request that `client` has sent itself, in batch `begun_in`."""
+        """Receive the response to a request that was sent in the reactor's batch `begun_in`."""
         self.client = client
         self._begun_in = begun_in
         self.answering = False
@@ -707,7 +705,7 @@ class Upstream(ReactorStream):
             self._reusable = False
 
     def prepare(self) -> None:
-        """Set the options of a connection that lasts; the connector's `take` sets none."""
+        """Turn on TCP_NODELAY and keepalive, which `Connector.take` skips for short connections."""
         self.is_prepared = True
         if isinstance(self._sock, socket.socket):
             no_delay(self._sock)

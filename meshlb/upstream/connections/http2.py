@@ -8,8 +8,8 @@ decides who may use a connection.
     Exchange ─ Http2Upstream ─ StreamChannel ─┐
     Exchange ─ Http2Upstream ─ StreamChannel ─┴ SharedConnection ─ backend
 
-The last `Http2Upstream` on a connection keeps its place when its exchange is over, and stands for
-it among the idle connections of the backend. When that place is given up, the connection closes.
+When the last exchange on a connection ends, its `Http2Upstream` stays, and represents the
+connection in the backend's idle list. Closing that object closes the connection.
 
 No message is held as a whole. The text of a request is taken as far as the backend's windows allow.
 Data from a backend occupies the window of its stream until the client has taken it; the window of
@@ -20,8 +20,8 @@ application does not read have filled it, further ones with a body use another c
 A backend may change its settings at any time, with immediate effect: it may allow fewer requests,
 or none for a while.
 
-The fast path takes places too, but the session only counts its streams. It hands an exchange over
-before any frame that concerns it, and the connection takes all of them back before it ends.
+The fast path uses places too, but the session only counts its streams. Python takes such an
+exchange over before it handles a frame for it, and takes all of them before the connection ends.
 """
 
 import socket
@@ -59,8 +59,7 @@ from meshlb.upstream.connections.http1 import CUT_OFF, BegunResponse, ResponseRe
 from meshlb.upstream.outcome import VisitOutcome
 
 STREAMS_MAX: Final = 100
-"""The most exchanges on one connection, if the backend allows as many; the next one opens
-another."""
+"""The most exchanges on one connection, if the backend allows that; more open another one."""
 
 WINDOW_BYTES: Final = 256 << 10
 """How much of one response a backend may send before the client has taken it."""
@@ -75,7 +74,7 @@ UNACKED_CHECK_S: Final = 10.0
 """How often a connection checks whether `UNACKED_MS_MAX` applies."""
 
 ROOM_BYTES_MIN: Final = 16_384
-"""The room that a connection must have for another request with a body to begin on it."""
+"""The send window that a connection needs before another request with a body may use it."""
 
 _TOLD_CODES: Final = frozenset(
     (ErrorCode.REFUSED_STREAM, ErrorCode.CANCEL, ErrorCode.ENHANCE_YOUR_CALM)
@@ -85,7 +84,7 @@ request, and gRPC maps each of them to a status. All other codes concern only ou
 
 _ENDS: Final = (b"0\r\n\r\n", b"\r\n0\r\n\r\n")
 _END_BYTES_MAX: Final = 7
-"""The end of a chunked body, of which this much may be left when all its content has gone."""
+"""The longest terminator of a chunked body, which needs no window because it has no content."""
 
 
 class EncodedHead(NamedTuple):
@@ -101,7 +100,7 @@ class EncodedHead(NamedTuple):
 
 
 class BegunStream(NamedTuple):
-    """A stream on which the fast path has sent a request. It fills the fields in this order."""
+    """A stream on which the fast path has sent a request. C fills the fields in this order."""
 
     stream_id: int
     send_window: int
@@ -198,7 +197,7 @@ class Http2Upstream(Upstream):
 
     @property
     def may_refuse(self) -> bool:
-        """True: by REFUSED_STREAM, or by a GOAWAY that names an earlier request."""
+        """True: the backend may refuse a request by REFUSED_STREAM or GOAWAY."""
         return True
 
     @property
@@ -207,7 +206,7 @@ class Http2Upstream(Upstream):
         return self._stream.trailers if self._chunks is None else self._chunks.trailers
 
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
-        """Send a request head for `client`, which the stream asks whether trailers follow."""
+        """Send a request head. `client` is set first, since the stream asks it for trailers."""
         self.client = client
         return super().send_request(client, head)
 
@@ -216,7 +215,7 @@ class Http2Upstream(Upstream):
         self._stream.resume(begun)
 
     def resume(self, client: ResponseReceiver, *, begun_in: int) -> None:
-        """Receive the response for `client`. It has a stream, so it cannot come out of turn."""
+        """Receive the response for `client`; stream ids make the check of `begun_in` needless."""
         super().resume(client, begun_in=-1)
 
     def resume_response(self, begun: BegunResponse, *, wants_plain_body: bool) -> None:
@@ -401,7 +400,7 @@ class StreamChannel(StreamState):
         return len(piece)
 
     def _trailers_after_length(self) -> bytes | None:
-        """Return what ends a request with a stated length; None while more of it may follow."""
+        """Return the trailers of a request with a stated length; None until the request ends."""
         client = self._upstream.client
         if self._chunks is not None or self._left_bytes > 0 or client is None:
             return None
@@ -735,12 +734,12 @@ class SharedConnection(ReactorStream):
         return self.take_place(reused=True)
 
     def put_aside(self, place: Http2Upstream) -> None:
-        """Give up a place that is not the last, but keep it: a new one costs a third more CPU."""
+        """Move a place, other than the last, to `spare`; creating one costs a third more CPU."""
         self.occupancy.places.remove(place)
         self.occupancy.spare.append(place)
 
     def reserve(self, owner: Hashable) -> None:
-        """List the connection among the `reserved` ones of `owner`; None: of no client."""
+        """Reserve the connection for the client `owner`, or with None, end the reservation."""
         reserved = self.backend.reserved
         if self.occupancy.owner is not None:
             reserved[self.occupancy.owner].remove(self)

@@ -56,8 +56,7 @@ from meshlb.upstream.connections.http2 import Http2Upstream, SharedConnection
 from meshlb.upstream.outcome import VisitOutcome
 
 IDLE_CONNECTIONS_MAX: Final = 1_024
-"""The most idle keep-alive connections to one backend; further ones are closed when they become
-idle."""
+"""The most idle keep-alive connections to one backend; further ones are closed."""
 
 IDLE_S_MAX: Final = 50.0
 """How long a backend connection may be idle.
@@ -176,7 +175,7 @@ def take_named(backend: Backend, name: str, now: float, *, is_repeatable: bool) 
 
 
 def server_name_of(upstream: Upstream) -> str:
-    """Return the host with which a request has opened `upstream`; empty if none has."""
+    """Return the TLS server name of `upstream` if it came from a request's host; else empty."""
     sock = upstream.sock
     return sock.requested_name if isinstance(sock, TlsChannel) else ""
 

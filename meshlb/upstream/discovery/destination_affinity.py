@@ -40,14 +40,15 @@ from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 
 RULE: Final = KeyRule(KeySource.SOURCE_IP, "", ttl_s=3_600.0)
-"""Clients are identified by their IP address or their user name, whatever `by` says."""
+"""The sticky rule for destinations. Despite `SOURCE_IP`, a logged-in user is keyed by name."""
 
 ADDRESSES_MAX: Final = 64
-"""The most addresses that are taken from one answer. A host keeps twice as many; a pin brings
-back one that has been forgotten."""
+"""The most addresses used from one DNS answer. A host remembers twice as many, and an address that
+was forgotten is restored when a pin names it.
+"""
 
 ANSWER_S: Final = 10.0
-"""How long requests other than CONNECT do without another look-up."""
+"""How long requests other than CONNECT may reuse a DNS answer."""
 
 HOLD_S: Final = 300.0
 """How long clients stay at an absent address of a name whose answers are steady."""
@@ -60,7 +61,7 @@ VARYING_S: Final = 3_600.0
 
 VARYING_HOLD_S: Final = 86_400.0
 VARYING_ANSWERS: Final = 50
-"""For how long, and in how many answers, an address of any other name has to be absent."""
+"""If answers vary, an address counts as gone once absent for this long and this many answers."""
 
 ABSENT: Final = BackendName("@absent")
 PRESENT: Final = BackendName("@present")
@@ -74,8 +75,9 @@ POLL_S: Final = 0.02
 
 CLAIMS_BURST: Final = 10_000
 CLAIMS_PER_S: Final = 1.0
-"""How often one client may be pinned or moved: at once, and in the long run. Clients can invent
-names and ports without end, and every node stores each pin for hours."""
+"""The burst and rate at which one client's pins may be made or moved. Clients can invent names and
+ports without end, and every node stores each pin for hours.
+"""
 
 COUNTED_CLIENTS_MAX: Final = 16_384
 """The most clients whose claims are counted; those far below the limit are forgotten first."""
@@ -142,7 +144,7 @@ class AddressChooser(EndpointChooser):
         self._claims = claims
         self._endpoints: dict[str, Endpoint] = {}
         self._seen: dict[str, tuple[float, int]] = {}
-        """The time and the number of the latest answer with each address."""
+        """For each address, the time and the sequence number of the latest answer that had it."""
         self._answer: frozenset[str] = frozenset()
         self._answers = self._equal_answers = 0
         self._asked_at = self._equal_since = -math.inf
@@ -234,7 +236,7 @@ class AddressChooser(EndpointChooser):
     async def find(
         self, decision: Decision[Backend], failed: Collection[Backend]
     ) -> Endpoint | None:
-        """Return the client's endpoint, moved if that is in `failed`; None if none is left."""
+        """Return the client's endpoint, repinning if it is in `failed`; None if none is left."""
         if failed and self._backend.is_retired:
             return None  # A reload has cut the wait for the address short, so the pin stays.
         if (found := self.pinned(decision)) is not None and found not in failed:

@@ -131,7 +131,7 @@ class EndpointChooser:
     async def find(
         self, decision: Decision[Backend], failed: Collection[Backend]
     ) -> Endpoint | None:
-        """Return the endpoint of a session, moved if that is in `failed`; None if none is left.
+        """Return a session's endpoint, repinning if it is in `failed`; None if none is left.
 
         Raises:
             SharedKeyError: a shared key stays at an endpoint that this node cannot use.
@@ -199,7 +199,7 @@ class EndpointChooser:
 
 
 def _stand_in(decision: Decision[Backend], endpoint: Endpoint) -> Endpoint:
-    """Return `endpoint`, which no pin names, unless the key is shared."""
+    """Return `endpoint` as an unpinned substitute; raise for a shared key, which allows none."""
     if decision.is_shared:
         raise SharedKeyError("the address that this shared key is pinned to cannot be used")
     return endpoint
@@ -210,7 +210,7 @@ def _pinned(
 ) -> Endpoint | None:
     """Return the endpoint that `pin` refers to, if it can be used.
 
-    One that this node has not probed yet can be: the node that has made the pin may have probed it.
+    An endpoint that this node has not probed yet is usable: the pin's maker may have probed it.
     """
     for endpoint in backend.endpoints:
         if (

@@ -30,8 +30,7 @@ The system's resolver, or the next name server, caches answers for their TTL.
 """
 
 ANSWER_S: Final = 2.0
-"""After this long without an answer, the name servers are considered silent; a late answer is still
-used."""
+"""The time after which name servers count as silent; a later answer is still used."""
 
 GONE_AFTER: Final = 3
 """After this many answers in a row that the name does not exist, the backend no longer has an
@@ -59,8 +58,7 @@ class _Watch:
     allows_loopback: bool
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     seen: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """By address: since when the name has had it, in wall-clock ms, and when it was last in an
-    answer."""
+    """By address: (when it first appeared, in wall-clock ms; when last seen, in trio's time)."""
     left: set[str] = field(default_factory=set)
     """Addresses that the name had before."""
     returns: int = 0
@@ -112,7 +110,7 @@ class BackendResolver:
                         nursery.start_soon(self._look_up_in_time, backend, watch)
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
-        """Look up the names of these backends from now on, and no others of the pools `among`."""
+        """Keep resolving the backends of `pools`, and stop for others in the pools in `among`."""
         wanted = {b: pool for pool in pools for b in pool.backends.values() if b.is_named}
         before = (b for b, watch in self._watches.items() if among is None or watch.pool in among)
         for backend in [b for b in before if b not in wanted]:

@@ -46,10 +46,7 @@ class PodSource(Protocol):
         """Return the known pods of a Service, one for each backend, the draining ones last."""
 
     def standing(self, source: ServicePort) -> tuple[float | None, str]:
-        """Return how long ago the pods were known to be current, and what is wrong.
-
-        The first is None if they have never been listed, the second empty if all is well.
-        """
+        """Return the age of the pod list (None if never listed) and any fault (empty if none)."""
 
     async def fetch(self, source: ServicePort) -> Collection[Pod] | None:
         """Ask for the current pods of a Service; None if there is no answer."""

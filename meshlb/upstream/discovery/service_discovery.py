@@ -67,12 +67,10 @@ NEWS_S: Final = 30.0
 """Other nodes may have an answer that is newer than this node's by a TTL plus this time."""
 
 FREE_PORT_MIN: Final = 32_768
-"""The first port that Linux assigns dynamically; such a port says nothing about other backends'
-ports."""
+"""The first port that Linux assigns dynamically; other backends are unlikely to share one."""
 
 IDENTIFY_S_MAX: Final = 1.8
-"""How long name servers may take to locate the backend that a pin refers to; a request waits a
-little longer."""
+"""The time-out for locating a pin's unknown backend in DNS; a request waits a little longer."""
 
 IDENTIFY_AGAIN_S: Final = 0.2
 """The pause between two such look-ups while name servers fail."""
@@ -84,8 +82,9 @@ FOUND_MAX: Final = 1_024
 """The most backends of one name; the others are ignored, and all nodes ignore the same ones."""
 
 PREPARED_PODS_MAX: Final = 500
-"""About how many pods the new pools of changed sites get before they are in use, as all clients
-wait while these are put in use. Further pools get theirs a moment later, one at a time."""
+"""About how many pods are added to new pools before a change of sites is committed, since the
+commit blocks all clients. The remaining pools are filled just afterwards, one at a time.
+"""
 
 _is_name = re.compile(r"[a-z0-9._-]+").fullmatch
 _ends_with_port = re.compile(r"[a-z0-9._-]+-[0-9]{1,5}").fullmatch
@@ -311,7 +310,7 @@ class Discoverer:
                     await self._pods.wait_for(new.values())
         room = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
-            # At the start it is in use, and `follow` fills it.
+            # At start-up the pool is already in use, and `follow` fills it.
             if not pool.chooser.is_notified and room > 0:
                 room -= len(self._list_pods(pool, PodDiscovery(service)))
                 await trio.lowlevel.checkpoint()
@@ -373,7 +372,7 @@ class Discoverer:
         self._by_pods |= new
         sources = {each.source.namespace: each.source for each in self._by_pods.values()}
         self._pods.follow(sources.values())
-        # A pool whose protocol has changed has new backends, which do not know that they end.
+        # A change of protocol recreates the backends, so mark the terminating ones again.
         due = sorted(name for name in wanted if name in new or self._by_pods[name].leaving)
         self._update(name for name in due if among is None or name not in new)
         if among is not None:
@@ -575,9 +574,9 @@ class Discoverer:
         self._nursery.start_soon(self._identify, pool.name, unknown.name, discovery)
 
     async def _ask_others(self, pool_name: PoolName, name: BackendName) -> None:
-        """Ask other nodes, which may have been reloaded with a backend that is new.
+        """Look for the backend `name` at other nodes, which may have a newer configuration.
 
-        It gets no new sessions from this node until its own configuration has it too.
+        It gets no new sessions from this node until this node's configuration has it too.
         """
         assert self.find_listed is not None
         asked_at = self._table_now()
@@ -660,7 +659,7 @@ def _permitted(
 
 
 def _standing_of(pool: Pool) -> object:
-    """Return all that discovery decides about a pool, to compare it."""
+    """Return a snapshot of a pool's discovered backends, for detecting changes."""
     return pool.found, [backend.presence for backend in pool.backends.values()]
 
 

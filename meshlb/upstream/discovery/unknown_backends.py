@@ -2,8 +2,7 @@
 
 Nodes look up the DNS name of a pool at different moments. So a pin may refer to a backend that
 another node has found a moment ago, and the pin must not move because of that. An `UnknownBackend`
-stands in for the backend until this node knows whether it exists. Must not know how that is found
-out.
+stands in for the backend until this node knows whether it exists.
 """
 
 import math
@@ -85,10 +84,7 @@ class UnknownBackends:
     def __init__(
         self, identify: Callable[[UnknownBackend], None], table_now: Callable[[], float]
     ) -> None:
-        """Begin with none; `identify` leads to `decide` or `found`, sooner or later.
-
-        `table_now` is the clock.
-        """
+        """`identify` looks for a backend, and must lead to a call of `decide` or `found`."""
         self._identify = identify
         self._table_now = table_now
         self._by_name: dict[BackendName, UnknownBackend] = {}
@@ -109,7 +105,7 @@ class UnknownBackends:
         return unknown if made_at > unknown.gone_before else None
 
     def gone_before(self, name: BackendName) -> float:
-        """Return up to when pins refer to a backend that `find` has just reported as gone."""
+        """Return `UnknownBackend.gone_before` of a backend that `find` has reported as gone."""
         return self._by_name[name].gone_before
 
     def found(self, names: Iterable[BackendName]) -> None:
@@ -120,7 +116,7 @@ class UnknownBackends:
                 unknown.decided.set()
 
     def decide(self, name: BackendName, *, gone_before: float | None) -> None:
-        """Move pins made up to `gone_before`; None: nothing could be found out for now."""
+        """Declare the backend gone for pins made up to `gone_before`; None: try again later."""
         unknown = self._by_name.get(name)
         if unknown is not None:
             if gone_before is None:

@@ -1,8 +1,7 @@
 """Finds out when the closed UDP port of a backend opens again, on behalf of all flows that wait.
 
-This is `Outage.try_again` for a protocol in which only failure is reported. A try is an empty
-datagram, as in a health check, so that no client's datagram is lost or arrives twice. Must not
-know flows.
+This is the UDP version of `Outage.try_again`; in UDP only failure is reported. Each try is an empty
+datagram, as in a health check, so that no client's datagram is lost or arrives twice.
 """
 
 import contextlib

@@ -71,7 +71,7 @@ class Conversation:
         self._detector.has_greeted |= self.is_mysql
 
     async def complete_mysql_handshake(self, sock: socket.socket) -> None:
-        """Go on from the last step, so that MySQL counts no error. Its answers do not matter."""
+        """Finish MySQL's handshake, so that it counts no connection error; ignore the result."""
         packet, is_answered = self._received, True
         with suppress(UpstreamError, OSError):
             while is_answered and len(packet) < EXAMINED_BYTES_MAX:

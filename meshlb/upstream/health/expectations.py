@@ -46,7 +46,7 @@ def difference(expected: str, received: bytes, settings: HealthSettings) -> str:
 def check_status(status: int, settings: HealthSettings) -> None:
     """Raise `UpstreamError` unless the check accepts this status.
 
-    For the `drain_status`, which ends a probe too, its text is `ASKS_FOR_DRAIN`.
+    A `drain_status` raises too, with the text `ASKS_FOR_DRAIN`, because it also ends the probe.
     """
     if settings.drain_status and any(status in it for it in status_ranges(settings.drain_status)):
         raise UpstreamError(502, ASKS_FOR_DRAIN)

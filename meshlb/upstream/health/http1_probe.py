@@ -20,7 +20,7 @@ from meshlb.upstream.health.expectations import (
 
 
 async def probe_page(sock: socket.socket, settings: HealthSettings, host: str) -> None:
-    """Return if the page of the check says that the backend is healthy.
+    """Request the health-check page; return normally if the backend is healthy.
 
     Raises:
         UpstreamError: the response is invalid, or not the expected one.

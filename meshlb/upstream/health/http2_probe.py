@@ -27,7 +27,7 @@ _NO_MESSAGE: Final = bytes(5)
 """An empty message, which asks about the server as a whole: not compressed, of length 0."""
 
 _SERVING: Final = b"\x00\x00\x00\x00\x02\x08\x01"
-"""A message whose first field is 1."""
+"""The response SERVING: a protobuf message whose first field is 1."""
 
 _STATES: Final = {b"": "UNKNOWN", b"\x08\x02": "NOT_SERVING"}
 
@@ -75,7 +75,7 @@ class _Answer(StreamState):
 async def get_page(
     sock: socket.socket, settings: HealthSettings, host: str, *, has_tls: bool
 ) -> None:
-    """Return if the page of the check says that the backend is healthy.
+    """Request the health-check page; return normally if the backend is healthy.
 
     Raises:
         UpstreamError: the response is invalid, or not the expected one.

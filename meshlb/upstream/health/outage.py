@@ -7,7 +7,7 @@ refused connections for `RESTART_S_MAX`. Requests that come after that go elsewh
 
 One request at a time tries again, on behalf of all that wait. So a crowd of them costs no more
 connections than one, and all continue as soon as one of them has got through. From then on no
-wait ends in a move, however long this node takes to get to the last request.
+waiting request times out, however long this node takes to get to the last one.
 """
 
 import math
@@ -85,7 +85,7 @@ class Outage:
         there is no point in waiting for it. An exception of `connect` ends only the wait of this
         request.
         """
-        # Only the request that tries has a time-out: it stops while that try waits in this node.
+        # Only the retrying request has a time-out, which pauses while this node delays the try.
         while self._is_trying and self.since != math.inf and own_time.current_time() < until:
             await self._waiting.park()
         if self.since != math.inf and not self._is_trying:

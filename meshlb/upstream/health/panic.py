@@ -11,7 +11,7 @@ from meshlb.upstream.backend import NOT_PROBED, Backend, DnsPresence, probe_targ
 from meshlb.upstream.pool import Pool
 
 IN_PANIC: Final = "serves although its check fails: "
-"""Begins the reason of a backend that a panic keeps up; so the state survives an upgrade."""
+"""The prefix of `Backend.reason` for a backend kept up by a panic; it survives an upgrade."""
 
 VALID_S_PER_BACKEND: Final = 1e-4
 """How long a decision is reused for probes that fail again. Each decision looks at all backends,

@@ -64,27 +64,28 @@ Others wait for their turn, and that wait is not held against any backend.
 """
 
 FEW_MAX: Final = 8
-"""How many of these begin without a turn, if no more than that are running. A node with so few
-backends also probes them together, so that it wakes only once."""
+"""While fewer probes than this are running, a new one starts without queueing. A node with so few
+backends also aligns their probes, so that it wakes only once.
+"""
 
 CHANGES_PER_TURN: Final = 50
 """How many backends start or stop being probed before other tasks get their turn: a reload may
 change thousands."""
 
 BEGINNING_S_MAX: Final = 0.1
-"""After this long, a probe has no more work of its own to begin: it only waits for its backend."""
+"""After this long, a probe counts as merely waiting for its backend, and the next may begin."""
 
 POD_INTERVAL_S: Final = 60.0
-"""The time between two probes of a healthy pod that would only connect to it. Kubernetes probes it
-too, and a cluster has thousands."""
+"""The interval of connect-only probes of a healthy pod. It is long because Kubernetes probes pods
+too, and a cluster has thousands.
+"""
 
 POD_PAUSE_S: Final = 0.2
 """The average time between probes of any two such pods, at least; with hundreds of pods each is
 probed less often. Nothing waits for their first probe, as Kubernetes says that they are ready."""
 
 RETRY_S_MAX: Final = 1.0
-"""The longest pause after a probe that could not be made because this node was out of
-descriptors."""
+"""The longest pause after a probe that was skipped because the node ran out of descriptors."""
 
 LATELY_S: Final = 10.0
 """How long a failed probe keeps a backend suspect: on a lossy link, many probes still pass."""
@@ -94,9 +95,10 @@ PROOF_S_MAX: Final = 3.0
 
 LAPSES_MAX: Final = 4
 LAPSES_S: Final = 300.0
-"""A backend with this many lapses in this time is unstable, as in a crash loop; deployments cause
-fewer. In a lapse it fails probes, but is back before they take it down. Time-outs are not counted,
-because a lossy network causes them too."""
+"""A backend with `LAPSES_MAX` lapses in `LAPSES_S` is unstable, as in a crash loop; deployments
+cause fewer. A *lapse* is a run of failed probes too short to take it down. Time-outs are not
+counted, because a lossy network causes them too.
+"""
 
 log = structlog.get_logger()
 
@@ -120,7 +122,7 @@ class HealthSource(Protocol):
         """Find out the state of those backends of `pools` that are not followed yet."""
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
-        """Follow all backends of `pools` from now on, and no others of the pools `among`."""
+        """Track the backends of `pools`, and drop any others of the pools named in `among`."""
 
 
 class ProbeTarget(NamedTuple):
@@ -168,7 +170,7 @@ class _Watch:
     is_hurried: bool = False
     """Whether the current probe was brought forward."""
     failing_since: float = math.inf
-    """When the first of the latest failed probes ended."""
+    """When the first probe of the current run of failures ended."""
     failed_at: float = -math.inf
     passed_at: float = -math.inf
     """When the latest failed probe, and the latest passed one, began."""
@@ -195,9 +197,9 @@ class _Watch:
     def is_too_early(self, *, good: bool) -> bool:
         """Record a result; return whether to ignore it for now.
 
-        Probes that were brought forward would take a backend down within a second, whatever hiccups
-        `interval` and `fall` allow it. So their failures are ignored until the probes of the usual
-        interval could have taken it down, or until the longest restart is over.
+        Probes that were brought forward could take a backend down within a second, although
+        `interval` and `fall` allow it more time. So their failures are ignored until regular probes
+        could have taken it down, or for `RESTART_S_MAX` if that is shorter.
         """
         now, settings = trio.current_time(), self.pool.settings.health
         if good:
@@ -318,7 +320,7 @@ class Prober:
             await self._all_probed.wait()
 
     def report_failure(self, backend: Backend) -> None:
-        """Rest `backend` if it has failed too many requests in a row, else probe it now."""
+        """Take `backend` out of service after too many failed requests; otherwise probe it now."""
         for each in probe_targets([backend]):
             watch = self._watches.get(each)
             if watch is not None:
@@ -330,7 +332,7 @@ class Prober:
         return [self._watches[each] for each in probe_targets([backend]) if each in self._watches]
 
     def fails(self, backend: Backend) -> bool:
-        """Return whether `backend` has no address, or is down by its probes, a panic aside."""
+        """Return whether `backend` has no address or fails probes, even if a panic keeps it up."""
         is_down = not backend.healthy or IN_PANIC in backend.reason
         watches = self._watches_of(backend) if is_down else ()
         return is_down and all(w.failing_since < math.inf and not w.is_resting for w in watches)
@@ -609,7 +611,6 @@ async def _probe_backend(
     detector: mysql.Detector | None,
     on_waiting: Callable[[], None] | None,
 ) -> str | None:
-    """Call `probe` with the settings of `backend`."""
     return await probe(
         backend.address if health.port is None else _at_port(health.port, backend.address),
         health,
@@ -622,7 +623,7 @@ async def _probe_backend(
 
 
 def _health_of(backend: Backend, pool: Pool) -> HealthSettings:
-    """Return the health check settings of `backend`."""
+    """Return the pool's health check settings, with the overrides of `backend`."""
     own, common = backend.whole.health, pool.settings.health
     return common if own is None else common.model_copy(update=own.model_dump(exclude_none=True))
 
