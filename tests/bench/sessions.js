@@ -368,9 +368,10 @@ const JOBS = {
 };
 
 let progress = 0,
-  seen = -1;
+  seen = -1,
+  jobs = 0;
 setInterval(() => {
-  if (seen === progress) throw new Error("an answer does not come");
+  if (jobs && seen === progress) throw new Error("an answer does not come");
   seen = progress;
 }, 90000).unref();
 readline
@@ -379,7 +380,9 @@ readline
   .on("line", async (line) => {
     const job = JSON.parse(line);
     progress++;
+    jobs++;
     console.log(
       JSON.stringify(await Promise.all(job.tiers.map((name) => JOBS[job.job](name, job)))),
     );
+    jobs--;
   });
