@@ -112,7 +112,7 @@ class Fitness:
         self._sensors.append(sensor)
 
     def offer(self, duty: Duty, is_able: Callable[[], bool]) -> None:
-        """Tell the other nodes that this node can take over `duty` whenever `is_able()` is true."""
+        """Offer to take over `duty` while `is_able()`; peers judge this node's fitness as well."""
         self._offers[duty] = is_able
 
     def watch(self, on_change: Callable[[], object]) -> None:

@@ -32,7 +32,7 @@ MONITORING: Final = ("meshlb.lifecycle.monitoring_wiring",)
 ADMIN_API: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
 LOADING_TURN_S: Final = 0.0005
-"""The longest time for which the thread that imports modules holds the interpreter lock."""
+"""How long clients wait before the importing thread is asked to release the interpreter lock."""
 
 LOAD_AGAIN_S: Final = 1.0
 """The pause after the admin API could not be imported."""

@@ -114,8 +114,8 @@ class AddressCleanup:
     ) -> None:
         """Prepare the clean-up for the case that this process is killed.
 
-        The clean-up removes each (address, interface index) in `held`, sends `farewell` to all
-        members, and saves `left`, a snapshot of the granted leases, for the next process.
+        The clean-up removes each (address, interface index) in `held`, and only then sends
+        `farewell` to all members. The next process finds `left`, a snapshot of the granted leases.
         """
         others = [member.address for member in self._mesh.members()[1:]]
         members = [(int(family_of(place.host)), (place.host, place.port)) for place in others]

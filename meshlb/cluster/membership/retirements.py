@@ -29,7 +29,10 @@ class Retirements:
         self._boots |= {m.name: m.boot_id for m in self._membership.members() if m.name == sender}
 
     def review(self) -> None:
-        """Forget retiring voters that have left. One that is merely silent may still be running."""
+        """Forget retiring voters that have left; repeat that until their votes have ended.
+
+        One that is merely silent may still be running.
+        """
         if not self._boots:
             return
         voters = (m for m in self._membership.members() if m.name in self._membership.voters)

@@ -202,7 +202,7 @@ class RepairSchedule:
         return peer in self._peers
 
     def has_just_compared(self, peer: NodeName, *, since: float) -> bool:
-        """Return whether this node's last comparison was with `peer`, and not before `since`."""
+        """Return whether our last complete comparison began with `peer` at `since` or later."""
         return self._last_own[0] == peer and self._last_own[1] >= since
 
     # Time --------------------------------------------------------------------------------

@@ -267,7 +267,7 @@ class ReplicatedValues(Machine[Effect]):
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
-        """Maps each key that a queued command may change to the last such command's token."""
+        """The last queued command's token for each key it may change: later reads must see that."""
         self._untold = 0
         """The number of effects that wait for the next commit, and of the changed keys in them."""
         self._flushing_since: float | None = None

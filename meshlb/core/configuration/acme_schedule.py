@@ -363,8 +363,8 @@ def outcasts(names: Sequence[str], blamed: Collection[str]) -> tuple[str, ...]:
 def without(issuance: Issuance, names: Sequence[str], *, soon_ms: int | None = None) -> Issuance:
     """Leave `names` out of the next order, since they have a certificate of their own.
 
-    Pass the current time as `soon_ms` to have the same node order the rest after `APART_MS`. See
-    also `inherited`.
+    Pass the current time as `soon_ms` only if nothing else speaks against ordering the rest; the
+    same node then does so after `APART_MS`. See also `inherited`.
     """
     apart = "\n".join(filter(None, [issuance.apart, " ".join(names)]))
     after = replace(issuance, order="", order_key=b"", digests={}, apart=apart)

@@ -39,7 +39,10 @@ from meshlb.records import dataclass
 
 CALM_S: Final = 60.0
 CALM_S_MAX: Final = 3_600.0
-"""The first and the longest hold-down time before a duty returns; each relapse doubles it."""
+"""The first and the longest hold-down time before a duty returns; each relapse doubles it.
+
+It starts again whenever a holder of the duty is fitter than this node.
+"""
 
 RELAPSE_S: Final = 2 * CALM_S_MAX
 """How long a duty must have been held for the next trouble not to be a relapse."""

@@ -21,7 +21,7 @@ from meshlb.node.serving import Serving
 from meshlb.upstream.backend import probe_targets
 
 HOSTS_MAX: Final = 4
-"""How many backends this node chooses to ping, and how many more that others reach badly."""
+"""How many machines this node pings, one per network, and how many more that others reach badly."""
 
 CANDIDATES_MAX: Final = 64
 """How many backends are considered for pings, so that thousands of pools cost nothing."""

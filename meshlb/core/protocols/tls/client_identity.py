@@ -80,7 +80,8 @@ class TlsClient(bytes):
     """The address of a client that was asked for a certificate, with what it has presented.
 
     It is passed wherever the address is, so other clients cost nothing more. It compares equal to
-    the bare address, so a cache keyed by address could return another client's certificate.
+    the bare address, so a cache keyed by address must not return one: it might carry another
+    client's certificate.
 
     Attributes:
         certificate: its verified certificate in DER; empty if it has presented none.
