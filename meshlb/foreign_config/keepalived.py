@@ -3,6 +3,7 @@
 See keepalived.conf(5). Features that meshlb lacks, such as `track_script`, become notes.
 """
 
+import glob
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -310,8 +311,7 @@ class _Files:
             return ()
         if words[0] != "include" or len(words) != 2:
             return (Directive(place, words[0], tuple(words[1:])),)
-        paths = sorted(Path(place.file).parent.glob(words[1])) if words[1][0] != "/" else []
-        paths = paths or sorted(Path("/").glob(words[1].lstrip("/")))
+        paths = _files_in(Path(place.file).parent, words[1]) or _files_in(Path("/"), words[1])
         if not paths:
             self._notes.add(
                 place, " ".join(words), "found no such file; put it there, and import again"
@@ -322,3 +322,9 @@ class _Files:
         return [
             each for path in paths for each in self.read(read_text(path), SourceLine(str(path), 1))
         ]
+
+
+def _files_in(folder: Path, pattern: str) -> list[Path]:
+    """Return the files that match the pattern of an `include`, sorted by name."""
+    names = [] if "\0" in pattern else glob.glob(pattern, root_dir=folder)
+    return sorted(folder / name for name in names if not os.path.isdir(folder / name))

@@ -594,7 +594,7 @@ class ServerRoutes:
 
     def _read_timeouts(self, scope: Scope, pool: PoolDraft, module: str) -> None:
         if (seconds := seconds_of(scope.value(f"{module}connect_timeout"))) is not None:
-            pool.options["connect_timeout"] = seconds
+            pool.options["connect_timeout"] = max(seconds, pool.options.get("connect_timeout", 0))
         fields = {each.value.lower() for each in scope.group(f"{module}set_header")}
         for name in ("read_timeout", "send_timeout"):
             if (seconds := seconds_of(scope.value(f"{module}{name}"))) is not None:

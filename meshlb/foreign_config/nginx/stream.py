@@ -196,7 +196,9 @@ class _Stream:
             notes.about(split, "each connection is assigned by weight, whatever this key is")
 
     def _pool(self, scope: Scope, place: SourceLine, target: str) -> PoolDraft | None:
-        if target not in self.pools:
+        transport = self._transport(scope, target)
+        key = f"{target} {transport}"
+        if key not in self.pools:
             if target in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target], self.keys)
             else:
@@ -205,18 +207,21 @@ class _Stream:
                 self.draft.notes.add(place, target, _NO_ADDRESS)
                 pool = None
             else:
-                self._read_transport(scope, pool, target)
+                pool.options |= transport
             self.checks.carry_over(target, pool)
-            self.pools[target] = pool
-        return self.pools[target]
+            self.pools[key] = pool
+        return self.pools[key]
 
-    def _read_transport(self, scope: Scope, pool: PoolDraft, target: str) -> None:
+    def _transport(self, scope: Scope, target: str) -> Options:
+        """Return the options of a pool that nginx sets for each `server`."""
+        options: Options = {}
         if (seconds := seconds_of(scope.value("proxy_connect_timeout"))) is not None:
-            pool.options["connect_timeout"] = seconds
+            options["connect_timeout"] = seconds
         if scope.value("proxy_protocol") == "on":
-            pool.options["proxy_protocol"] = "v1"
+            options["proxy_protocol"] = "v1"
         if scope.value("proxy_ssl") == "on":
             name = target if target in self.upstreams else ""
-            pool.options["tls"] = tls_to_backends(
+            options["tls"] = tls_to_backends(
                 scope, "proxy_", name, self.directory, self.draft.notes
             )
+        return options

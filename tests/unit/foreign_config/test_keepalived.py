@@ -196,3 +196,11 @@ def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
 def test_a_check_inherits_from_the_blocks_around_it(outer: str, inner: str, health: dict) -> None:
     written = tomllib.loads(read(SERVED % (outer, inner)).text)
     assert health.items() <= written["pool"]["tcp-3306"]["health"].items()
+
+
+@pytest.mark.parametrize("pattern", ["", "/", ".", "a**b", "a\0/*", "a" * 300], ids=range(6))
+def test_an_include_that_names_no_file_gets_a_note(pattern: str) -> None:
+    found = read(
+        "virtual_server 10.0.0.1 80 {\nreal_server 10.0.1.1 80 {\n}\n}\n" + f'include "{pattern}"\n'
+    )
+    assert "found no such file" in "".join(found.notes.lines())

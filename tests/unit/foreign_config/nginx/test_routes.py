@@ -91,3 +91,11 @@ location ~ ^/a(/.*)$ { proxy_pass http://app$1; }
 def test_requests_end_where_the_locations_of_nginx_lead_them(server: str, answers: str) -> None:
     expected = dict(each.split(": ") for each in answers.split(", "))
     assert ends(imported(f"server {{ {server} }}"), *expected) == [*expected.values()]
+
+
+def test_locations_that_share_a_pool_get_the_longest_connect_timeout() -> None:
+    locations = "".join(
+        f"location /{n}/ {{ proxy_connect_timeout {n}; proxy_pass http://10.0.0.1; }}"
+        for n in (1, 9, 2)
+    )
+    assert 'connect_timeout = "9s"' in imported(f"server {{ listen 80; {locations} }}").text

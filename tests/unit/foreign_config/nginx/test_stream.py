@@ -1,5 +1,6 @@
 """TCP and UDP of nginx, and who may connect."""
 
+import tomllib
 from typing import Any
 
 import pytest
@@ -58,3 +59,17 @@ def test_split_clients_becomes_a_split(shares: str, split: dict[str, int]) -> No
     )
     assert listener_of(found).get("split", {}) == split
     assert ('by = "source-ip"' in found.text) == bool(split)
+
+
+@pytest.mark.parametrize("target", ["db", "10.0.0.1:1"])
+@pytest.mark.parametrize("own", ["proxy_ssl on;", "proxy_protocol on;", "proxy_connect_timeout 9;"])
+def test_servers_share_a_pool_only_if_they_connect_alike(target: str, own: str) -> None:
+    servers = "".join(
+        f"server {{ listen {port}; {rules} proxy_pass {target}; }}"
+        for port, rules in enumerate(("", own, ""), 81)
+    )
+    found = imported(f"stream {{ upstream db {{ server 10.0.0.1:1; }} {servers} }}")
+    file = tomllib.loads(found.text)
+    first, second, third = (each["pool"] for each in file["listener"])
+    assert first == third
+    assert file["pool"][second].keys() > file["pool"][first].keys()
