@@ -13,9 +13,14 @@ from meshlb.model import BackendState
 from meshlb.records import dataclass
 
 
+def utc_time(wall_s: float) -> datetime:
+    """Return a time within the years 1000 to 9999, since a faulty member may send any number."""
+    return datetime.fromtimestamp(max(-30_610_224_000, min(wall_s, 253_402_300_799)), UTC)
+
+
 def iso_time(wall_s: float) -> str:
     """Format a time of the wall clock as the admin API does: ISO 8601, in UTC."""
-    return datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
+    return utc_time(wall_s).isoformat(timespec="milliseconds")
 
 
 class KeepsJson:

@@ -17,6 +17,7 @@ from meshlb.model import BackendName, BackendState, PoolName
 from meshlb.node.serving import Serving
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Among, Pool
+from meshlb.views import utc_time
 from meshlb.wire.messages import BackendOverride, Override, SettingOverride
 
 log = structlog.get_logger()
@@ -200,4 +201,4 @@ def _reminder(pool: str, backend: str, in_force: str, override: Override, undo: 
 
 
 def _time_of(override: Override) -> str:
-    return datetime.fromtimestamp(override.stamp_ms / 1_000, UTC).isoformat("T", "seconds")
+    return utc_time(override.stamp_ms / 1_000).isoformat("T", "seconds")

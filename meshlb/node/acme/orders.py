@@ -48,6 +48,7 @@ from meshlb.errors import AuthorityError, StoreError, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
 from meshlb.store.values.encrypted_values import KeptValues
+from meshlb.views import utc_time
 from meshlb.wire.seal import Keyring
 from meshlb.wire.topics import Topic
 
@@ -888,6 +889,4 @@ def _lifetime(chain: bytes) -> tuple[int, int]:
 
 
 def _day(at_ms: int) -> str:
-    from datetime import UTC, datetime
-
-    return f"{datetime.fromtimestamp(at_ms / SECOND_MS, UTC):%Y-%m-%d %H:%M} UTC"
+    return f"{utc_time(at_ms / SECOND_MS):%Y-%m-%d %H:%M} UTC"

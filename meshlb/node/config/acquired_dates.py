@@ -4,7 +4,6 @@ Each date is read from the component that uses the certificate, so none outlives
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 from meshlb.config.certificates.dates import notice
@@ -15,6 +14,7 @@ from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import probe_targets
 from meshlb.upstream.pool import Pool
+from meshlb.views import utc_time
 
 
 class AcquiredDates:
@@ -57,5 +57,5 @@ def _of_backends(pool: Pool) -> Iterator[Expiry]:
 
 
 def _expiry(source: str, what: str, begins_s: float, ends_s: float, remedy: str) -> Expiry:
-    begins, ends = datetime.fromtimestamp(begins_s, UTC), datetime.fromtimestamp(ends_s, UTC)
+    begins, ends = utc_time(begins_s), utc_time(ends_s)
     return Expiry(Path(source), what, ends, notice(ends - begins, is_renewed=True), remedy)
