@@ -98,11 +98,11 @@ class DemoClient:
             await self._meet(node, welcome)
             self._world.score.connected += 1
             try:
-                await self._talk(socket)
+                await self._talk(socket, node)
             finally:
                 self._world.score.connected -= 1
 
-    async def _talk(self, socket: Any) -> None:
+    async def _talk(self, socket: Any, node: str) -> None:
         """Chat, and listen in between, so that the client notices at once that a node has died."""
         until = time.monotonic() + random.uniform(*self._world.stay_s)
         while time.monotonic() < until:
@@ -111,7 +111,7 @@ class DemoClient:
                 while not await self._hears_itself(socket):
                     pass
             if random.random() < ASK_CHANCE:
-                await self._ask_another_node()
+                await self._ask_another_node(node)
             if self._shop is None or len(self._shop["basket"]) < self._wants:
                 await socket.send_message(json.dumps({"put": random.choice(GOODS)}))
             with trio.move_on_after(random.uniform(*self._world.speak_s)):
@@ -129,9 +129,9 @@ class DemoClient:
         self._world.score.said += 1
         return True
 
-    async def _ask_another_node(self) -> None:
+    async def _ask_another_node(self, current: str) -> None:
         """Check that a plain request through any node reaches the backend of the open WebSocket."""
-        node = another(list(self._world.nodes), self._node)
+        node = another(list(self._world.nodes), current)
         url = f"http://{self._world.nodes[node]}/about"
         try:
             answer = await self._world.http.get(url, headers=self._session.fields)

@@ -1,4 +1,5 @@
 import httpx
+import pytest
 import trio
 
 from meshlb.demo.client import DemoClient, SharedByClients
@@ -11,7 +12,9 @@ def ignore(event: StoryEvent) -> None:
     """Nobody listens."""
 
 
-async def play(nodes: dict[str, str], *out_of_service: str) -> Score:
+async def play(
+    nodes: dict[str, str], *out_of_service: str, stay_s: tuple[float, float] = (0.0, 0.1)
+) -> Score:
     """Let one client roam among `nodes` until it has come back a few times or lost."""
     score, outages = Score(), Outages()
     for backend in out_of_service:
@@ -24,7 +27,7 @@ async def play(nodes: dict[str, str], *out_of_service: str) -> Score:
             score=score,
             http=http,
             speak_s=(0.0, 0.01),
-            stay_s=(0.0, 0.1),
+            stay_s=stay_s,
             report_delay_s=0.1,
         )
         with trio.fail_after(60):
@@ -65,3 +68,15 @@ async def test_a_client_whose_session_is_not_at_the_next_backend_has_lost_it() -
     async with backends("s1") as some, backends("s2") as others:
         score = await play({"lb-1": some["s1"], "lb-2": others["s2"]}, "s1", "s2")
     assert any("basket" in loss or "was signed in as" in loss for loss in score.losses)
+
+
+async def test_a_plain_request_avoids_the_node_of_the_open_websocket(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("meshlb.demo.client.ASK_CHANCE", 1.0)
+    monkeypatch.setattr(
+        "meshlb.demo.client.another", lambda names, avoided: min({*names} - {avoided})
+    )
+    async with backends("s1", "s2") as found:
+        score = await play({"lb-1": found["s1"], "lb-2": found["s2"]}, stay_s=(60.0, 60.0))
+    assert "sent a request through lb-2" in score.losses[0]
