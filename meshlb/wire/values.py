@@ -257,7 +257,7 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class LeaseAsk:
-    """Asks a voter to lease its most recent writes to the sender."""
+    """Asks a voter for a lease on the values that the sender wrote last."""
 
     request: int
     voters: int
