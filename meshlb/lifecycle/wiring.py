@@ -176,8 +176,7 @@ class Node:
         self.settings, self.parts, self.store = settings, parts, store
         cluster = settings.cluster
         advise(settings)
-        # Read before `start_at` shifts it, to match pin stamps.
-        last_contact = store.last_contact()
+        last_contact = store.last_contact()  # Before `start_at` shifts it, to match pin stamps.
         store.start_at(time.time())
         self.mesh = Mesh(
             settings.node.name,
