@@ -80,7 +80,7 @@ class Tunnels:
     Attributes:
         counters: the counters of the process.
         sockmaps: the inherited sockmaps that are still in use, by name.
-        rooms: the tunnels and event streams that must follow their pin; see `room_register`.
+        rooms: the tunnels and streams (SSE, gRPC) that must follow their pin; see `room_register`.
         owned: the tunnels that the C code owns.
         terms_of, plan_of: cached constructors of `TunnelTerms` and `TunnelPlan`.
         shared: returns an admission, or an equal one of another tunnel, which saves memory.

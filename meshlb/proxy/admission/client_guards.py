@@ -212,7 +212,7 @@ class Guards:
     def review_request(
         self, admission: Admission, state: RequestInHand, end: Callable[[], None]
     ) -> None:
-        """If the current rules refuse the request, give it `GRACE_S` to finish, then call `end`."""
+        """Call `end` if the current rules refuse the request, unless it ends within `GRACE_S`."""
         asked_at = state.asked_at
 
         def refuse() -> None:

@@ -28,6 +28,9 @@ def expects_stream(request: RequestHead) -> bool:
 
 
 def is_stream(response: ResponseHead) -> bool:
-    """Return whether `response` is a live stream, or has `X-Accel-Buffering: no`."""
+    """Return whether `response` is a live stream, or has `X-Accel-Buffering: no`.
+
+    The backend of such a response has to notice that the client reads slowly.
+    """
     kind, wish = response.field(b"content-type") or b"", response.field(BUFFERING_FIELD) or b""
     return kind.lower().startswith(STREAM_TYPES) or wish.lower() == b"no"

@@ -748,7 +748,7 @@ class Exchange(ResponseReceiver):
     # In any phase: the request ends early
 
     def refuse(self, status: int, *, failed: Backend | None = None, location: bytes = b"") -> None:
-        """Send an error and end the connection. `failed` is the backend at fault, if any.
+        """Send an error or a redirect, and end the connection. `failed`: the backend at fault.
 
         `location`: the URL to which the client is redirected.
         """

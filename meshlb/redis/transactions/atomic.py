@@ -123,7 +123,10 @@ async def carry_out_in_order(keyspace: Keyspace, plans: Sequence[CommandPlan], t
 
 
 async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
-    """Run `plans` as one transaction; if that fails, run each as a transaction of its own."""
+    """Run `plans` as one transaction; if that fails, run each as a transaction of its own.
+
+    After a `NoMajorityError` none is run again: all get that error.
+    """
     named = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
     async def work(copy: Keyspace) -> list[Reply]:

@@ -705,7 +705,7 @@ class Upstream(ReactorStream):
             self._reusable = False
 
     def prepare(self) -> None:
-        """Turn on TCP_NODELAY and keepalive, which `Connector.take` skips for short connections."""
+        """Set TCP_NODELAY and keepalive for a lasting connection; `Connector.take` does not."""
         self.is_prepared = True
         if isinstance(self._sock, socket.socket):
             no_delay(self._sock)

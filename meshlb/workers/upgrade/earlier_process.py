@@ -69,7 +69,7 @@ def pause(
 
     Args:
         plane: the data plane of this process.
-        line: the socket to the next process; None if that runs a release up to 0.2.0.dev0.
+        line: the socket to the next process; None if its release (up to 0.2.0.dev0) offers none.
         counters: returns what this process has counted since its start.
         nursery: runs the reports.
     """
