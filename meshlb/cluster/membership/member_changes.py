@@ -214,7 +214,7 @@ def cost_of_leaving(membership: Membership) -> str:
     return (
         f"{len(there)} of {len(voters)} voters are present"
         + (f", {_some(away)} {'is' if len(away) == 1 else 'are'} missing" if away else "")
-        + ": without this node the cluster cannot agree on new sessions or write values until"
+        + ": without this node the cluster cannot agree on new sessions or on writes until"
         " another voter is back"
     )
 
