@@ -433,7 +433,7 @@ class Mirror:
     def _can_start_without(self, collection: MirroredCollection) -> bool:
         """Return whether other namespaces can be served, though this collection is refused.
 
-        If all namespaces are refused, the node stays unready so as not to replace a working one.
+        A node that is refused a kind in all namespaces stays unready: it would replace a good one.
         """
         kind = collection.kind
         return (kind, collection.namespace) in self.lasting and (

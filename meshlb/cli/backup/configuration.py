@@ -81,7 +81,7 @@ def check_init(
 ) -> None:
     """Report what `restore --init` needs in addition to the backup.
 
-    Without `changes` (the OLD=NEW addresses), assume an empty machine. With them, check this
+    If `changes` (the OLD=NEW addresses) is None, assume an empty machine. Otherwise check this
     machine, and raise `ArchiveError` if it lacks anything.
     """
     needs = ["a backup that has the configuration"]

@@ -82,7 +82,7 @@ def open_report(path: str, flags: int) -> int:
 
 
 def without_secrets(report: Report, addresses: Sequence[str]) -> Report:
-    """Return the report with the logins and queries of `addresses` removed from its texts."""
+    """Return the report without the logins and queries of `addresses` in its errors and checks."""
 
     def redact(text: str) -> str:
         for address in sorted(addresses, key=len, reverse=True):

@@ -278,7 +278,7 @@ class DrillNodes:
         raise refusal
 
     async def lost_redundancy(self) -> str:
-        """Describe where one more fault would cause an outage; raises the errors of `first`."""
+        """Describe which redundancy the cluster or a tested pool has lost; raises like `first`."""
         node, tested = await self.first(), {pool for each in self._branches for pool in each.pools}
         pools = [it for it in await node.listed("pools", PoolView) if it.name in tested]
         members = await node.listed("members", MemberView)

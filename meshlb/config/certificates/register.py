@@ -44,7 +44,7 @@ CONTENTS: Final[Mapping[str, Content | None]] = {
     **dict.fromkeys(("authorization_file", "url_file"), Content.TOKEN),
     **dict.fromkeys(("access_log", "data_dir", "directory", "files", "own_file")),
 }
-"""What the file of each option holds; None if nothing in it expires."""
+"""What the file of each option holds; None if it has no dates, or another option covers them."""
 
 _EXPIRING: Final = {option: content for option, content in CONTENTS.items() if content}
 _OF_TRACING: Final = {"CERTIFICATE": Content.AUTHORITIES, "CLIENT_CERTIFICATE": Content.CHAIN}

@@ -42,7 +42,7 @@ class RolloutProgress:
     is_installed: bool = False
     """Whether that command has succeeded."""
     held: dict[str, list[str]] = field(default_factory=dict)
-    """The rollout's overrides by backend: `["draining"]` while one is set, then `[timestamp]`."""
+    """Its overrides by backend: `["draining"]` while one is being set, then `[timestamp]`."""
     failure: list[str] = field(default_factory=list)
     """The outcome and the reason, while a release is rolled back."""
     weights: dict[str, int] = field(default_factory=dict)
