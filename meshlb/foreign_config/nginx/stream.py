@@ -35,6 +35,10 @@ _SHARED: Final = (
 )
 _WHOLE: Final = 10_000
 """100 %, in the hundredths of a percent that `split_clients` uses."""
+_SEVERAL_POOLS: Final = (
+    "servers differ in `proxy_ssl` or `proxy_protocol`, so it becomes several pools; drains and"
+    " `max_connections` apply to each of them separately"
+)
 _NO_ADDRESS: Final = "expected a host and a port, or an upstream; left out"
 
 
@@ -201,6 +205,8 @@ class _Stream:
         if key not in self.pools:
             if target in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target], self.keys)
+                if any(each.startswith(f"{target} ") for each in self.pools):
+                    self.draft.notes.add(place, target, _SEVERAL_POOLS)
             else:
                 pool = add_address(self.draft, place, target, 0)
             if pool is None or not pool.backends:
@@ -210,13 +216,14 @@ class _Stream:
                 pool.options |= transport
             self.checks.carry_over(target, pool)
             self.pools[key] = pool
-        return self.pools[key]
+        pool, seconds = self.pools[key], seconds_of(scope.value("proxy_connect_timeout"))
+        if pool is not None and seconds is not None:
+            pool.options["connect_timeout"] = max(seconds, pool.options.get("connect_timeout", 0))
+        return pool
 
     def _transport(self, scope: Scope, target: str) -> Options:
         """Return the options of a pool that nginx sets for each `server`."""
         options: Options = {}
-        if (seconds := seconds_of(scope.value("proxy_connect_timeout"))) is not None:
-            options["connect_timeout"] = seconds
         if scope.value("proxy_protocol") == "on":
             options["proxy_protocol"] = "v1"
         if scope.value("proxy_ssl") == "on":

@@ -62,7 +62,7 @@ def test_split_clients_becomes_a_split(shares: str, split: dict[str, int]) -> No
 
 
 @pytest.mark.parametrize("target", ["db", "10.0.0.1:1"])
-@pytest.mark.parametrize("own", ["proxy_ssl on;", "proxy_protocol on;", "proxy_connect_timeout 9;"])
+@pytest.mark.parametrize("own", ["proxy_ssl on;", "proxy_protocol on;"])
 def test_servers_share_a_pool_only_if_they_connect_alike(target: str, own: str) -> None:
     servers = "".join(
         f"server {{ listen {port}; {rules} proxy_pass {target}; }}"
@@ -73,3 +73,13 @@ def test_servers_share_a_pool_only_if_they_connect_alike(target: str, own: str) 
     first, second, third = (each["pool"] for each in file["listener"])
     assert first == third
     assert file["pool"][second].keys() > file["pool"][first].keys()
+    assert ("several" in found.text) == (target == "db")
+
+
+def test_a_timeout_alone_does_not_split_the_limit_of_an_upstream() -> None:
+    servers = "".join(
+        f"server {{ listen 8{n}; proxy_connect_timeout {n}; proxy_pass db; }}" for n in (1, 9, 2)
+    )
+    found = imported(f"stream {{ upstream db {{ server 10.0.0.1:1 max_conns=5; }} {servers} }}")
+    (pool,) = tomllib.loads(found.text)["pool"].values()
+    assert pool["connect_timeout"] == "9s"
