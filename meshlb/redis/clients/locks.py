@@ -27,7 +27,7 @@ LOCKS_MAX: Final = 16
 TOKEN_BYTES_MAX: Final = 256
 """A longer value is not a token."""
 
-POLL_LOCKS_S: Final = 0.5
+POLL_LOCKS_S: Final = 0.05
 """How often to check whether a lock has expired, or another connection has released it."""
 
 
