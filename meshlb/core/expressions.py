@@ -2,7 +2,8 @@
 
 With backtracking, one crafted URL could stall a node on an expression such as `(a+)+$`. An
 expression is searched for in bytes, as nginx does, so a text need not be UTF-8. Decision 63 has the
-reasons.
+reasons. The module also reads an expression's tokens, to estimate the worst cost of a search, and
+to find a literal prefix that rules out most texts without a search.
 """
 
 import re

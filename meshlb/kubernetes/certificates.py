@@ -1,7 +1,7 @@
 """Chooses and checks the TLS Secrets for the hosts of an Ingress.
 
 A listener reads a certificate only when a client asks for it, so routes never wait for the check.
-The check only finds faults and expiry dates to report.
+`CertificateChecks` only reports faults and expiry dates; it does not influence the choice.
 
 A host gets the certificate that `tls` names for it, or else another one of its object that is valid
 for it, or else the default one. A Secret that is missing, broken, larger than 64 KiB or has a key
@@ -66,7 +66,7 @@ class IngressCertificates:
 
 
 def candidates(host: str, objects: Collection[IngressCertificates]) -> tuple[tuple[Path, ...], int]:
-    """Return `Site.certificates` and `Site.named_certificates` for a host of these objects.
+    """Return the files to try for a host, and how many of the first ones `tls` names for it.
 
     As with ingress-nginx, any other Secret of these objects serves the host if it is valid for it.
     """

@@ -1,7 +1,7 @@
 """Sets damaged pins or values aside before a member starts, once its peers can replace them.
 
-This is what happens without `on_unusable_store`. The node has bound no port yet, so to clients and
-peers it is simply down while it waits. All faults other than damage are left to the start itself.
+It runs unless the option `on_unusable_store` is set. No port is bound yet, so to clients and peers
+the node is simply down while it waits. All faults other than damage are left to the start itself.
 
 Spec: protocol/storage.md, "Damaged files".
 """

@@ -2,6 +2,7 @@
 
 At the start and in a reload, new backends are first discovered and resolved, and then probed. In an
 upgrade, the new process inherits these results, so that clients need not wait for them again.
+The argument `among` names the pools that may have changed; None means all.
 """
 
 import math
@@ -76,7 +77,7 @@ class BackendWatch:
         return await self.prober.probe_now(backend, pool)
 
     def await_processes_by(self, wait: Callable[[], Awaitable[None]]) -> None:
-        """Set `Prober.await_processes`."""
+        """Tell the prober how to wait until the other processes have applied its messages."""
         self.prober.await_processes = wait
 
     # Backends that are new
