@@ -40,7 +40,7 @@ backends, and in some runs compression and `ingress`; in `options`, mapped URLs 
 requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; in `sessions`, most
 goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
 under half of the load, the waits in `slow_clients`, and the rate with two workers.
-In the first minutes after a start, so is the CPU of reads and writes in `scale`.
+So are, in `scale`, the CPU of a write with its background work, and of a read just after a start.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
