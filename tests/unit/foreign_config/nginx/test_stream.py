@@ -73,7 +73,7 @@ def test_servers_share_a_pool_only_if_they_connect_alike(target: str, own: str) 
     first, second, third = (each["pool"] for each in file["listener"])
     assert first == third
     assert file["pool"][second].keys() > file["pool"][first].keys()
-    assert ("`proxy_protocol`" in found.text) == (target == "db")
+    assert ("becomes several pools" in str(found.notes)) == (target == "db")
 
 
 def test_a_timeout_alone_does_not_split_the_limit_of_an_upstream() -> None:
