@@ -128,7 +128,9 @@ def test_a_client_of_two_proxies_on_one_machine_keeps_its_server_at_both(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("wrapper", "ends"), [((), True), (("nohup",), False)], ids=["plain", "nohup"]
+    ("wrapper", "ends"),
+    [(("env", "--default-signal=HUP"), True), (("nohup",), False)],  # The tests may run in nohup.
+    ids=["plain", "nohup"],
 )
 def test_a_closed_terminal_ends_it_unless_nohup_was_asked_for(
     tmp_path: Path, wrapper: Sequence[str], ends: bool

@@ -322,7 +322,7 @@ async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_n
     call: Any = SimpleNamespace(
         path={"key": "00000000"},
         flag=bool,
-        node=SimpleNamespace(pushing=first.pushing, reloader=reloader),
+        config=SimpleNamespace(pushing=first.pushing, reloader=reloader),
         parts=SimpleNamespace(keys=SimpleNamespace(theft=is_pushing)),
     )
     assert not await _theft.handler(call)
