@@ -41,6 +41,7 @@ requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; i
 goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
 under half of the load, the waits in `slow_clients`, and the rate with two workers.
 So are, in `scale`, the CPU of a write with its background work, and of a read just after a start.
+A client also waits longer than the intended 250 ms during the restore of a million sessions.
 
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
