@@ -6,6 +6,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
+from meshlb.config.schema.pool import PoolSettings
 from meshlb.config.values.pool_weights import POOLS_MAX
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import Draft, ListenerDraft, Options, PoolDraft, fits
@@ -202,7 +203,7 @@ class _Stream:
     def _pool(self, scope: Scope, place: SourceLine, target: str) -> PoolDraft | None:
         transport = self._transport(scope, target)
         key = f"{target} {transport}"
-        if key not in self.pools:
+        if is_new := key not in self.pools:
             if target in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target], self.keys)
                 if any(each.startswith(f"{target} ") for each in self.pools):
@@ -217,8 +218,10 @@ class _Stream:
             self.checks.carry_over(target, pool)
             self.pools[key] = pool
         pool, seconds = self.pools[key], seconds_of(scope.value("proxy_connect_timeout"))
-        if pool is not None and seconds is not None:
-            pool.options["connect_timeout"] = max(seconds, pool.options.get("connect_timeout", 0))
+        if pool is not None and (seconds is not None or "connect_timeout" in pool.options):
+            default_s = PoolSettings().connect_timeout_s  # for servers that set no timeout
+            earlier_s = 0 if is_new else pool.options.get("connect_timeout", default_s)
+            pool.options["connect_timeout"] = max(seconds or default_s, earlier_s)
         return pool
 
     def _transport(self, scope: Scope, target: str) -> Options:

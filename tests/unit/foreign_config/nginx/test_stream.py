@@ -83,3 +83,17 @@ def test_a_timeout_alone_does_not_split_the_limit_of_an_upstream() -> None:
     found = imported(f"stream {{ upstream db {{ server 10.0.0.1:1 max_conns=5; }} {servers} }}")
     (pool,) = tomllib.loads(found.text)["pool"].values()
     assert pool["connect_timeout"] == "9s"
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "shared"),
+    [("- 1", "5s"), ("1 -", "5s"), ("- 9", "9s"), ("9 -", "9s"), ("1 2", "2s"), ("1 - 2", "5s")],
+)
+def test_a_server_without_a_timeout_does_not_get_a_short_one(timeouts: str, shared: str) -> None:
+    rules = ["" if each == "-" else f"proxy_connect_timeout {each};" for each in timeouts.split()]
+    servers = "".join(
+        f"server {{ listen {port}; {rule} proxy_pass 10.0.0.1:1; }}"
+        for port, rule in enumerate(rules, 81)
+    )
+    (pool,) = tomllib.loads(imported(f"stream {{ {servers} }}").text)["pool"].values()
+    assert pool.get("connect_timeout", "5s") == shared
