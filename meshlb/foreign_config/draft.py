@@ -8,7 +8,7 @@ listener without its certificate is commented out.
 
 import functools
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import field
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +21,7 @@ from meshlb.config.certificates.loading import (
     read_revocation_lists,
 )
 from meshlb.config.schema import Settings
+from meshlb.config.schema.pool import PoolSettings
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, REFUSALS, TARGETS
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
@@ -91,6 +92,18 @@ class Row:
     is_open: bool = False
 
 
+def shared_limit(limits: Iterable[float | None], default: float) -> float | None:
+    """Return the highest limit, where None stands for meshlb's `default`; None if none is set.
+
+    The old proxy had a limit for each location, server or backend. Where these share one now, none
+    of them may get a lower one.
+    """
+    distinct = set(limits)
+    if distinct <= {None}:
+        return None
+    return max(default if each is None else each for each in distinct)
+
+
 @dataclass(slots=True)
 class PoolDraft:
     """A pool; `title` is the comment above it, and `tables` are the stick tables that it uses."""
@@ -101,15 +114,20 @@ class PoolDraft:
     options: Options = field(default_factory=dict)
     backends: list[Row] = field(default_factory=list)
     tables: set[str] = field(default_factory=set)
+    _timeouts: dict[str, set[float | None]] = field(default_factory=dict)
 
     @property
     def is_served(self) -> bool:
         """Whether the pool has backends, or discovers them by a name."""
         return bool(self.backends) or "discover" in self.options
 
-    def wait_for_response(self, seconds: float) -> None:
-        """Wait at least this long for responses: a pool keeps the longest time it was given."""
-        self.options["response_timeout"] = max(seconds, self.options.get("response_timeout", 0))
+    def wait_at_least(self, option: str, seconds: float | None) -> None:
+        """Make the timeout `option` long enough for one more user; None asks for the default."""
+        asked = self._timeouts.setdefault(option, set())
+        asked.add(seconds)
+        default_s = PoolSettings.model_fields[f"{option}_s"].default
+        if (longest := shared_limit(asked, default_s)) is not None:
+            self.options[option] = longest
 
     def stick(self, rules: Sequence[Options]) -> None:
         """Recognise clients by `rules`, in the order in which the old proxy tried them.

@@ -94,9 +94,9 @@ def _allow_pauses(
     """Set the listener's idle time-outs from its own section and its backends' sections (`led`)."""
     timeouts = listener.options["timeouts"]
     # In HAProxy `timeout tunnel` belongs to the servers, and overrides `timeout client`.
-    times = (last_seconds(each.lines, "timeout", "tunnel") for each in led)
-    if tunnels := [seconds for seconds in times if seconds is not None]:
-        timeouts["tunnel_idle"] = max(tunnels)
+    is_set = any(last_seconds(each.lines, "timeout", "tunnel") is not None for each in led)
+    if is_set:
+        timeouts["tunnel_idle"] = max(_tunnel_idle_s(own, each) for each in led)
     if listener.protocol != "http":
         return
     client = timeouts.get("idle", IDLE_S)
@@ -107,8 +107,17 @@ def _allow_pauses(
         if line := last_line(own.lines, "timeout", "client"):
             instead = "`timeouts.idle` also limits pauses in responses, so it has the longer time"
             draft.notes.about(line, instead)
-    if not tunnels and min(client, server) > TUNNEL_IDLE_S:
+    if not is_set and min(client, server) > TUNNEL_IDLE_S:
         timeouts["tunnel_idle"] = min(client, server)
+
+
+def _tunnel_idle_s(frontend: ProxySection, backend: ProxySection) -> float:
+    """Return how long HAProxy let a tunnel to `backend` be silent, or else meshlb's default."""
+    if (seconds := last_seconds(backend.lines, "timeout", "tunnel")) is not None:
+        return seconds
+    client = last_seconds(frontend.lines, "timeout", "client")
+    server = last_seconds(backend.lines, "timeout", "server")
+    return min(filter(None, (client, server)), default=TUNNEL_IDLE_S)
 
 
 def _read_settings(own: ProxySection, listener: ListenerDraft, *, is_http: bool) -> None:

@@ -13,6 +13,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
+from meshlb.config.schema.listener import ListenerSettings, TimeoutSettings
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import (
     IDLE_S,
@@ -25,6 +26,7 @@ from meshlb.foreign_config.draft import (
     fits,
     parse_number,
     refusal,
+    shared_limit,
 )
 from meshlb.foreign_config.nginx import stream as nginx_stream
 from meshlb.foreign_config.nginx.access import closing_status, refuses
@@ -228,6 +230,7 @@ class _Http:
         scopes = [server.scope for server in socket.servers]
         if any("on" in (scope.value("gzip"), scope.value("brotli")) for scope in scopes):
             listener.options["compress"] = True
+        _read_header_limits(scopes, listener)
         for scope in scopes:
             self._read_client_limits(scope, listener)
         read_log(scopes, listener, self.notes)
@@ -244,17 +247,10 @@ class _Http:
             raise UnreadableError(f"{socket.place}: {instead}") from None
 
     def _read_client_limits(self, server: Scope, listener: ListenerDraft) -> None:
-        """Use the longest client time-outs and largest header size of the listener's servers."""
-        options = listener.options
-        if seconds := seconds_of(server.value("client_header_timeout")):
-            timeouts = options.setdefault("timeouts", {})
-            timeouts["head"] = max(seconds, timeouts.get("head", 0))
-        if (buffers := server.last("large_client_header_buffers")) and buffers.words[1:]:
-            size_bytes = (parse_number(buffers.value) or 1) * bytes_of(buffers.words[1])
-            options["max_head"] = max(size_bytes, options.get("max_head", 0))
+        """Wait for idle clients at least as long as `server` and its locations did."""
         for scope in (server, *all_within(server)):
             if scope.value("proxy_ignore_client_abort") == "on":
-                options["abort_on_close"] = False
+                listener.options["abort_on_close"] = False
             for name in ("client_body_timeout", "keepalive_timeout", "send_timeout"):
                 if (each := scope.last(name)) is None:
                     continue
@@ -423,3 +419,20 @@ def _is_closed(server: ServerBlock) -> bool:
     return closing_status(server.scope) is not None or any(
         each.words == ("on",) for each in server.block.all("ssl_reject_handshake")
     )
+
+
+def _read_header_limits(servers: Sequence[Scope], listener: ListenerDraft) -> None:
+    """Give request headers the most time and space that one of the listener's servers gave them."""
+    times = (seconds_of(each.value("client_header_timeout")) for each in servers)
+    if seconds := shared_limit(times, TimeoutSettings.model_fields["head_s"].default):
+        listener.options.setdefault("timeouts", {})["head"] = seconds
+    default_bytes = ListenerSettings.model_fields["max_head_bytes"].default
+    if size_bytes := shared_limit(map(_header_bytes, servers), default_bytes):
+        listener.options["max_head"] = size_bytes
+
+
+def _header_bytes(server: Scope) -> int | None:
+    buffers = server.last("large_client_header_buffers")
+    if buffers is None or not buffers.words[1:]:
+        return None
+    return (parse_number(buffers.value) or 1) * bytes_of(buffers.words[1])

@@ -593,14 +593,12 @@ class ServerRoutes:
                 self.http.notes.about(order, instead)
 
     def _read_timeouts(self, scope: Scope, pool: PoolDraft, module: str) -> None:
-        if (seconds := seconds_of(scope.value(f"{module}connect_timeout"))) is not None:
-            pool.options["connect_timeout"] = max(seconds, pool.options.get("connect_timeout", 0))
+        pool.wait_at_least("connect_timeout", seconds_of(scope.value(f"{module}connect_timeout")))
+        pool.wait_at_least("response_timeout", seconds_of(scope.value(f"{module}read_timeout")))
         fields = {each.value.lower() for each in scope.group(f"{module}set_header")}
         for name in ("read_timeout", "send_timeout"):
             if (seconds := seconds_of(scope.value(f"{module}{name}"))) is not None:
                 self.listener.wait_for_client(seconds, only_tunnels="upgrade" in fields)
-                if name == "read_timeout":
-                    pool.wait_for_response(seconds)
 
     def _edit_headers(self, scope: Scope, options: Options, upstream: str, module: str) -> None:
         known = {

@@ -6,7 +6,6 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.schema.pool import PoolSettings
 from meshlb.config.values.pool_weights import POOLS_MAX
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import Draft, ListenerDraft, Options, PoolDraft, fits
@@ -37,7 +36,7 @@ _SHARED: Final = (
 _WHOLE: Final = 10_000
 """100 %, in the hundredths of a percent that `split_clients` uses."""
 _SEVERAL_POOLS: Final = (
-    "servers differ in `proxy_ssl` or `proxy_protocol`, so it becomes several pools; drains and"
+    "servers differ in `proxy_ssl*` or `proxy_protocol`, so it becomes several pools; drains and"
     " `max_connections` apply to each of them separately"
 )
 _NO_ADDRESS: Final = "expected a host and a port, or an upstream; left out"
@@ -203,7 +202,7 @@ class _Stream:
     def _pool(self, scope: Scope, place: SourceLine, target: str) -> PoolDraft | None:
         transport = self._transport(scope, target)
         key = f"{target} {transport}"
-        if is_new := key not in self.pools:
+        if key not in self.pools:
             if target in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target], self.keys)
                 if any(each.startswith(f"{target} ") for each in self.pools):
@@ -217,11 +216,8 @@ class _Stream:
                 pool.options |= transport
             self.checks.carry_over(target, pool)
             self.pools[key] = pool
-        pool, seconds = self.pools[key], seconds_of(scope.value("proxy_connect_timeout"))
-        if pool is not None and (seconds is not None or "connect_timeout" in pool.options):
-            default_s = PoolSettings().connect_timeout_s  # for servers that set no timeout
-            earlier_s = 0 if is_new else pool.options.get("connect_timeout", default_s)
-            pool.options["connect_timeout"] = max(seconds or default_s, earlier_s)
+        if (pool := self.pools[key]) is not None:
+            pool.wait_at_least("connect_timeout", seconds_of(scope.value("proxy_connect_timeout")))
         return pool
 
     def _transport(self, scope: Scope, target: str) -> Options:
