@@ -25,7 +25,8 @@ and acts on the decision. A node may own slots only once
 * no gap is left.
 
 *Witnesses* only vote and have no table: nobody pulls one from them, and they pull none. A member
-that has *resigned* (asked to give up its slots) is not waited for, and is pulled from last.
+that has *resigned* (asked to give up its slots) is not waited for, and is pulled from last. Among
+the others, the one with the fewest stalled pulls is asked first.
 
 `SyncedPeers` tracks which peers know everything in this node's table. Only they may get its
 *marker*, which says that they have all its pins (see `meshlb.core.pins.slots`). A log contains what
@@ -94,7 +95,7 @@ class SyncSituation:
     """Recent refusals by nodes that have not admitted this one since."""
     me: NodeName
     others: tuple[Member, ...]
-    """All members except this node."""
+    """All members except this node, in the order in which to ask for their tables."""
     linked: Collection[NodeName]
     pulled: Collection[NodeName]
     has_pulled_synced: bool
@@ -255,7 +256,10 @@ class TableSync:
         witnesses = {member.name for member in others if me.is_witness or member.is_witness}
         others = [member for member in others if member.name not in witnesses]
         linked = linked - witnesses
+        if replication.stuck:
+            others.sort(key=lambda member: replication.stuck[member.name])
         if not self._is_in_sync:
+            self._warn_of_stalls(others)
             verdict = judge(
                 SyncSituation(
                     age_s=now - self._started_at - self._stood_still_s,
@@ -292,15 +296,19 @@ class TableSync:
         member = verdict.waits_for
         if member is None or member.name not in self._pins.replication.stuck:
             return ""
-        if member.name not in self._logged_stalled:
-            self._logged_stalled.add(member.name)
-            _log.warning(
-                "connected to a member, but nothing large arrives; the path MTU may be wrong",
-                member=member.name,
-                address=str(member.address),
-                check=MTU_CHECK,
-            )
         return f"connected to {member.name}, but nothing large arrives: check {MTU_CHECK}"
+
+    def _warn_of_stalls(self, members: Iterable[Member]) -> None:
+        stuck = self._pins.replication.stuck
+        for member in members:
+            if member.name in stuck and member.name not in self._logged_stalled:
+                self._logged_stalled.add(member.name)
+                _log.warning(
+                    "connected to a member, but nothing large arrives; the path MTU may be wrong",
+                    member=member.name,
+                    address=str(member.address),
+                    check=MTU_CHECK,
+                )
 
 
 LIVES_MAX: Final = 1_024

@@ -130,8 +130,8 @@ class Replication:
         """Called to drop each pin that the cluster deleted while this node was away."""
         self.on_replaced: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         """Merges a record of a table that a copy has replaced; returns True if it wins."""
-        self.stuck: set[NodeName] = set()
-        """Peers from which a pull has stalled."""
+        self.stuck: Counter[NodeName] = Counter()
+        """How many pulls in a row have stalled with each peer, also on earlier streams."""
         self._plain: set[NodeName] = set()
         """Peers that are asked for chunks, as a copy or a comparison with them has failed."""
         self._stalls: Counter[NodeName] = Counter()
@@ -217,7 +217,7 @@ class Replication:
     def _pulled(self, pull: _Pull) -> list[tuple[NodeName, ViewMarker]]:
         """End a pull whose table is complete; return the markers that waited for that."""
         self._pull = None
-        self.stuck.discard(pull.peer)
+        self.stuck.pop(pull.peer, None)
         self._plain.discard(pull.peer)
         self._stalls.pop(pull.peer, None)
         if pull.from_synced:
@@ -407,7 +407,7 @@ class Replication:
             is_small = pull.is_comparison and self._has_few_pins()
             if is_small or self._stalls[pull.peer] >= STALLS_MAX:
                 self._plain.add(pull.peer)
-            self.stuck.add(pull.peer)
+            self.stuck[pull.peer] += 1
             self._give_up()
 
     def _give_up(self) -> None:

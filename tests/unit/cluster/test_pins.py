@@ -162,7 +162,7 @@ async def test_a_pull_is_given_up_when_its_peer_is_silent_but_not_after_a_proces
     await trio.sleep(PULL_STALL_S / 2)
     assert not world.pins.replication.stuck
     await trio.sleep(PULL_STALL_S)
-    assert world.pins.replication.stuck == {PEER}
+    assert world.pins.replication.stuck == {PEER: 1}
 
 
 async def test_an_unpin_is_committed_before_it_returns() -> None:

@@ -10,7 +10,7 @@ from meshlb.model import Address, BootId
 from meshlb.wire.messages import Delta, PullChunk, PullRequest, PushPull
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import WITNESS
-from tests.fakes.claims import B
+from tests.fakes.claims import B, C
 from tests.fakes.swim import membership, told
 from tests.unit.cluster.pins.test_replicated_pins import NOW, World
 
@@ -118,6 +118,27 @@ def test_a_stalled_pull_gives_a_hint_about_the_path_mtu() -> None:
     node.world.turns.receive_frame(B, [PullChunk(2, (), last=True)])
     node.consider()
     assert node.syncing.reason == ""
+
+
+def test_after_a_stalled_pull_another_member_is_asked() -> None:
+    node = Node()
+    pins = node.world.turns
+    pins.opened(C, STARTED)
+    members = PushPull((told(B, synced=True), told(C, synced=True)), False)
+    node.membership.receive(StreamReceived(B, (members,)), 0.0)
+    asked = []
+    with capture_logs() as logs:
+        for _ in range(4):
+            pins.replication.give_up_stalled(NOW + 10 * PULL_STALL_S)
+            node.syncing.consider({B, C}, 0.0)
+            asked.append(pins.replication.pulling_from)
+            for peer in {B, C} - {asked[-1]}:  # A stream that hangs is soon replaced.
+                pins.opened(peer, STARTED)
+    assert asked == [B, C, B, C]
+    assert [line["member"] for line in logs] == [B, C]
+    pins.receive_frame(C, [PullChunk(4, (), last=True)])
+    node.syncing.consider({B, C}, 0.0)
+    assert node.synced_at
 
 
 def test_an_address_that_was_not_tried_is_waited_for() -> None:
