@@ -51,6 +51,12 @@ def test_checking_a_file_imports_what_reads_it_and_no_more(tmp_path: Path) -> No
     assert sorted(imported & {"rich", *HEAVY}) == ["pydantic"]
 
 
+def test_a_node_does_not_load_the_library_for_tables(tmp_path: Path) -> None:
+    imported = imported_by("run", str(tmp_path / "missing.toml"))
+    assert "structlog" in imported, "which loads it if it can"
+    assert "rich.console" not in imported
+
+
 def test_every_command_is_found_under_its_name() -> None:
     context = click.Context(main)
     listed = main.list_commands(context)
