@@ -114,7 +114,8 @@ class PoolDraft:
     options: Options = field(default_factory=dict)
     backends: list[Row] = field(default_factory=list)
     tables: set[str] = field(default_factory=set)
-    _timeouts: dict[str, set[float | None]] = field(default_factory=dict)
+    asked: dict[str, set[float | None]] = field(default_factory=dict)
+    """For a shared option, the values of the old locations or servers; None where one had none."""
 
     @property
     def is_served(self) -> bool:
@@ -123,8 +124,8 @@ class PoolDraft:
 
     def wait_at_least(self, option: str, seconds: float | None) -> None:
         """Make the timeout `option` long enough for one more user; None asks for the default."""
-        asked = self._timeouts.setdefault(option, set())
-        asked.add(seconds)
+        asked = self.asked.setdefault(option, set())
+        asked.add(seconds or None)
         default_s = PoolSettings.model_fields[f"{option}_s"].default
         if (longest := shared_limit(asked, default_s)) is not None:
             self.options[option] = longest

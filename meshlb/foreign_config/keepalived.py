@@ -207,8 +207,8 @@ def _read_backend(
     backend = _add_backend(real, port, pool, draft, **({"weight": weight} if weight else {}))
     if backend is None:
         return
-    for each in real.all("uthreshold"):
-        limit_connections(draft.notes, pool, each.place, each.value)
+    limit = real.last("uthreshold")
+    limit_connections(draft.notes, pool, (limit or real).place, limit.value if limit else "")
     _read_health(real, server, backend, pool, draft)
 
 

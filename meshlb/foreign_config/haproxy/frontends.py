@@ -22,7 +22,7 @@ from meshlb.foreign_config.haproxy.conditions import ClientContext
 from meshlb.foreign_config.haproxy.logs import log_options
 from meshlb.foreign_config.haproxy.routes import NO_ROUTES, ListenerRoutes, ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
-from meshlb.foreign_config.haproxy.syntax import Section, last_line, last_seconds, seconds_of
+from meshlb.foreign_config.haproxy.syntax import Section, last_line, timeout_of
 from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, options_of
 from meshlb.foreign_config.source import UnreadableError
 
@@ -94,14 +94,14 @@ def _allow_pauses(
     """Set the listener's idle time-outs from its own section and its backends' sections (`led`)."""
     timeouts = listener.options["timeouts"]
     # In HAProxy `timeout tunnel` belongs to the servers, and overrides `timeout client`.
-    is_set = any(last_seconds(each.lines, "timeout", "tunnel") is not None for each in led)
+    is_set = any(timeout_of(each.lines, "tunnel") is not None for each in led)
     if is_set:
         timeouts["tunnel_idle"] = max(_tunnel_idle_s(own, each) for each in led)
     if listener.protocol != "http":
         return
     client = timeouts.get("idle", IDLE_S)
-    server = max((last_seconds(each.lines, "timeout", "server") or 0 for each in led), default=0)
-    kept = last_seconds(own.lines, "timeout", "http-keep-alive") or 0
+    server = max((timeout_of(each.lines, "server") or 0 for each in led), default=0)
+    kept = timeout_of(own.lines, "http-keep-alive") or 0
     if (longest := min(max(server, kept), IDLE_S_MAX)) > client:
         timeouts["idle"] = longest
         if line := last_line(own.lines, "timeout", "client"):
@@ -113,10 +113,10 @@ def _allow_pauses(
 
 def _tunnel_idle_s(frontend: ProxySection, backend: ProxySection) -> float:
     """Return how long HAProxy let a tunnel to `backend` be silent, or else meshlb's default."""
-    if (seconds := last_seconds(backend.lines, "timeout", "tunnel")) is not None:
+    if (seconds := timeout_of(backend.lines, "tunnel")) is not None:
         return seconds
-    client = last_seconds(frontend.lines, "timeout", "client")
-    server = last_seconds(backend.lines, "timeout", "server")
+    client = timeout_of(frontend.lines, "client")
+    server = timeout_of(backend.lines, "server")
     return min(filter(None, (client, server)), default=TUNNEL_IDLE_S)
 
 
@@ -125,11 +125,11 @@ def _read_settings(own: ProxySection, listener: ListenerDraft, *, is_http: bool)
         listener.options["error_pages"] = pages
     names = {"http-request": "head", "client": "idle" if is_http else "tunnel_idle"}
     timeouts = listener.options.setdefault("timeouts", {})
+    for name, option in names.items():
+        if (seconds := timeout_of(own.lines, name)) is not None:
+            timeouts[option] = seconds
     for line in own.lines:
         match line.words:
-            case ("timeout", name, text, *_) if name in names:
-                if (seconds := seconds_of(text)) is not None:
-                    timeouts[names[name]] = seconds
             case ("maxconn", text, *_):
                 if most := parse_number(text):
                     listener.options["max_connections"] = most

@@ -33,8 +33,8 @@ from meshlb.foreign_config.haproxy.syntax import (
     Section,
     after,
     last_line,
-    last_seconds,
     seconds_of,
+    timeout_of,
 )
 from meshlb.foreign_config.notes import SAME_NAME, Notes
 from meshlb.foreign_config.routing.limits import limit_connections, start_slowly
@@ -148,13 +148,13 @@ class _Reader:
                 )
                 self.notes.about(line, f"{instead}; left out")
         self._share_transport()
-        if (seconds := last_seconds(self.lines, "timeout", "connect")) is not None:
+        if (seconds := timeout_of(self.lines, "connect")) is not None:
             self.pool.options["connect_timeout"] = seconds
-        if (seconds := last_seconds(self.lines, "timeout", "server")) is not None:
+        if (seconds := timeout_of(self.lines, "server")) is not None:
             self.pool.options["response_timeout"] = seconds
         if "max_connections" in self.pool.options:
             for name in ("queue", "connect"):
-                if (seconds := last_seconds(self.lines, "timeout", name)) is not None:
+                if (seconds := timeout_of(self.lines, name)) is not None:
                     self.pool.options["queue_timeout"] = seconds
                     break
 
@@ -478,7 +478,7 @@ class _Reader:
 
     def read_health(self) -> None:
         health = self.pool.options.setdefault("health", {})
-        if (seconds := last_seconds(self.lines, "timeout", "check")) is not None:
+        if (seconds := timeout_of(self.lines, "check")) is not None:
             health["timeout"] = seconds
         elif self.checked:  # HAProxy then gives a check its whole interval.
             intervals = (seconds_of(each.given.get("inter", "2s")) or 0 for each in self.checked)

@@ -3,6 +3,7 @@
 See "Quoting and escaping" and "Time format" in HAProxy's configuration manual.
 """
 
+import math
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -162,10 +163,16 @@ def last_line(lines: Sequence[Line], *words: str) -> Line | None:
     return next((line for line in reversed(lines) if line.words[: len(words)] == words), None)
 
 
-def last_seconds(lines: Sequence[Line], *words: str) -> float | None:
-    """Return the time after `words` in the last line that begins with them."""
-    line = last_line(lines, *words)
-    return None if line is None else seconds_of("".join(line.words[len(words) :][:1]))
+def timeout_of(lines: Sequence[Line], name: str) -> float | None:
+    """Return the seconds of the last `timeout NAME`; None if it is not set.
+
+    Zero unsets a timeout. For the three basic ones no other takes its place, so there is no limit.
+    """
+    line = last_line(lines, "timeout", name)
+    seconds = None if line is None else seconds_of("".join(line.words[2:3]))
+    if seconds == 0:
+        return math.inf if name in ("client", "connect", "server") else None
+    return seconds
 
 
 INSTALLED: Final = "/etc/haproxy/"

@@ -230,7 +230,7 @@ class _Http:
         scopes = [server.scope for server in socket.servers]
         if any("on" in (scope.value("gzip"), scope.value("brotli")) for scope in scopes):
             listener.options["compress"] = True
-        _read_header_limits(scopes, listener)
+        _read_header_limits(socket, listener)
         for scope in scopes:
             self._read_client_limits(scope, listener)
         read_log(scopes, listener, self.notes)
@@ -421,9 +421,13 @@ def _is_closed(server: ServerBlock) -> bool:
     )
 
 
-def _read_header_limits(servers: Sequence[Scope], listener: ListenerDraft) -> None:
+def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:
     """Give request headers the most time and space that one of the listener's servers gave them."""
-    times = (seconds_of(each.value("client_header_timeout")) for each in servers)
+    default = socket.servers[0].scope
+    servers = [each.scope for each in socket.servers if not _is_closed(each)] or [default]
+    # nginx starts this timer before it has read `Host`, with the value of the default server.
+    name = "client_header_timeout"
+    times = (seconds_of(each.value(name) or default.value(name)) for each in servers)
     if seconds := shared_limit(times, TimeoutSettings.model_fields["head_s"].default):
         listener.options.setdefault("timeouts", {})["head"] = seconds
     default_bytes = ListenerSettings.model_fields["max_head_bytes"].default

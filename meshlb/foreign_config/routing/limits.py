@@ -34,14 +34,15 @@ def bytes_of(text: str) -> int:
 
 def limit_connections(notes: Notes, pool: PoolDraft, place: SourceLine, text: str) -> None:
     """Limit the connections to each backend of `pool`; `text` is the limit of one server."""
-    most = parse_number(text)
-    if not most:
-        return
-    known = pool.options.setdefault("max_connections", most)
+    most = parse_number(text) or None
+    asked = pool.asked.setdefault("max_connections", set())
+    known = pool.options.get("max_connections") if asked else most
+    asked.add(most)
+    if most:
+        pool.options["max_connections"] = min(known or most, most)
     if known != most:
-        pool.options["max_connections"] = min(known, most)
         instead = "all backends of a pool have the same `max_connections`: the smallest one is used"
-        notes.add(place, f"{text} connections of a server", instead)
+        notes.add(place, f"{most or 'unlimited'} connections of a server", instead)
 
 
 def start_slowly(notes: Notes, pool: PoolDraft, place: SourceLine, seconds: float | None) -> None:

@@ -38,7 +38,7 @@ def test_a_backup_stays_one() -> None:
 
 
 def test_a_backup_behind_max_conns_is_noted() -> None:
-    (note,) = read(" max_conns=5", "server 10.0.0.9:80 backup;").notes.lines()
+    (note,) = read(" max_conns=5", "server 10.0.0.9:80 backup max_conns=5;").notes.lines()
     assert (
         "meshlb uses a backup only if all other backends are down, and not if they are full" in note
     )
