@@ -37,7 +37,8 @@ async def seen(rig: Rig, pieces: list[bytes], count: int) -> list[bytes]:
     client = await rig.client()
     rig.nursery.start_soon(say_apart, client, pieces)
     for _ in range(count):
-        backend, request = await serve_one(rig, backend, ok(b"."))
+        # Without a stated timeout, a POST that arrives slowly would get a new connection.
+        backend, request = await serve_one(rig, backend, ok(b".", b"Keep-Alive: timeout=600"))
         heard.append(request)
     for _ in range(count):
         assert (await client.message()).body == b"."
