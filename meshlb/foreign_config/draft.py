@@ -8,7 +8,7 @@ listener without its certificate is commented out.
 
 import functools
 import re
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Sequence
 from dataclasses import field
 from pathlib import Path
 from typing import Any, Final
@@ -21,7 +21,6 @@ from meshlb.config.certificates.loading import (
     read_revocation_lists,
 )
 from meshlb.config.schema import Settings
-from meshlb.config.schema.pool import PoolSettings
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, REFUSALS, TARGETS
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
@@ -92,18 +91,6 @@ class Row:
     is_open: bool = False
 
 
-def shared_limit(limits: Iterable[float | None], default: float) -> float | None:
-    """Return the highest limit, where None stands for meshlb's `default`; None if none is set.
-
-    The old proxy had a limit for each location, server or backend. Where these share one now, none
-    of them may get a lower one.
-    """
-    distinct = set(limits)
-    if distinct <= {None}:
-        return None
-    return max(default if each is None else each for each in distinct)
-
-
 @dataclass(slots=True)
 class PoolDraft:
     """A pool; `title` is the comment above it, and `tables` are the stick tables that it uses."""
@@ -114,21 +101,11 @@ class PoolDraft:
     options: Options = field(default_factory=dict)
     backends: list[Row] = field(default_factory=list)
     tables: set[str] = field(default_factory=set)
-    asked: dict[str, set[float | None]] = field(default_factory=dict)
-    """For a shared option, the values of the old locations or servers; None where one had none."""
 
     @property
     def is_served(self) -> bool:
         """Whether the pool has backends, or discovers them by a name."""
         return bool(self.backends) or "discover" in self.options
-
-    def wait_at_least(self, option: str, seconds: float | None) -> None:
-        """Make the timeout `option` long enough for one more user; None asks for the default."""
-        asked = self.asked.setdefault(option, set())
-        asked.add(seconds or None)
-        default_s = PoolSettings.model_fields[f"{option}_s"].default
-        if (longest := shared_limit(asked, default_s)) is not None:
-            self.options[option] = longest
 
     def stick(self, rules: Sequence[Options]) -> None:
         """Recognise clients by `rules`, in the order in which the old proxy tried them.

@@ -26,7 +26,6 @@ from meshlb.foreign_config.draft import (
     fits,
     parse_number,
     refusal,
-    shared_limit,
 )
 from meshlb.foreign_config.nginx import stream as nginx_stream
 from meshlb.foreign_config.nginx.access import closing_status, refuses
@@ -38,6 +37,7 @@ from meshlb.foreign_config.nginx.logins import LOGINS, leads_to_sign_in
 from meshlb.foreign_config.nginx.logs import read_log, read_tracing
 from meshlb.foreign_config.nginx.pools import HttpBlock, demands_on_clients, seconds_of
 from meshlb.foreign_config.nginx.routes import RouteDraft, ServerRoutes
+from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import NO_HTTP3, unset
 from meshlb.foreign_config.routing.criteria import (
@@ -155,6 +155,7 @@ class _Http:
         self.http = http
         self.directory = directory
         self.common = HttpBlock(draft, http, directory)
+        self.timeouts = PoolTimeouts(draft)
 
     def read(self) -> None:
         scope = Scope((self.http,))
@@ -265,7 +266,7 @@ class _Http:
         found: list[tuple[tuple[int, int], Condition, Sequence[RouteDraft]]] = []
         patterns = [each for each in socket.owners if "*" in each or each.startswith("~")]
         for server in {id(each): each for each in socket.servers}.values():
-            answers = ServerRoutes(self.common, server.scope, listener).read()
+            answers = ServerRoutes(self.common, server.scope, listener, self.timeouts).read()
             is_default = server is socket.servers[0]
             names = [each for each in server.names if socket.owners[each] is server]
             for turn, group in groupby(sorted(names, key=_lookup_order), _lookup_order):

@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from meshlb.config.loader import read_users
-from meshlb.config.schema.auth import AuthSettings
 from meshlb.foreign_config.draft import Options, fits, refusal
-from meshlb.foreign_config.nginx.pools import HttpBlock, seconds_of
+from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.notes import Notes
 
@@ -127,13 +126,6 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
         http.note_refusal(scope.blocks[0], asking, _NO_SERVICE)
         return {}
     auth: Options = {"pool": pool.name, "path": path}
-    read_s = seconds_of(there.value("proxy_read_timeout"))
-    connect_s = seconds_of(there.value("proxy_connect_timeout"))
-    pool.wait_at_least("connect_timeout", connect_s)
-    pool.wait_at_least("response_timeout", read_s)
-    both_s = (connect_s or 0) + (read_s or 0)
-    if both_s > AuthSettings.model_fields["timeout_s"].default:
-        auth["timeout"] = both_s
     if match[2] not in http.upstreams and not there.group("proxy_set_header"):
         auth["host"] = match[2]
     fields = [field for _, field in granted(scope)]

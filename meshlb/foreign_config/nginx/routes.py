@@ -54,6 +54,7 @@ from meshlb.foreign_config.nginx.logins import (
 from meshlb.foreign_config.nginx.logs import trace_of
 from meshlb.foreign_config.nginx.pools import HttpBlock, seconds_of
 from meshlb.foreign_config.nginx.redirects import answers_of, is_error, is_for_tls, redirects
+from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.notes import DASHBOARD
 from meshlb.foreign_config.routing import header_fields
@@ -146,6 +147,7 @@ class ServerRoutes:
     http: HttpBlock
     scope: Scope
     listener: ListenerDraft
+    timeouts: PoolTimeouts
     answers: list[RouteDraft] = field(default_factory=list)
     named: Mapping[str, Scope] = field(init=False)
     locations: Locations = field(init=False)
@@ -270,6 +272,9 @@ class ServerRoutes:
         """Add the refusals in `scopes`, and return their login; None if nobody gets in."""
         asked = (*scopes, *_limits_with_login(scopes))
         login = login_for(asked, self.http, find=self.locations.find, named=self.named)
+        for path in (each.value("auth_request") for each in asked if "auth" in login):
+            if path.startswith("/") and (location := self.locations.find(path)):
+                self.timeouts.read_login(location, login["auth"])
         for scope in scopes:
             if self._refuse(here, scope, has_login=bool(login)):
                 return None
@@ -593,8 +598,7 @@ class ServerRoutes:
                 self.http.notes.about(order, instead)
 
     def _read_timeouts(self, scope: Scope, pool: PoolDraft, module: str) -> None:
-        pool.wait_at_least("connect_timeout", seconds_of(scope.value(f"{module}connect_timeout")))
-        pool.wait_at_least("response_timeout", seconds_of(scope.value(f"{module}read_timeout")))
+        self.timeouts.read(scope, pool.name, module)
         fields = {each.value.lower() for each in scope.group(f"{module}set_header")}
         for name in ("read_timeout", "send_timeout"):
             if (seconds := seconds_of(scope.value(f"{module}{name}"))) is not None:

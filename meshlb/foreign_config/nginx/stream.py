@@ -21,6 +21,7 @@ from meshlb.foreign_config.nginx.pools import (
     seconds_of,
     tls_to_backends,
 )
+from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import WEIGHT_MAX, Address
@@ -58,6 +59,7 @@ class _Stream:
         self.maps = {"".join(each.words[1:2]): each for each in stream.all("map")}
         self.splits = {"".join(each.words[1:2]): each for each in stream.all("split_clients")}
         self.pools: dict[str, PoolDraft | None] = {}
+        self.timeouts = PoolTimeouts(draft)
         self.served: set[tuple[Address, str]] = set()
         self.converted: list[Directive] = []
 
@@ -217,7 +219,7 @@ class _Stream:
             self.checks.carry_over(target, pool)
             self.pools[key] = pool
         if (pool := self.pools[key]) is not None:
-            pool.wait_at_least("connect_timeout", seconds_of(scope.value("proxy_connect_timeout")))
+            self.timeouts.allow(pool.name, "connect_timeout", scope.value("proxy_connect_timeout"))
         return pool
 
     def _transport(self, scope: Scope, target: str) -> Options:

@@ -33,11 +33,9 @@ def bytes_of(text: str) -> int:
 
 
 def limit_connections(notes: Notes, pool: PoolDraft, place: SourceLine, text: str) -> None:
-    """Limit the connections to each backend of `pool`; `text` is the limit of one server."""
+    """Limit the connections to each backend of `pool`; `text` is the newest server's limit."""
     most = parse_number(text) or None
-    asked = pool.asked.setdefault("max_connections", set())
-    known = pool.options.get("max_connections") if asked else most
-    asked.add(most)
+    known = pool.options.get("max_connections", None if len(pool.backends) > 1 else most)
     if most:
         pool.options["max_connections"] = min(known or most, most)
     if known != most:

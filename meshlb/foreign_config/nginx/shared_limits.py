@@ -1,0 +1,49 @@
+"""Chooses one limit where nginx had one for each location or server.
+
+None of them may get a lower limit from another: a `proxy_read_timeout` of one second for a health
+page must not become the `response_timeout` of the whole pool.
+"""
+
+from collections.abc import Iterable
+
+from meshlb.config.schema.auth import AuthSettings
+from meshlb.config.schema.pool import PoolSettings
+from meshlb.foreign_config.draft import Draft, Options
+from meshlb.foreign_config.nginx.pools import seconds_of
+from meshlb.foreign_config.nginx.syntax import Scope
+
+
+def shared_limit(limits: Iterable[float | None], default: float) -> float | None:
+    """Return the highest limit, where None stands for meshlb's `default`; None if none is set."""
+    distinct = set(limits)
+    if distinct <= {None}:
+        return None
+    return max(default if each is None else each for each in distinct)
+
+
+class PoolTimeouts:
+    """The timeouts that locations or servers need from their pools."""
+
+    def __init__(self, draft: Draft) -> None:
+        self._draft = draft
+        self._asked: dict[tuple[str, str], set[float | None]] = {}
+
+    def read(self, scope: Scope, pool: str, module: str = "proxy_") -> None:
+        """Make the timeouts of `pool` at least as long as those in `scope`."""
+        self.allow(pool, "connect_timeout", scope.value(f"{module}connect_timeout"))
+        self.allow(pool, "response_timeout", scope.value(f"{module}read_timeout"))
+
+    def allow(self, pool: str, option: str, time: str) -> None:
+        """Make the timeout `option` of `pool` at least `time`, or the default if that is empty."""
+        asked = self._asked.setdefault((pool, option), set())
+        asked.add(seconds_of(time) or None)
+        if longest := shared_limit(asked, PoolSettings.model_fields[f"{option}_s"].default):
+            self._draft.pools[pool].options[option] = longest
+
+    def read_login(self, location: Scope, auth: Options) -> None:
+        """Give the login service `auth` the time that its `location` sets."""
+        self.read(location, auth["pool"])
+        names = ("proxy_connect_timeout", "proxy_read_timeout")
+        both_s = sum(seconds_of(location.value(name)) or 0 for name in names)
+        if both_s > AuthSettings.model_fields["timeout_s"].default:
+            auth["timeout"] = both_s
