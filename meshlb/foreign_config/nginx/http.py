@@ -425,14 +425,16 @@ def _is_closed(server: ServerBlock) -> bool:
 def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:
     """Give request headers the most time and space that one of the listener's servers gave them."""
     default = socket.servers[0].scope
-    servers = [each.scope for each in socket.servers if not _is_closed(each)] or [default]
-    # nginx starts this timer before it has read `Host`, with the value of the default server.
+    servers = [each.scope for each in socket.servers if not _is_closed(each)]
+    # Until it has read `Host`, nginx uses the limits of the default server, even of a closed one.
     name = "client_header_timeout"
-    times = (seconds_of(each.value(name) or default.value(name)) for each in servers)
+    times = [seconds_of(each.value(name) or default.value(name)) for each in servers]
+    times += filter(None, [seconds_of(default.value(name))])
+    sizes = [*map(_header_bytes, servers), *filter(None, [_header_bytes(default)])]
     if seconds := shared_limit(times, TimeoutSettings.model_fields["head_s"].default):
         listener.options.setdefault("timeouts", {})["head"] = seconds
     default_bytes = ListenerSettings.model_fields["max_head_bytes"].default
-    if size_bytes := shared_limit(map(_header_bytes, servers), default_bytes):
+    if size_bytes := shared_limit(sizes, default_bytes):
         listener.options["max_head"] = size_bytes
 
 

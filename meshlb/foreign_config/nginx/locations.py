@@ -96,7 +96,7 @@ class Locations:
 
     def find(self, path: str) -> Scope | None:
         """Return the location that answers for a path; None if none of these does."""
-        return self._find(path)[0]
+        return self._find(_escaped(path))[0]
 
     def _find(self, path: str) -> tuple[Scope | None, bool]:
         """Return the location, and whether nginx tries no patterns of outer locations after it."""
@@ -118,7 +118,8 @@ class Locations:
 def locations_of(scope: Scope) -> Locations:
     """Return the locations in the innermost block of `scope`."""
     found = Locations()
-    for location in scope.blocks[0].all("location"):
+    # An empty prefix is like `/`, which wins if there are both.
+    for location in sorted(scope.blocks[0].all("location"), key=lambda each: each.words == ("",)):
         *modifiers, path = location.words or ("",)
         modifier = "".join(modifiers)
         own = scope.within(location)
@@ -127,9 +128,8 @@ def locations_of(scope: Scope) -> Locations:
                 found.unsupported.append(own)
             else:
                 found.patterns.append(_Location(path, own, expression.where, locations_of(own)))
-        elif path.startswith("/"):
-            # Routes have escapes for these characters, while nginx compares the decoded path.
-            path = re.sub(r"[^!-)+-~]", lambda letter: quote(letter[0]), path)
+        elif path.startswith("/") or location.words == ("",):
+            path = _escaped(path or "/")
             if modifier == "=":
                 found.exact.setdefault(path, own)
             else:
@@ -163,6 +163,11 @@ def all_within(scope: Scope) -> Iterator[Scope]:
         own = scope.within(location)
         yield own
         yield from all_within(own)
+
+
+def _escaped(path: str) -> str:
+    """Return a path as routes spell it; nginx compares the decoded path."""
+    return re.sub(r"[^!-)+-~]", lambda letter: quote(letter[0]), path)
 
 
 def _at(path: str) -> Condition:

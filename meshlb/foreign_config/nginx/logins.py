@@ -25,6 +25,7 @@ _NO_FILE: Final = (
     "password: set `users_file` of the route"
 )
 _NO_SERVICE: Final = "expected a location with one `proxy_pass`: set `auth` of the route instead"
+_REWRITTEN: Final = "the `rewrite` or `return` of its location is left out: check `auth.path`"
 _ONE_LOGIN: Final = "a route can ask for only one login: have the application ask for the other one"
 _SIGN_IN: Final = (
     "clients without a login get the 401 of the service: set `sign_in` in `auth` to redirect them"
@@ -125,6 +126,8 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
     if pool is None or not fits("listener.*.routes.*.auth.path", path):
         http.note_refusal(scope.blocks[0], asking, _NO_SERVICE)
         return {}
+    if any(there.blocks[0].all("rewrite", "return")):
+        http.note_refusal(scope.blocks[0], asking, _REWRITTEN)
     auth: Options = {"pool": pool.name, "path": path}
     if match[2] not in http.upstreams and not there.group("proxy_set_header"):
         auth["host"] = match[2]

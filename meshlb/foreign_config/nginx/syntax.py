@@ -169,7 +169,7 @@ class Files:
                 where, head = opened.pop()
                 if head:
                     comment = comments.get(where.line, "")
-                    found[-1].append(Directive(where, head[0], head[1:], block, comment))
+                    found[-1].append(Directive(where, head[0], _arguments(*head), block, comment))
             line += text.count("\n", at, match.end())
             at = match.end()
         if opened:
@@ -250,6 +250,13 @@ def _comments(text: str, first: int) -> Iterator[tuple[int, str]]:
             above = []
         elif re.search(r"\w", comment) and not comment.endswith((";", "{", "}")):
             above.append(comment)
+
+
+def _arguments(name: str, *words: str) -> tuple[str, ...]:
+    """Return the arguments of a block; `location =/a` means `location = /a`."""
+    if name == "location" and len(words) == 1 and (mark := re.match(r"=|\^~|~\*?", words[0])):
+        return mark[0], words[0][mark.end() :]
+    return words
 
 
 def _word(match: re.Match[str]) -> str:

@@ -10,6 +10,7 @@ from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import options_of
 from meshlb.foreign_config.source import SourceKind, SourceLine
 from meshlb.migration.convert import convert_text
+from tests.unit.migration.importing import ends, imported
 
 
 def locations(*kinds: str) -> Locations:
@@ -24,6 +25,9 @@ def locations(*kinds: str) -> Locations:
     ("kinds", "path", "taker"),
     [
         (["/", "/a/", "= /a/"], "/a/", "= /a/"),
+        (["/", "=/a"], "/a", "= /a"),
+        (["/", "= /a*"], "/a*", "= /a*"),
+        (['""', "/"], "/a", "/"),
         (["/", "/a/b", "~ ^/a"], "/a/b", "~ ^/a"),
         (["/", "^~ /a/b", "~ ^/a"], "/a/b", "^~ /a/b"),
         (["~ ^/(a|b)/", "~ ^/b/"], "/b/c", "~ ^/(a|b)/"),
@@ -78,3 +82,11 @@ def test_a_nested_folder_gets_a_redirect_only_if_its_name_reaches_it(
     text = f"server {{ listen 80; location / {{ {passed} }} location {outer} {{ {inner} }} }}"
     converted = convert_text(text, "file", SourceKind.NGINX, directory=Path(), secrets=Path())
     assert ('redirect = "/a/{query}"' in converted.text) is redirects
+
+
+@pytest.mark.parametrize("kind", ["=/a/x", "^~/a/x", "~^/a/x", "~*/X$", '"~*/X$"', '""'])
+def test_every_spelling_of_a_location_keeps_its_refusal(kind: str) -> None:
+    allowed = "/a/y" if kind == '""' else "/"
+    passed = f"location {allowed} {{ proxy_pass http://app; }}"
+    found = imported(f"server {{ listen 80; location {kind} {{ deny all; }} {passed} }}")
+    assert ends(found, "/a/x", "/a/y") == ["403", "app-80"]

@@ -116,3 +116,10 @@ def test_some_methods_need_no_login(tmp_path: Path) -> None:
     free, guarded = listener["routes"]
     assert (free["method"], "users_file" in free) == (["OPTIONS"], False)
     assert guarded["users_file"] == str(tmp_path / "users")
+
+
+@pytest.mark.parametrize("line", ["rewrite ^ /check break", "return 401"])
+def test_a_login_location_that_does_more_than_ask_its_service_gets_a_warning(line: str) -> None:
+    site = (LOCATIONS % "auth_request /auth;").rstrip().removesuffix("}")
+    found = imported(site + SERVICE.replace("internal", line))
+    assert any("OPEN NOW" in note and "auth.path" in note for note in found.notes.lines())
