@@ -117,9 +117,9 @@ class Locations:
 
 def locations_of(scope: Scope) -> Locations:
     """Return the locations in the innermost block of `scope`."""
-    found = Locations()
+    found, is_outermost = Locations(), scope.blocks[0].name != "location"
     # An empty prefix is like `/`, which wins if there are both.
-    for location in sorted(scope.blocks[0].all("location"), key=lambda each: each.words == ("",)):
+    for location in sorted(scope.blocks[0].all("location"), key=lambda each: "" in each.words):
         *modifiers, path = location.words or ("",)
         modifier = "".join(modifiers)
         own = scope.within(location)
@@ -128,7 +128,7 @@ def locations_of(scope: Scope) -> Locations:
                 found.unsupported.append(own)
             else:
                 found.patterns.append(_Location(path, own, expression.where, locations_of(own)))
-        elif path.startswith("/") or location.words == ("",):
+        elif path.startswith("/") or (is_outermost and location.words in (("",), ("^~", ""))):
             path = _escaped(path or "/")
             if modifier == "=":
                 found.exact.setdefault(path, own)

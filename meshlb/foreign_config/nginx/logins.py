@@ -10,6 +10,7 @@ from typing import Final
 
 from meshlb.config.loader import read_users
 from meshlb.foreign_config.draft import Options, fits, refusal
+from meshlb.foreign_config.nginx.access import refuses
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.notes import Notes
@@ -25,7 +26,10 @@ _NO_FILE: Final = (
     "password: set `users_file` of the route"
 )
 _NO_SERVICE: Final = "expected a location with one `proxy_pass`: set `auth` of the route instead"
-_REWRITTEN: Final = "the `rewrite` or `return` of its location is left out: check `auth.path`"
+_REWRITTEN: Final = (
+    "the `rewrite` or `return` in its location is left out: check `auth.path`, and that the "
+    "service itself refuses those clients"
+)
 _ONE_LOGIN: Final = "a route can ask for only one login: have the application ask for the other one"
 _SIGN_IN: Final = (
     "clients without a login get the 401 of the service: set `sign_in` in `auth` to redirect them"
@@ -126,7 +130,8 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
     if pool is None or not fits("listener.*.routes.*.auth.path", path):
         http.note_refusal(scope.blocks[0], asking, _NO_SERVICE)
         return {}
-    if any(there.blocks[0].all("rewrite", "return")):
+    location = there.blocks[0]
+    if any(location.all("rewrite", "return")) or any(map(refuses, location.all("if"))):
         http.note_refusal(scope.blocks[0], asking, _REWRITTEN)
     auth: Options = {"pool": pool.name, "path": path}
     if match[2] not in http.upstreams and not there.group("proxy_set_header"):

@@ -84,9 +84,9 @@ def test_a_nested_folder_gets_a_redirect_only_if_its_name_reaches_it(
     assert ('redirect = "/a/{query}"' in converted.text) is redirects
 
 
-@pytest.mark.parametrize("kind", ["=/a/x", "^~/a/x", "~^/a/x", "~*/X$", '"~*/X$"', '""'])
+@pytest.mark.parametrize("kind", ["=/a/x", "^~/a/x", "~^/a/x", "~*/X$", '"~*/X$"', '""', '^~ ""'])
 def test_every_spelling_of_a_location_keeps_its_refusal(kind: str) -> None:
-    allowed = "/a/y" if kind == '""' else "/"
+    allowed = "/a/y" if kind.endswith('""') else "/"
     passed = f"location {allowed} {{ proxy_pass http://app; }}"
     found = imported(f"server {{ listen 80; location {kind} {{ deny all; }} {passed} }}")
     assert ends(found, "/a/x", "/a/y") == ["403", "app-80"]

@@ -118,7 +118,9 @@ def test_some_methods_need_no_login(tmp_path: Path) -> None:
     assert guarded["users_file"] == str(tmp_path / "users")
 
 
-@pytest.mark.parametrize("line", ["rewrite ^ /check break", "return 401"])
+@pytest.mark.parametrize(
+    "line", ["rewrite ^ /check break", "return 401", "if ($arg_a) { return 401; } internal"]
+)
 def test_a_login_location_that_does_more_than_ask_its_service_gets_a_warning(line: str) -> None:
     site = (LOCATIONS % "auth_request /auth;").rstrip().removesuffix("}")
     found = imported(site + SERVICE.replace("internal", line))
