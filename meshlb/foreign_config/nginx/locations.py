@@ -117,9 +117,10 @@ class Locations:
 
 def locations_of(scope: Scope) -> Locations:
     """Return the locations in the innermost block of `scope`."""
-    found, is_outermost = Locations(), scope.blocks[0].name != "location"
+    found = Locations()
+    may_be_empty = scope.blocks[0].name != "location" or _has_empty_prefix(scope.blocks[0])
     # An empty prefix is like `/`, which wins if there are both.
-    for location in sorted(scope.blocks[0].all("location"), key=lambda each: "" in each.words):
+    for location in sorted(scope.blocks[0].all("location"), key=_has_empty_prefix):
         *modifiers, path = location.words or ("",)
         modifier = "".join(modifiers)
         own = scope.within(location)
@@ -128,7 +129,7 @@ def locations_of(scope: Scope) -> Locations:
                 found.unsupported.append(own)
             else:
                 found.patterns.append(_Location(path, own, expression.where, locations_of(own)))
-        elif path.startswith("/") or (is_outermost and location.words in (("",), ("^~", ""))):
+        elif path.startswith("/") or (may_be_empty and _has_empty_prefix(location)):
             path = _escaped(path or "/")
             if modifier == "=":
                 found.exact.setdefault(path, own)
@@ -163,6 +164,10 @@ def all_within(scope: Scope) -> Iterator[Scope]:
         own = scope.within(location)
         yield own
         yield from all_within(own)
+
+
+def _has_empty_prefix(location: Directive) -> bool:
+    return location.words in (("",), ("^~", ""))
 
 
 def _escaped(path: str) -> str:

@@ -90,3 +90,15 @@ def test_every_spelling_of_a_location_keeps_its_refusal(kind: str) -> None:
     passed = f"location {allowed} {{ proxy_pass http://app; }}"
     found = imported(f"server {{ listen 80; location {kind} {{ deny all; }} {passed} }}")
     assert ends(found, "/a/x", "/a/y") == ["403", "app-80"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'location ~ "" { deny all; } location ~ a { proxy_pass http://app; }',
+        'location "" { proxy_pass http://app; location "" { deny all; } }',
+    ],
+)
+def test_an_empty_location_keeps_its_precedence(text: str) -> None:
+    allowed = "location = /b { proxy_pass http://app; }"
+    assert ends(imported(f"server {{ listen 80; {allowed} {text} }}"), "/a") == ["403"]
