@@ -122,6 +122,12 @@ class ListenerRoutes:
     rules: OrderedRules[Target] = field(default_factory=OrderedRules[Target])
     rewrites: Sequence[Line] = ()
     """The frontend's path rewrites, which are converted as if each backend had them."""
+    _own_places: set[SourceLine] = field(init=False)
+    _buffers_all: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._own_places = {line.place for line in self.own.lines}
+        self._buffers_all = _buffers_requests(self.own)
 
     @property
     def is_http(self) -> bool:
@@ -396,8 +402,7 @@ class ListenerRoutes:
             if instead := add_limit(options, limit.options):
                 self.draft.notes.add(limit.place, limit.title, instead)
         # Both sections may have these from the same `defaults`.
-        common = {line.place for line in self.own.lines}
-        lines = [line for line in served.lines if line.place not in common]
+        lines = [line for line in served.lines if line.place not in self._own_places]
         own: Options = {}
         for line in lines:
             self._edit_headers(line, own, served)
@@ -406,7 +411,7 @@ class ListenerRoutes:
             header_fields.edit(options, *edit)
         if last_line(lines, "compression", "algo"):
             options["compress"] = True
-        if _buffers_requests(self.own) or _buffers_requests(served):
+        if self._buffers_all or _buffers_requests(served):
             options["buffer_requests"] = True
         if pages := error_pages_of(lines):
             options["error_pages"] = pages
