@@ -29,6 +29,7 @@ RELEASES = {
     "0.4.1": "64a67b95",
     "0.5.0": "f0e27dfb",
     "0.5.1": "4cb3ef04",
+    "0.6.0": "d52689c0",
 }
 """The commit of each release that has a number."""
 
