@@ -245,3 +245,16 @@ def test_no_spelling_of_a_foreign_path_gets_around_a_refusal(path: str) -> None:
     other = ingress("other/new", path, {} if path.endswith("Exact") else {"use-regex": "true"})
     made = translated(app, other, allows_snippets=True)
     assert answers(made, "/a/", "/a/x", "/b") == ["403", "403", "app"]
+
+
+def test_a_location_without_a_space_refuses_its_clients() -> None:
+    says = {"server-snippet": "location ^~/admin { deny all; }"}
+    made = translated(ingress("app", "/", says), allows_snippets=True)
+    assert answers(made, "/admin", "/") == ["403", "app"]
+
+
+@pytest.mark.parametrize("line", ["", "rewrite ^ /check break;", "if ($arg_a) { return 401; }"])
+def test_an_object_is_rejected_if_a_part_of_its_login_is_left_out(line: str) -> None:
+    snippet = f"auth_request /a; location = /a {{ internal; {line} proxy_pass http://b.example; }}"
+    made = translated(ingress("app", "/", {"server-snippet": snippet}), allows_snippets=True)
+    assert answers(made, "/") == ["503" if line else "app"]
