@@ -96,7 +96,8 @@ def _allow_pauses(
     # In HAProxy `timeout tunnel` belongs to the servers, and overrides `timeout client`.
     is_set = any(timeout_of(each.lines, "tunnel") is not None for each in led)
     if is_set:
-        timeouts["tunnel_idle"] = max(_tunnel_idle_s(own, each) for each in led)
+        client_s = timeout_of(own.lines, "client")
+        timeouts["tunnel_idle"] = max(_tunnel_idle_s(each, client_s) for each in led)
     if listener.protocol != "http":
         return
     client = timeouts.get("idle", IDLE_S)
@@ -111,13 +112,12 @@ def _allow_pauses(
         timeouts["tunnel_idle"] = min(client, server)
 
 
-def _tunnel_idle_s(frontend: ProxySection, backend: ProxySection) -> float:
+def _tunnel_idle_s(backend: ProxySection, client_s: float | None) -> float:
     """Return how long HAProxy let a tunnel to `backend` be silent, or else meshlb's default."""
     if (seconds := timeout_of(backend.lines, "tunnel")) is not None:
         return seconds
-    client = timeout_of(frontend.lines, "client")
-    server = timeout_of(backend.lines, "server")
-    return min(filter(None, (client, server)), default=TUNNEL_IDLE_S)
+    server_s = timeout_of(backend.lines, "server")
+    return min(filter(None, (client_s, server_s)), default=TUNNEL_IDLE_S)
 
 
 def _read_settings(own: ProxySection, listener: ListenerDraft, *, is_http: bool) -> None:

@@ -166,7 +166,7 @@ def last_line(lines: Sequence[Line], *words: str) -> Line | None:
 def timeout_of(lines: Sequence[Line], name: str) -> float | None:
     """Return the seconds of the last `timeout NAME`; None if it is not set.
 
-    Zero unsets a timeout. For the three basic ones no other takes its place, so there is no limit.
+    Zero unsets a timeout. For `client`, `connect` and `server` that means no limit: infinity.
     """
     line = last_line(lines, "timeout", name)
     seconds = None if line is None else seconds_of("".join(line.words[2:3]))
