@@ -58,6 +58,9 @@ def texts_of(node: ast.expr, values: dict[str, list[ast.expr]]) -> list[str]:
 
 def events_of(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
     """Yield the first argument of each log call, and the one after a log method that is passed."""
+    if function.name == "report_bug":
+        yield from texts_of(function.args.defaults[0], {})
+        return
     nodes = list(ast.walk(function))
     values: dict[str, list[ast.expr]] = {}
     for node in nodes:
@@ -65,6 +68,8 @@ def events_of(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]
             values.setdefault(node.targets[0].id, []).append(node.value)
     for node in nodes:
         if isinstance(node, ast.Call):
+            if ast.unparse(node.func) == "report_bug" and len(node.args) > 1:
+                yield from texts_of(node.args[1], values)
             for method, event in zip([node.func, *node.args], node.args, strict=False):
                 if is_log_method(method, values):
                     yield from texts_of(event, values)
@@ -75,7 +80,8 @@ def events_in_source() -> set[str]:
     events = {event for _, event in TROUBLES.values()}
     for path in (ROOT / "meshlb").rglob("*.py"):
         source = path.read_text()
-        for node in ast.walk(ast.parse(source if "get_logger" in source else "")):
+        logs = "get_logger" in source or "report_bug" in source
+        for node in ast.walk(ast.parse(source if logs else "")):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 events.update(events_of(node))
     return events

@@ -29,6 +29,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 import trio
 
 from meshlb.net.alarms import Alarm
+from meshlb.net.containment import FatalError
 from meshlb.net.reactor import Reactor
 
 E = TypeVar("E")
@@ -290,6 +291,13 @@ class RealTimeLoop(MemberLoop):
 
     def _set_alarm(self, at: float) -> None:
         self._alarm.set(max(at, self.now()))
+
+    def run_woken(self) -> None:
+        """Run the rounds for events. A round that fails may have left its machine inconsistent."""
+        try:
+            MemberLoop.run_woken(self)
+        except Exception as error:
+            raise FatalError("the member loop") from error
 
     def _is_busy(self) -> bool:
         return self._reactor.events >= BUSY_EVENTS_MIN

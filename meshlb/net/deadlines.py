@@ -1,4 +1,4 @@
-"""Time-outs for many connections at low cost, and the end of a connection whose code has failed.
+"""Time-outs for many connections at low cost.
 
 A connection that makes progress notifies nobody; it only notes the time. It is in one bucket of a
 timer wheel. When that bucket is due, the connection checks its time-outs, and returns when to check
@@ -8,35 +8,12 @@ the processor's caches for the next one.
 
 If the wheel is late, this process was stalled or overloaded, so a peer may only just have received
 what it should answer. The wheel then grants `GRACE_S`. Tasks use `own_time` for the same purpose.
-
-`end_failed` is called by the code that runs a connection (the reactor, this wheel, a task) when the
-connection's own code has raised: that connection ends, and nothing else does.
 """
 
 import math
 from typing import Final, Protocol
 
-import structlog
-
-log = structlog.get_logger()
-
-
-class Abortable(Protocol):
-    """A connection, or anything else that can be ended at once."""
-
-    def abort(self) -> None:
-        """End at once, and release everything."""
-        ...
-
-
-def end_failed(subject: Abortable) -> None:
-    """Log the exception that is being handled, and end `subject`."""
-    log.exception("internal error on a connection; closing it", kind=type(subject).__name__)
-    try:
-        subject.abort()
-    except Exception:
-        log.exception("could not close a failed connection", kind=type(subject).__name__)
-
+from meshlb.net.containment import Abortable, end_failed
 
 TICK_S = 0.1
 """The width of a bucket: a time-out may be late by this much."""

@@ -7,7 +7,7 @@ long as in a loop.
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 
 CALLS_MAX: Final = 32
 """At this many queued calls, `add` runs them all, which takes about a millisecond."""

@@ -6,7 +6,7 @@ Python can count them, or take them over. See `proxy/native/owned/clients.h` and
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from meshlb.net.deadlines import Abortable
+from meshlb.net.containment import Abortable
 
 
 class OwnedClient(Abortable, Protocol):

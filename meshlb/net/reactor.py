@@ -33,9 +33,8 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from meshlb.model import SessionKey
-from meshlb.net.deadlines import Abortable as Abortable
+from meshlb.net.containment import Abortable, end_failed, end_owner
 from meshlb.net.deadlines import Deadlines, Expiring
-from meshlb.net.deadlines import end_failed as end_failed
 from meshlb.net.direct_poll import DirectPoll, clock_offset_s
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.pipe import Pipe
@@ -286,7 +285,10 @@ class Reactor:
             self._asleep.deadline = self.deadlines.next_at
 
     def call_after_batch(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once, after the events of this batch or the next; it must not raise."""
+        """Call `callback` once, after the events of this batch or the next.
+
+        If it raises, its owner is ended like that of a `Handler`.
+        """
         self._after_batch.append(callback)
         if self._asleep is not None:
             self._asleep.cancel()
@@ -393,7 +395,10 @@ class Reactor:
             return self._serve(-math.inf)
         if self.on_next_event is not None and (count or self.now >= self.deadlines.next_at):
             callback, self.on_next_event = self.on_next_event, None
-            callback()
+            try:
+                callback()
+            except Exception:
+                end_owner(callback)
         if self.now >= self.deadlines.next_at:
             read_until = self._all_read_until(count, ends)
             if read_until >= self.deadlines.next_at:
@@ -461,7 +466,10 @@ class Reactor:
         callbacks = self._after_batch.copy()
         self._after_batch.clear()
         for callback in callbacks:
-            callback()
+            try:
+                callback()
+            except Exception:
+                end_owner(callback)
         return len(callbacks)
 
     async def _sleep(self) -> None:
@@ -472,9 +480,7 @@ class Reactor:
 
     def _end_failed(self, fd: int, handler: Handler) -> None:
         self.unregister(fd)
-        owner = getattr(handler, "__self__", handler)
-        if hasattr(owner, "abort"):
-            end_failed(owner)
+        end_owner(handler)
 
 
 def _with_ends(interest: int) -> int:

@@ -18,7 +18,7 @@ from typing import Final, Protocol, TypeVar, cast
 import trio
 
 from meshlb.net import own_time
-from meshlb.net.deadlines import Abortable, end_failed
+from meshlb.net.containment import end_owner
 
 ROUND_S_MIN: Final = 0.001
 ROUND_S_MAX: Final = 0.01
@@ -200,7 +200,7 @@ class Scheduler:
         try:
             step()
         except Exception:
-            _end_owner(step)
+            end_owner(step)
         return True
 
     def _handle_hang_ups(self) -> None:
@@ -211,11 +211,7 @@ class Scheduler:
                     handler(event)
             except Exception:
                 self.forget_hang_up(fd)
-                _end_owner(handler)
-
-
-def _end_owner(method: object) -> None:
-    end_failed(cast("Abortable", getattr(method, "__self__", method)))
+                end_owner(handler)
 
 
 class _Call:

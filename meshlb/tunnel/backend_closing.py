@@ -17,7 +17,7 @@ import trio
 
 from meshlb.core.protocols.http.websocket import CloseCode
 from meshlb.model import POSITIONS, SessionKey, position_of
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import ends_of
 from meshlb.tunnel.registry import Tunnels

@@ -15,7 +15,7 @@ import trio
 from meshlb.counters import ProxyCounters
 from meshlb.model import SessionKey
 from meshlb.native import c_struct
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES

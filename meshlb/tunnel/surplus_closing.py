@@ -21,7 +21,7 @@ import trio
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.core.protocols.http.websocket import CloseCode
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import silent_s, stalled_s
 from meshlb.tunnel.registry import Tunnels

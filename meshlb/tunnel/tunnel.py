@@ -29,7 +29,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.errors import Cause
 from meshlb.model import SessionKey
-from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor, end_failed
+from meshlb.net.containment import end_failed
+from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor
 from meshlb.net.sockets.tcp import acked_bytes, is_receive_queue_empty
 from meshlb.net.stream import READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, was_cut

@@ -34,8 +34,9 @@ from meshlb.counters import QueueCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName
 from meshlb.native import c_struct
+from meshlb.net.containment import Abortable, end_failed
 from meshlb.net.deadlines import LATE_S
-from meshlb.net.reactor import Abortable, Reactor, end_failed
+from meshlb.net.reactor import Reactor
 from meshlb.outcomes import Reason
 
 WAITING_MAX: Final = 10_000

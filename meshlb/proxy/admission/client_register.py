@@ -15,7 +15,7 @@ import trio
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
-from meshlb.net.deadlines import Abortable
+from meshlb.net.containment import Abortable
 from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.scheduler import Stage

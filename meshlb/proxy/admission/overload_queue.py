@@ -13,7 +13,7 @@ from typing import Protocol
 
 from meshlb.core.load.adaptive_queue import LONG_S, AdaptiveQueue
 from meshlb.counters import ListenerCounters
-from meshlb.net.deadlines import Abortable, end_failed
+from meshlb.net.containment import Abortable, end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Stage
 from meshlb.outcomes import WAITED_S, Reason

@@ -17,7 +17,8 @@ from typing import IO, Final, Protocol, TypeVar, TypeVarTuple
 
 import trio
 
-from meshlb.net.reactor import Reactor, end_failed
+from meshlb.net.containment import end_failed
+from meshlb.net.reactor import Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.buffers.memory_and_disk_limits import (
     BODY_LIMIT,

@@ -7,7 +7,7 @@ reset in one step, because after an orderly close the kernel would still deliver
 from collections.abc import Iterable
 
 from meshlb.model import BackendName, PoolName
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.proxy.admission.client_register import Client
 from meshlb.records import dataclass
 from meshlb.tunnel.backend_closing import leads_to

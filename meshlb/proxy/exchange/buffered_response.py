@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from meshlb.errors import UpstreamError
-from meshlb.net.reactor import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.stream import READ_BYTES
 from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.memory_and_disk_limits import BODY_LIMIT, Overflow

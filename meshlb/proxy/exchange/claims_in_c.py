@@ -7,7 +7,7 @@ If Python takes the exchange over in the meantime, the same claim goes on there.
 from collections.abc import Callable
 
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.upstream.connections.connector import Claimant

@@ -5,7 +5,7 @@ Only a stream that answers a GET is ended: no client repeats a POST, and its str
 
 from collections.abc import Iterable
 
-from meshlb.net.deadlines import Abortable, end_failed
+from meshlb.net.containment import Abortable, end_failed
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.tunnel.backend_closing import position
 from meshlb.upstream.backend import Backend

@@ -11,7 +11,7 @@ yet, because nothing tells it from a slow unary call; `response_timeout` limits 
 from typing import Final, Protocol
 
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.net.deadlines import Abortable
+from meshlb.net.containment import Abortable
 from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange.timeouts import TimedExchange
 from meshlb.tunnel.room_register import RoomPlace

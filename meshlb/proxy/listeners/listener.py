@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from meshlb.config.schema import ListenerSettings
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.admission.client_guards import ClosedGuards, Guards

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.model import Address
+from meshlb.net.containment import end_failed
 from meshlb.net.descriptors import left_to_flows
 from meshlb.net.owned_clients import take_from_c
-from meshlb.net.reactor import READ, end_failed
+from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import address_of, is_silent
 from meshlb.net.sockets.udp import (
     DATAGRAM_BYTES_MAX,

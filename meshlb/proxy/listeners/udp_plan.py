@@ -16,7 +16,7 @@ from meshlb.core.load.rate_limits import Limit
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.native import c_struct
 from meshlb.net.connection_rate import key_of_address
-from meshlb.net.deadlines import end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.sockets.connecting import known_place, packed_place
 from meshlb.net.sockets.udp import unpack_ends

@@ -30,7 +30,8 @@ from meshlb.core.consensus.value import ASKER
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
 from meshlb.errors import Cause, ValuesError
-from meshlb.net.reactor import READ, Reactor, end_failed
+from meshlb.net.containment import end_failed
+from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import local_host, write_some
 from meshlb.outcomes import Reason

@@ -48,8 +48,9 @@ from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
+from meshlb.net.containment import Abortable, end_failed
 from meshlb.net.descriptors import left_to_requests
-from meshlb.net.reactor import Abortable, Reactor, end_failed
+from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.connecting import begin_connecting
 from meshlb.net.sockets.tcp import ends_of, no_delay
 from meshlb.net.tls.channel import TlsChannel

@@ -48,7 +48,8 @@ from meshlb.core.protocols.http2.translation import (
 )
 from meshlb.errors import UpstreamError
 from meshlb.native import c_struct
-from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor, end_failed
+from meshlb.net.containment import end_failed
+from meshlb.net.reactor import BROKEN, READ, WRITE, Reactor
 from meshlb.net.sockets.local_ports import skip_time_wait
 from meshlb.net.sockets.tcp import describe, unacked_bytes
 from meshlb.net.stream import READ_BYTES, ReactorStream

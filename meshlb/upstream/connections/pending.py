@@ -5,7 +5,8 @@ After a failure, the caller retries with `Connector.obtain`.
 
 from collections.abc import Callable
 
-from meshlb.net.reactor import WRITE, Abortable, Reactor
+from meshlb.net.containment import Abortable
+from meshlb.net.reactor import WRITE, Reactor
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
 from meshlb.upstream.outcome import UNUSED

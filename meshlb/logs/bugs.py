@@ -1,0 +1,86 @@
+"""Logs and counts the exceptions that nobody expected, and that this process has survived.
+
+`net.containment` decides what such an exception ends. A *part* is the work that it has interrupted,
+named as an operator would name it, such as "health checks".
+"""
+
+import contextlib
+import sys
+import threading
+import time
+import traceback
+from typing import Final, NamedTuple
+
+import structlog
+
+from meshlb.bounded import keep_newest
+
+BUGS_MAX: Final = 32
+"""The most bugs that are kept apart. Beyond it, the one that occurred longest ago is forgotten."""
+
+FRAMES_MAX: Final = 12
+"""How many of the innermost frames of a traceback are kept; the log has all of them."""
+
+log = structlog.get_logger()
+
+
+class Bug(NamedTuple):
+    """All occurrences of one exception at one line, without its message, which may quote users."""
+
+    part: str
+    error: str
+    """The name of the exception's class."""
+    frames: tuple[str, ...]
+    """The traceback of the latest occurrence, innermost last."""
+    times: int
+    last_at: float
+    """The time of the latest occurrence, in monotonic seconds."""
+
+
+class BugRegister:
+    """The bugs of a process, to which any thread may add; `total` counts all occurrences."""
+
+    def __init__(self) -> None:
+        self._bugs: dict[tuple[str, ...], Bug] = {}
+        self._lock = threading.RLock()
+        self.total = 0
+
+    def add(self, bug: Bug) -> None:
+        """Count the occurrences of `bug`, together with earlier ones."""
+        key = bug.part, bug.error, *bug.frames[-1:]
+        with self._lock:
+            self.total += bug.times
+            if (earlier := self._bugs.get(key)) is not None:
+                bug = bug._replace(times=earlier.times + bug.times)
+            keep_newest(self._bugs, key, bug, BUGS_MAX)
+
+    def all(self) -> list[Bug]:
+        """Return the bugs, the latest last."""
+        with self._lock:
+            return list(self._bugs.values())
+
+    def take(self) -> list[Bug]:
+        """Return the bugs, the latest last, and forget them."""
+        with self._lock:
+            taken, self._bugs = self.all(), {}
+        return taken
+
+
+bugs: Final = BugRegister()
+
+
+def report_bug(
+    part: str, event: str = "internal error; this node keeps running", /, **fields: object
+) -> None:
+    """Count the exception that is being handled, and log it as `event`. This never raises."""
+    with contextlib.suppress(Exception):
+        error = sys.exception()
+        while isinstance(error, BaseExceptionGroup):
+            error = (error.subgroup(Exception) or error).exceptions[0]
+        frames = [
+            f"{frame.f_globals.get('__name__')}:{line} in {frame.f_code.co_qualname}"
+            for frame, line in traceback.walk_tb(error.__traceback__ if error else None)
+        ]
+        bugs.add(Bug(part, type(error).__name__, (*frames[-FRAMES_MAX:],), 1, time.monotonic()))
+    with contextlib.suppress(Exception):
+        log.exception(event, part=part, **fields)
