@@ -26,6 +26,7 @@ from meshlb.lifecycle.startup import ADMIN_API, MONITORING, keep_program, load, 
 from meshlb.lifecycle.wiring import Node, ProcessParts
 from meshlb.logs.recent_events import recent
 from meshlb.net import descriptors
+from meshlb.net.containment import FatalError, keep_running, run_once
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import Parcel
 from meshlb.net.memory import keep_memory
@@ -83,10 +84,23 @@ async def run(
         keep_program(kept_program.complete)  # No client waits for this process.
     try:
         await _run(settings, config, ready=ready, inheritance=inheritance)
-    except Exception as error:
-        if inheritance is not None:
-            await inheritance.refuse([str(first_of(error))])
-        raise
+    except (Exception, FatalError, BaseExceptionGroup) as caught:
+        error = _unwrap_fatal(caught)
+    else:
+        return
+    if inheritance is not None and isinstance(error, Exception):
+        await inheritance.refuse([str(first_of(error))])
+    raise error
+
+
+def _unwrap_fatal(error: BaseException) -> BaseException:
+    """Return `error` with each `FatalError` replaced by its cause, which the operator needs."""
+    if isinstance(error, BaseExceptionGroup):
+        causes = [_unwrap_fatal(each) for each in error.exceptions]
+        return error.derive(causes).with_traceback(error.__traceback__)
+    if isinstance(error, FatalError) and error.__cause__ is not None:
+        return _unwrap_fatal(error.__cause__)
+    return error
 
 
 async def _run(
@@ -102,7 +116,7 @@ async def _run(
         stack.push_async_callback(standby.reap)
         kubernetes = NodeKubernetes(settings)
         if inheritance is not None:
-            await kubernetes.prepare()
+            await run_once("Kubernetes", kubernetes.prepare)
             await _prepare_takeover(settings, standby)
             inherited = await inheritance.claim(settings)
             settings = _latest(settings, config, NodeState.of(inherited))
@@ -119,7 +133,8 @@ async def _run(
             supervision = Supervision(signals)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(reactor.run)
-                nursery.start_soon(keep_memory, workers_wanted(settings) + 1)
+                processes = workers_wanted(settings) + 1
+                nursery.start_soon(keep_running, "memory upkeep", keep_memory, processes)
                 await nursery.start(partial(supervision.run, is_first=inheritance is None))
                 parts = ProcessParts(
                     serve_operators=partial(serve_operators, ready=ready),
@@ -137,8 +152,8 @@ async def _run(
                     redis_clients=() if inheritance is None else inheritance.redis_clients,
                 )
                 async with trio.open_nursery() as as_node:
-                    as_node.start_soon(sd_notify.feed_watchdog)
-                    as_node.start_soon(kubernetes.run)
+                    as_node.start_soon(keep_running, "watchdog", sd_notify.feed_watchdog)
+                    as_node.start_soon(keep_running, "Kubernetes", kubernetes.run)
                     heir, lingers = await _live(kept_if_needed(settings), parts)
                     as_node.cancel_scope.cancel()
                 await _wind_down(parts, heir, lingers=lingers)
@@ -166,7 +181,7 @@ async def _prepare_takeover(settings: Settings, standby: Standby) -> None:
     if workers_wanted(settings):
         await standby.load()
     _import_ahead(settings)
-    await warm_up()
+    await run_once("warm-up", warm_up)
 
 
 def _import_ahead(settings: Settings) -> None:
@@ -216,7 +231,7 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
     this one may keep the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
-        parts.nursery.start_soon(watch_unusable, parts.directory)
+        parts.nursery.start_soon(keep_running, "store upkeep", watch_unusable, parts.directory)
     while True:
         cluster = settings.cluster
         store = open_pins(
@@ -255,7 +270,7 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
 
 async def _wind_down(parts: ProcessParts, heir: SuccessorProcess | None, *, lingers: bool) -> None:
     if lingers:
-        await _linger(parts, heir)
+        await run_once("earlier process", _linger, parts, heir)
     if heir is not None:
         await parts.supervision.leave_signals_to(heir)
 
@@ -269,7 +284,7 @@ async def _linger(parts: ProcessParts, heir: SuccessorProcess | None) -> None:
         return
     stop = partial(earlier.stop, parts.serving.plane.settings.node.shutdown_timeout_s)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(parts.supervision.linger, heir, stop)
+        nursery.start_soon(keep_running, "signals", parts.supervision.linger, heir, stop)
         await earlier.linger()
         nursery.cancel_scope.cancel()
 

@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from meshlb.net.containment import Contained, keep_running
 from meshlb.net.start_progress import connect_to_supervisor, end_extending, has_supervisor
 
 WATCHDOG: Final = "WATCHDOG_USEC"
@@ -21,6 +22,8 @@ WATCHDOG: Final = "WATCHDOG_USEC"
 
 WAITING_MAX: Final = 64
 """The number of queued messages; beyond it, the oldest is lost. A node sends a few in a minute."""
+
+_PART: Final = "messages to systemd"
 
 _waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
 
@@ -87,12 +90,12 @@ def _tell(words: str) -> None:
     if _waiting:
         _waiting.append(words.encode())
         return
-    with contextlib.suppress(OSError), connect_to_supervisor() as sock:
+    with Contained(_PART), contextlib.suppress(OSError), connect_to_supervisor() as sock:
         try:
             sock.send(words.encode())
         except BlockingIOError:
             _waiting.append(words.encode())
-            trio.lowlevel.spawn_system_task(_tell_late)
+            trio.lowlevel.spawn_system_task(keep_running, _PART, _tell_late)
 
 
 async def _send_when_possible(sock: socket.socket, words: bytes) -> None:

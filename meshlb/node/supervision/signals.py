@@ -22,6 +22,7 @@ import trio
 
 from meshlb.files.kept_imports import package_file
 from meshlb.logs import log_output
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import Parcel
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.supervision import sd_notify, stand_in
@@ -41,6 +42,7 @@ EXECUTED: Final = "SYSTEMD_EXEC_PID"
 REAP_EVERY_S: Final = 1.0
 """How often a process that is watched in place of the node collects children that have ended."""
 
+_PART: Final = "signals"
 _PEEK: Final = os.WEXITED | os.WNOHANG | os.WNOWAIT
 _WORD_BYTES: Final = 16
 _PEER: Final = struct.Struct("iII")
@@ -127,10 +129,11 @@ class Supervision:
         """
         async with trio.open_nursery() as self._nursery:
             if is_first and os.environ.get(EXECUTED, own := str(os.getpid())) != own:
-                self._nursery.start_soon(self.be_main, 0)
+                self._nursery.start_soon(run_once, _PART, self.be_main, 0)
             task_status.started()
             async for number in self._signals:
-                self._pass_signal("this process", number)
+                with Contained(_PART):
+                    self._pass_signal("this process", number)
 
     def _pass_signal(self, who: str, number: int) -> None:
         if number in stand_in.STOPS:
@@ -147,13 +150,15 @@ class Supervision:
     async def _listen(self, line: socket.socket, who: str) -> None:
         """Handle the signals that another process receives for this one, until it ends."""
         with line:
-            while word := await _receive(line):
-                self._pass_signal(who, word[0])
+            await keep_running(_PART, self._pass_signals_from, line, who)
+
+    async def _pass_signals_from(self, line: socket.socket, who: str) -> None:
+        while word := await _receive(line):
+            self._pass_signal(who, word[0])
 
     async def _listen_to_stand_in(self, line: socket.socket) -> None:
         with self._listening:
-            while word := await _receive(line):
-                self._pass_signal("its stand-in", word[0])
+            await keep_running(_PART, self._pass_signals_from, line, "its stand-in")
             # Whoever killed it wanted the node to stop, and may start it again at once.
             log.error("the stand-in process that the supervisor watches was killed; stopping")
             for _ in range(2):
@@ -220,7 +225,7 @@ class Supervision:
         self._heir = heir
         async with trio.open_nursery() as nursery:
             if heir is not None:
-                nursery.start_soon(heir.follow)
+                nursery.start_soon(keep_running, _PART, heir.follow)
             async for number in self.orders:
                 if heir is not None:
                     heir.forward(number)
@@ -262,7 +267,7 @@ class Supervision:
         if parcel.facts["stays"]:
             self._watch(line)
         else:
-            self._nursery.start_soon(self._listen, line, "the previous process")
+            self._nursery.start_soon(run_once, _PART, self._listen, line, "the previous process")
 
     @property
     def watched_pid(self) -> int:
@@ -275,7 +280,7 @@ class Supervision:
     def _watch(self, line: socket.socket) -> None:
         assert self._nursery is not None
         self._stand_in, self._listening = line, trio.CancelScope()
-        self._nursery.start_soon(self._listen_to_stand_in, line)
+        self._nursery.start_soon(run_once, _PART, self._listen_to_stand_in, line)
 
     async def be_main(self, before: int) -> None:
         """Make this the main process for systemd once the process that started it has ended.
@@ -286,7 +291,7 @@ class Supervision:
         assert self._nursery is not None
         if has_supervisor():
             self._main = await _ensure_main_process(os.getpid(), before=before)
-            self._nursery.start_soon(self._listen, self._main, "the main process")
+            self._nursery.start_soon(run_once, _PART, self._listen, self._main, "the main process")
 
     def note_stopping(self) -> None:
         """Note that the node stops on purpose, so that systemd does not restart it."""
