@@ -10,7 +10,10 @@ Ts = TypeVarTuple("Ts")
 
 
 async def in_own_thread(
-    job: Callable[[*Ts], T], *arguments: *Ts, limiter: trio.CapacityLimiter | None = None
+    job: Callable[[*Ts], T],
+    *arguments: *Ts,
+    limiter: trio.CapacityLimiter | None = None,
+    abandon_on_cancel: bool = False,
 ) -> T:
     """Return the result of `job`, which runs in the event loop only if no thread can start.
 
@@ -25,7 +28,9 @@ async def in_own_thread(
         return job(*arguments)
 
     try:
-        return await trio.to_thread.run_sync(work, limiter=limiter or trio.CapacityLimiter(1))
+        return await trio.to_thread.run_sync(
+            work, limiter=limiter or trio.CapacityLimiter(1), abandon_on_cancel=abandon_on_cancel
+        )
     except RuntimeError:
         if has_begun:
             raise

@@ -17,10 +17,8 @@ import time
 from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_void_p
 from typing import Any, Final
 
-import structlog
-
 from meshlb.net.tls.channel import openssl_of_python
-from meshlb.net.tls.openssl import OpenSsl
+from meshlb.net.tls.openssl import OpenSsl, refusing
 from meshlb.net.tls.ssl_internals import inner_object
 from meshlb.net.tls.verification import Verification, Verifier
 
@@ -49,8 +47,6 @@ _RESUME_BY_STATUS: Final = {5: 3, 6: 4}
 
 _VerifyCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p)
 _TicketCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p, c_size_t, c_int, c_void_p)
-
-log = structlog.get_logger()
 
 
 def certificate_of(tls: Any) -> bytes:
@@ -139,8 +135,10 @@ class _ChainLibrary:
         self._sent_to = function("X509_STORE_CTX_get0_untrusted", pointer, pointer)
         self._attached_to = function("X509_STORE_CTX_get_ex_data", pointer, pointer, c_int)
         self._connection_index = function("SSL_get_ex_data_X509_STORE_CTX_idx", c_int)()
-        self._on_chain = _VerifyCallback(self._verify)
-        self._on_ticket = _TicketCallback(self._judge_ticket)
+        self._on_chain = _VerifyCallback(
+            refusing(self._verify, 0, "internal error while verifying a client's certificate")
+        )
+        self._on_ticket = _TicketCallback(refusing(self._judge_ticket, _FULL_HANDSHAKE))
 
     def set_callbacks(self, context: ssl.SSLContext) -> None:
         """Do as `verify_in_handshakes`."""
@@ -178,19 +176,15 @@ class _ChainLibrary:
 
     def _verify(self, check: int, _: int) -> int:
         """See SSL_CTX_set_cert_verify_callback(3)."""
-        try:
-            connection = self._attached_to(check, self._connection_index)
-            sent, found = self.verifier.items(self._sent_to(check)), self.verifier.verify(check)
-            if found.error:
-                self.refused = {connection: self.verifier.der_of(sent[0])}
-                return 0
-            path = self.verifier.path_of(check)
-            needed_first = sorted(sent[1:], key=lambda each: each not in path)
-            kept = _TIMES.pack(time.time(), found.until) + self._joined(needed_first)
-            return int(self._set_ticket_bytes(self._session_of(connection), kept, len(kept)))
-        except Exception:
-            log.exception("internal error while verifying a client's certificate")
+        connection = self._attached_to(check, self._connection_index)
+        sent, found = self.verifier.items(self._sent_to(check)), self.verifier.verify(check)
+        if found.error:
+            self.refused = {connection: self.verifier.der_of(sent[0])}
             return 0
+        path = self.verifier.path_of(check)
+        needed_first = sorted(sent[1:], key=lambda each: each not in path)
+        kept = _TIMES.pack(time.time(), found.until) + self._joined(needed_first)
+        return int(self._set_ticket_bytes(self._session_of(connection), kept, len(kept)))
 
     def _judge_ticket(
         self, connection: int, session: int, key: int, key_bytes: int, status: int, _: int

@@ -26,9 +26,7 @@ from ctypes import (
     c_uint,
     c_void_p,
 )
-from typing import Any, Final, NamedTuple
-
-import structlog
+from typing import Any, Final, NamedTuple, TypeVar
 
 from meshlb.core.protocols.tls.certificate_choice import ClientOffer
 from meshlb.core.protocols.tls.names_and_tickets import (
@@ -37,9 +35,12 @@ from meshlb.core.protocols.tls.names_and_tickets import (
     TicketKey,
     TicketKeys,
 )
+from meshlb.logs.bugs import report_bug
 from meshlb.net.tls import ssl_internals
 
-log = structlog.get_logger()
+T = TypeVar("T")
+
+_TICKET_BUG: Final = "internal error while handling a TLS session ticket"
 
 _IV_BYTES: Final = 16
 _POINTER_BYTES: Final = ctypes.sizeof(c_void_p)
@@ -49,7 +50,7 @@ _NO_ANSWER, _OPENED, _OPENED_RENEW = 0, 1, 2
 _SEALED: Final = 1
 _UTF8, _OCTETS = 4, 5
 _CHOSEN, _ALERT = 0, 2
-_GO_ON: Final = 1
+_REFUSE, _GO_ON = 0, 1
 _SERVER_NAME, _CURVES, _SCHEMES, _ALPN, _VERSIONS = 0, 10, 13, 16, 43
 """The numbers of extensions in a ClientHello."""
 
@@ -102,6 +103,24 @@ _AlpnCallback = ctypes.CFUNCTYPE(
     c_int, c_void_p, POINTER(c_void_p), POINTER(c_ubyte), c_void_p, c_uint, c_void_p
 )
 _HelloCallback = ctypes.CFUNCTYPE(c_int, c_void_p, POINTER(c_int), c_void_p)
+
+
+def refusing(
+    callback: Callable[..., T], refusal: T, event: str = "internal error in a TLS handshake"
+) -> Callable[..., T]:
+    """Wrap a callback of OpenSSL, so that it reports an exception as a bug and returns `refusal`.
+
+    ctypes would give OpenSSL an undefined result, which may mean "accepted".
+    """
+
+    def call(*arguments: object) -> T:
+        try:
+            return callback(*arguments)
+        except Exception:
+            report_bug("TLS handshakes", event)
+            return refusal
+
+    return call
 
 
 class OpenSsl:
@@ -180,9 +199,11 @@ class OpenSsl:
     ) -> object:
         """Make `context` encrypt and decrypt session tickets with `keys`."""
         pointer, tickets = _word(context, 0), _Tickets(self, keys, now)
-        find_key = tickets.find
+        # After a bug, the client makes a full handshake instead.
+        find_key = refusing(tickets.find, None, _TICKET_BUG)
+        answer = refusing(tickets.answer, _NO_ANSWER, _TICKET_BUG)
         self._set_data(pointer, 0, id(find_key))
-        callback = _TicketCallback(compiled.tickets if compiled else tickets.answer)
+        callback = _TicketCallback(compiled.tickets if compiled else answer)
         self._set_ticket_callback(pointer, callback)
         self._set_timeout(pointer, TICKET_LIFETIME_S)
         return callback, find_key
@@ -224,7 +245,7 @@ class OpenSsl:
                     return _CHOSEN
             return _ALERT
 
-        callback = _AlpnCallback(compiled.alpn if compiled else choose)
+        callback = _AlpnCallback(compiled.alpn if compiled else refusing(choose, _ALERT))
         self._set_alpn_callback(_word(context, 0), callback, id(protocols))
         return callback, protocols
 
@@ -258,7 +279,7 @@ class OpenSsl:
             note(Hello(connection, name, extension(connection, _ALPN), offer))
             return _GO_ON
 
-        callback = _HelloCallback(look)
+        callback = _HelloCallback(refusing(look, _REFUSE))
         self._set_hello_callback(_word(context, 0), callback, None)
         return callback
 
@@ -323,26 +344,17 @@ class _Tickets:
         self._parameters: dict[bytes, Any] = {}
 
     def find(self, name: bytes) -> KeyParts | None:
-        """Return the ticket key `name`, or the current encryption key if empty; never raise."""
-        try:
-            key = self._keys.opening(name, self._now()) if name else self._keys.sealing(self._now())
-        except Exception:
-            log.exception("internal error while handling a TLS session ticket")
-            return None
+        """Return the ticket key `name`, or the current encryption key if empty."""
+        key = self._keys.opening(name, self._now()) if name else self._keys.sealing(self._now())
         return None if key is None else (key.name, key.cipher, key.mac)
 
     def answer(
         self, connection: int, name: int, iv: int, cipher: int, mac: int, sealing: int
     ) -> int:
         """Set the keys of one ticket; see SSL_CTX_set_tlsext_ticket_key_evp_cb(3)."""
-        try:
-            if sealing:
-                return self._seal(name, iv, cipher, mac)
-            return self._open(connection, name, iv, cipher, mac)
-        except Exception:
-            # The client makes a full handshake instead.
-            log.exception("internal error while handling a TLS session ticket")
-            return _NO_ANSWER
+        if sealing:
+            return self._seal(name, iv, cipher, mac)
+        return self._open(connection, name, iv, cipher, mac)
 
     def _seal(self, name: int, iv: int, cipher: int, mac: int) -> int:
         key = self._keys.sealing(self._now())

@@ -57,4 +57,6 @@ class RecheckAtExpiry:
         return None
 
     def abort(self) -> None:
-        """Do nothing: there is nothing to release."""
+        """Repeat a review that has failed, or clients with expired certificates would stay."""
+        self._earliest = math.inf
+        self.note(0.0)

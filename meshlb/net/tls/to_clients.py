@@ -46,7 +46,7 @@ from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python, verified_digests
 from meshlb.net.tls.client_chains import certificate_of, chain_of, verify_in_handshakes
 from meshlb.net.tls.client_checks import VERIFIED_MAX, ClientCheck, client_check_of
-from meshlb.net.tls.openssl import Callbacks, Hello, OpenSsl
+from meshlb.net.tls.openssl import Callbacks, Hello, OpenSsl, refusing
 from meshlb.net.tls.resumption_trial import resumes_at
 from meshlb.net.tls.site_contexts import SiteContexts
 from meshlb.net.tls.ssl_internals import with_owner
@@ -369,17 +369,21 @@ class ServerTls:
 
     def _choose_in_handshakes(self, candidates: _Candidates) -> None:
         """Install the SNI callback, and inspect ClientHellos if the choice depends on them."""
-        self._default.sni_callback = with_owner(self._choose)
+        self._set_sni_callback(self._choose)
         if self._asked or has_choice_of_keys(candidates):
             self._watch_hellos()
         if self._by_host:
             self._check_by_host()
 
+    def _set_sni_callback(self, callback: Callable[..., int | None]) -> None:
+        alert = ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
+        self._default.sni_callback = refusing(with_owner(callback), alert)
+
     def _check_by_host(self) -> None:
         """From now on, choose each handshake's client certificate rules by its SNI name."""
         if not self._checks_by_host and openssl_of_python() is not None:
             self._checks_by_host = True
-            self._default.sni_callback = with_owner(self._choose_for_host)
+            self._set_sni_callback(self._choose_for_host)
             verify_in_handshakes(self._default)
             self._watch_hellos()
 

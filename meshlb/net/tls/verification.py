@@ -21,7 +21,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from meshlb.core.protocols.tls.client_identity import has_readable_names
-from meshlb.net.tls.openssl import OpenSsl
+from meshlb.net.tls.openssl import OpenSsl, refusing
 
 # Numbers of <openssl/x509_vfy.h>.
 _UNSPECIFIED, _NO_LIST, _LIST_EXPIRED, _REVOKED = 1, 3, 12, 23
@@ -102,8 +102,8 @@ class Verifier:
         self._find_issuer = function("X509_STORE_CTX_get1_issuer", c_int, *[pointer] * 3)
         self._error_depth = function("X509_STORE_CTX_get_error_depth", c_int, pointer)
         self._on_errors = function("X509_STORE_CTX_set_verify_cb", None, pointer, _ErrorCallback)
-        self._on_error = _ErrorCallback(self._goes_on)
-        self._on_later_error = _ErrorCallback(self._stays)
+        self._on_error = _ErrorCallback(refusing(self._goes_on, 0))
+        self._on_later_error = _ErrorCallback(refusing(self._stays, 0))
         self._error_text = function("X509_verify_cert_error_string", c_char_p, c_long)
         self._verify = function("X509_verify_cert", c_int, pointer)
         self._clear_errors = function("ERR_clear_error", None)

@@ -18,6 +18,7 @@ import trio
 from meshlb.config.certificates.dns_challenge import read_tsig_key, record_name, record_text
 from meshlb.config.schema.acme_dns import AcmeDnsSettings
 from meshlb.errors import AuthorityError, NameServerError
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import Address
 from meshlb.net.dns.service_records import find_name_servers
 from meshlb.net.dns.text_records import texts_at, update
@@ -87,7 +88,7 @@ class DnsRecords:
     async def _change(self, name: str, text: str, *, adds: bool) -> None:
         server, key_file = self._settings.server, self._settings.key_file
         if server is not None and key_file is not None:
-            key = await trio.to_thread.run_sync(read_tsig_key, key_file, abandon_on_cancel=True)
+            key = await in_own_thread(read_tsig_key, key_file, abandon_on_cancel=True)
             await update(server, key, name, text, adds=adds)
         elif self._program is not None:
             await _run([str(self._program), "present" if adds else "cleanup", f"{name}.", text])

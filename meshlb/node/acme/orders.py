@@ -19,6 +19,7 @@ import hashlib
 import math
 import random
 import secrets
+import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -45,7 +46,10 @@ from meshlb.core.configuration.acme_schedule import (
 )
 from meshlb.core.consensus.value import Change, Value
 from meshlb.errors import AuthorityError, StoreError, ValuesError
+from meshlb.files.disk_threads import in_own_thread
+from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
+from meshlb.net.containment import keep_running
 from meshlb.records import dataclass
 from meshlb.store.values.encrypted_values import KeptValues
 from meshlb.views import utc_time
@@ -117,6 +121,8 @@ VERDICT_S_MAX: Final = 15.0
 
 NAMES_AT_A_TIME: Final = 32
 """The number of names in one broadcast, so that they fit its payload."""
+
+PART: Final = "automatic certificates"
 
 T = TypeVar("T")
 
@@ -232,6 +238,9 @@ class CertificateIssuer:
         """The names whose challenges the other members answer, by certificate."""
         self._deferred_at: dict[bytes, float] = {}
         """When this node began to leave a certificate to others; see `DEFER_S`."""
+        self._rests: dict[bytes, tuple[int, float]] = {}
+        """For each certificate, the attempts in a row that a bug has ended, and until when this
+        node leaves the authority alone. The bug may keep that pause out of the shared value."""
         self.text_records: dict[str, list[str]] = {}
         self._shown = acme_schedule.NOTHING_ISSUED
         self._is_rearranged = trio.Event()
@@ -267,13 +276,14 @@ class CertificateIssuer:
         self._may_deal_at = trio.current_time() + START_S
         tended: dict[bytes, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._reencrypt)
+            nursery.start_soon(keep_running, PART, self._reencrypt)
             while True:
                 self._is_rearranged = trio.Event()
                 for ident in [*tended.keys() - self.wanted.keys()]:
                     tended.pop(ident).cancel()
                     self._deferred_at.pop(ident, None)
                     self._news.pop(ident, None)
+                    self._rests.pop(ident, None)
                 for ident in self.wanted.keys() - tended.keys():
                     tended[ident] = trio.CancelScope()
                     nursery.start_soon(self._tend, ident, tended[ident])
@@ -331,14 +341,15 @@ class CertificateIssuer:
 
     def _arrange(self) -> None:
         """Derive the wanted certificates from what is known of them."""
-        before, self.wanted = self.wanted, {}
+        wanted: dict[bytes, WantedCertificate] = {}
         for table in self.tables.values():
             for each in self._tree(table):
-                self.wanted.setdefault(each.ident, each)
+                wanted.setdefault(each.ident, each)
+        if wanted.keys() != self.wanted.keys():
+            self._is_rearranged.set()
+        self.wanted = wanted
         self._show()
         self._forget_unwanted()
-        if before.keys() != self.wanted.keys():
-            self._is_rearranged.set()
 
     def _forget_unwanted(self) -> None:
         """Forget former certificates once they are neither served nor in the node's file."""
@@ -359,8 +370,8 @@ class CertificateIssuer:
             {name: each for name, each in answers.items() if name in asked},
         )
         if issued != self._shown:
-            self._shown = issued
             self._show_all(issued)
+            self._shown = issued
 
     def _text_records(
         self, answers: Mapping[str, tuple[ChallengeResponse, ...]]
@@ -470,15 +481,24 @@ class CertificateIssuer:
 
     async def _tend(self, ident: bytes, scope: trio.CancelScope) -> None:
         """Keep one certificate up to date until `scope` is cancelled."""
-        with scope:
-            names = acme_schedule.shares(self.wanted[ident].hosts, self._known[ident])[0]
-            if not acme_schedule.stand_ins(names, self._known.values()):
-                _log.warning("serving a self-signed certificate until one is issued", names=names)
+        has_run = False
+
+        async def follow() -> None:
+            nonlocal has_run
+            if has_run:
+                self._arrange()  # The failure may have kept a new certificate from the listeners.
+            has_run = True
             while (wanted := self.wanted.get(ident)) is not None:
                 news = self._news[ident] = trio.Event()
                 wait_s = await self._do_next(wanted)
                 with trio.move_on_after(min(max(wait_s, 0.0), ARRANGE_EVERY_S)):
                     await news.wait()
+
+        with scope:
+            names = acme_schedule.shares(self.wanted[ident].hosts, self._known[ident])[0]
+            if not acme_schedule.stand_ins(names, self._known.values()):
+                _log.warning("serving a self-signed certificate until one is issued", names=names)
+            await keep_running(PART, follow)
 
     async def _do_next(self, wanted: WantedCertificate) -> float:
         """Perform the next step if it is due, and return in how many seconds to look again."""
@@ -501,7 +521,8 @@ class CertificateIssuer:
             if step.task is IssuanceTask.WAIT:
                 self._deferred_at.pop(wanted.ident, None)
                 return (step.at_ms - now_ms) / SECOND_MS
-            if (early_s := self._may_deal_at - trio.current_time()) > 0:
+            _, rests_until = self._rests.get(wanted.ident, (0, -math.inf))
+            if (early_s := max(self._may_deal_at, rests_until) - trio.current_time()) > 0:
                 return early_s
             if self._leaves_to_others(wanted):
                 return AGAIN_S
@@ -511,6 +532,11 @@ class CertificateIssuer:
             self._under_way |= names
             try:
                 is_dealt_with = await self._begin_task(wanted, step.task)
+            except (ValuesError, StoreError):
+                raise
+            except Exception:
+                self._rest(wanted.ident)
+                raise
             finally:
                 self._under_way -= names
             return 0.0 if is_dealt_with else AGAIN_S
@@ -519,6 +545,12 @@ class CertificateIssuer:
                 "cannot read or update the cluster's ACME certificates; retrying", reason=str(error)
             )
             return AGAIN_S
+
+    def _rest(self, ident: bytes) -> None:
+        """Pause as after a refusal; authorities allow only a few orders for the same names."""
+        failures, _ = self._rests.get(ident, (0, 0.0))
+        pause_s = acme_schedule.PAUSES_S[min(failures, len(acme_schedule.PAUSES_S) - 1)]
+        self._rests[ident] = failures + 1, trio.current_time() + pause_s
 
     def _leaves_to_others(self, wanted: WantedCertificate) -> bool:
         """Return whether this node lacks a `dns_command`, and still waits for a node with one."""
@@ -555,6 +587,7 @@ class CertificateIssuer:
                 await self._order(wanted, known)
             else:
                 await self._ask_for_renewal(wanted, known)
+            self._rests.pop(wanted.ident, None)
         except AuthorityError as error:
             if error.ends_order or known.failures + 1 >= acme_schedule.PERSISTENT_FAILURES:
                 await self._remove_records(wanted)
@@ -562,8 +595,10 @@ class CertificateIssuer:
         except (ValuesError, StoreError):
             raise
         except Exception as error:
-            _log.exception("internal error while ordering a certificate")
+            report_bug(PART, "internal error while ordering a certificate")
+            self._rest(wanted.ident)
             await self._note_failure(wanted, AuthorityError(repr(error), ends_order=True))
+            self._arrange()  # The certificate may have been issued all the same.
 
     async def _hold(self, wanted: WantedCertificate, ordering: trio.CancelScope) -> None:
         """Renew this node's lease on the certificate; cancel `ordering` if the lease is lost."""
@@ -848,7 +883,14 @@ def _unpacked(value: Value) -> Issuance:
 
 async def _in_thread(call: Callable[[], T]) -> T:
     """Run `call` in a thread that is abandoned on cancellation, as the authority may be slow."""
-    return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
+    loop_thread = threading.current_thread()
+
+    def outside_loop() -> T:
+        if threading.current_thread() is loop_thread:
+            raise AuthorityError("this node cannot start a thread", was_reached=False)
+        return call()
+
+    return await in_own_thread(outside_loop, abandon_on_cancel=True)
 
 
 def _open_client(acme: AcmeSettings, key: bytes) -> "AuthorityClient":

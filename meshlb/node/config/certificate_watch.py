@@ -20,6 +20,7 @@ from meshlb.config.certificates.trust import TrustWarning
 from meshlb.config.kept_files import OF_TLS, KeptPath, tables_of
 from meshlb.core.clock.ticks import next_tick
 from meshlb.errors import ConfigError
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.config.reloading import Reloader
 
 LOOK_EVERY_S: Final = 2.0
@@ -30,7 +31,7 @@ RETRY_EVERY_S: Final = 30.0
 
 log = structlog.get_logger()
 
-_in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
+_in_thread = partial(in_own_thread, abandon_on_cancel=True)
 
 
 class _FileVersion(NamedTuple):
@@ -79,10 +80,7 @@ class CertificateWatch:
                 # Each file now counts as changing, but a rename can still be told from a write.
                 self._versions = {p: v._replace(changed_ns=-1) for p, v in self._versions.items()}
             self._reloaded = trio.Event()
-            try:
-                has_files = self._reloader.settings.node.watch_certificates and await self._look()
-            except RuntimeError:
-                has_files = True  # No thread can be started right now.
+            has_files = self._reloader.settings.node.watch_certificates and await self._look()
             look_at = next_tick(trio.current_time() + LOOK_EVERY_S / 2, LOOK_EVERY_S)
             with trio.move_on_at(look_at if has_files else math.inf):
                 await self._reloaded.wait()

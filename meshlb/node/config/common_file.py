@@ -37,11 +37,12 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
+from meshlb.net.containment import keep_running, run_once
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import brought, missed
 from meshlb.node.config.pushed_includes import changes_for, edited_since, is_edited_after
-from meshlb.node.config.reloading import Reloader
+from meshlb.node.config.reloading import PART, Reloader, errors_as_faults
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -264,7 +265,7 @@ class CommonFile:
         """Follow the agreed file until cancelled."""
         try:
             async with trio.open_nursery() as self._nursery:
-                await self._follow()
+                await keep_running(PART, self._follow)  # Its failure ends no trial.
         finally:
             self._nursery = None
 
@@ -416,7 +417,7 @@ class CommonFile:
             self._send_answer(sender, self._answers[proposal.ident])
             return
         self._answer(sender, ProposalReply(proposal.ident, FileVote.TRYING))
-        self._nursery.start_soon(self._try_out, sender, proposal)
+        self._nursery.start_soon(run_once, PART, self._try_out, sender, proposal)
 
     def _refuse_proposal(self, sender: NodeName, proposal: FileProposal) -> None:
         self._send_answer(sender, ProposalReply(proposal.ident, FileVote.REFUSED, (LOCKED_DOWN,)))
@@ -437,32 +438,36 @@ class CommonFile:
     # A proposed file -----------------------------------------------------------------------
 
     async def _try_out(self, asker: NodeName, proposal: FileProposal) -> None:
-        """Prepare everything, report the result, and carry out the decision."""
-        ident, is_forced, is_for_upgrade = proposal
+        """Take part in a push; any error is a vote against it."""
+        ident = proposal.ident
         self._on_trial.add(ident)
         try:
-            self._refuse_in_lockdown()
-            agreed = await self.read_agreed()
-            file = agreed.proposed
-            if file is None or file.ident != ident:
-                raise ConfigError(["the push was withdrawn"])
-            await _in_thread(
-                partial(self._refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
-            )
-            new = await self._brought(agreed, file, is_forced=is_forced)
-
-            async def decided() -> AgreedFile | None:
-                self._answer(asker, ProposalReply(ident, FileVote.GOOD))
-                return await self._wait_for_decision(file)
-
-            await self._put_in_force(file, new, decided, is_for_upgrade=is_for_upgrade)
+            with errors_as_faults():
+                await self._vote_and_apply(asker, proposal)
         except ConfigError as error:
             self._answer(asker, ProposalReply(ident, FileVote.REFUSED, shortened(error.faults)))
-        except (ValuesError, StoreError) as error:
-            self._answer(asker, ProposalReply(ident, FileVote.REFUSED, (str(error),)))
         finally:
             self._on_trial.discard(ident)
         self.wake()
+
+    async def _vote_and_apply(self, asker: NodeName, proposal: FileProposal) -> None:
+        """Prepare everything, vote for the file, and carry out the decision."""
+        ident, is_forced, is_for_upgrade = proposal
+        self._refuse_in_lockdown()
+        agreed = await self.read_agreed()
+        file = agreed.proposed
+        if file is None or file.ident != ident:
+            raise ConfigError(["the push was withdrawn"])
+        await _in_thread(
+            partial(self._refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
+        )
+        new = await self._brought(agreed, file, is_forced=is_forced)
+
+        async def decided() -> AgreedFile | None:
+            self._answer(asker, ProposalReply(ident, FileVote.GOOD))
+            return await self._wait_for_decision(file)
+
+        await self._put_in_force(file, new, decided, is_for_upgrade=is_for_upgrade)
 
     async def _put_in_force(
         self,
@@ -493,7 +498,13 @@ class CommonFile:
                 self._effects = effects_of(file, self.file, self._reloader, settings, new)
                 return settings
 
-            await self._reloader.try_out(load, may_begin, is_for_upgrade=is_for_upgrade)
+            taken = self._taken
+            try:
+                await self._reloader.try_out(load, may_begin, is_for_upgrade=is_for_upgrade)
+            except ConfigError:
+                if self._taken[1] == file.digest:
+                    self._taken = taken  # It is written but not in force: `_follow` tries again.
+                raise
         self._warn_if_waiting(file)
 
     @asynccontextmanager
@@ -654,17 +665,18 @@ class CommonFile:
             return agreed
 
         try:
-            path, number = self.file.path, agreed.number
-            included = partial(changes_for, path, file, number, former=None, is_forced=True)
-            new = {**await _in_thread(missed, path, file, number), **await _in_thread(included)}
-            if self.file.digest == file.digest and not new:
-                await self._write(agreed, Drafts(path, new))
-                self._faults = ()
-                self._broadcast_running()
-                return True
-            if why_unwritable := await _in_thread(lambda: self.file.why_unwritable):
-                raise ConfigError([why_unwritable])
-            await self._put_in_force(file, new, decided, is_for_upgrade=True)
+            with errors_as_faults():
+                path, number = self.file.path, agreed.number
+                included = partial(changes_for, path, file, number, former=None, is_forced=True)
+                new = {**await _in_thread(missed, path, file, number), **await _in_thread(included)}
+                if self.file.digest == file.digest and not new:
+                    await self._write(agreed, Drafts(path, new))
+                    self._faults = ()
+                    self._broadcast_running()
+                    return True
+                if why_unwritable := await _in_thread(lambda: self.file.why_unwritable):
+                    raise ConfigError([why_unwritable])
+                await self._put_in_force(file, new, decided, is_for_upgrade=True)
         except ConfigError as error:
             faults = shortened(("this node refuses it", *error.faults))
             if faults != self._faults:

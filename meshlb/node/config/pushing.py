@@ -31,6 +31,7 @@ from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
 from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.node.config.comparison import REDIS_PASSWORD
@@ -125,10 +126,10 @@ class ConfigPusher:
             former = await self._propose(file, is_forced=is_forced)
             try:
                 await self._hear_all()
+                agreed = await self._decide(file)
             except BaseException:
                 await self._drop(file)
                 raise
-            agreed = await self._decide(file)
             self._ask_all()
             log.info(
                 "the cluster accepted a configuration pushed by this user, under this serial"
@@ -136,8 +137,8 @@ class ConfigPusher:
                 number=agreed.number,
                 by=by,
             )
-            removed = (await trio.to_thread.run_sync(included_in, former)).keys() - included
-            changed = await trio.to_thread.run_sync(file.changes_from, former)
+            removed = (await in_own_thread(included_in, former)).keys() - included
+            changed = await in_own_thread(file.changes_from, former)
             names = tuple(
                 name
                 for key, name in changed.items()
@@ -183,7 +184,7 @@ class ConfigPusher:
                 faults += error.faults
             finally:
                 await self._drop(file)
-            changed = await trio.to_thread.run_sync(file.changes_from, former)
+            changed = await in_own_thread(file.changes_from, former)
         written = [name for name in changed.values() if not self._all_had(name)]
         older = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
         effects = sorted((older | self._effects).items())
@@ -235,11 +236,11 @@ class ConfigPusher:
         try:
             text_of(Path("the file"), content)  # Refuses a wrong encoding.
             config = self.common.file.path
-            beside = await trio.to_thread.run_sync(with_present_credentials, config, beside)
-            included, documents = await trio.to_thread.run_sync(_parts_of, content, beside)
+            beside = await in_own_thread(with_present_credentials, config, beside)
+            included, documents = await in_own_thread(_parts_of, content, beside)
             named = named_in(*documents)
             ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(named, beside)
-            file = await trio.to_thread.run_sync(
+            file = await in_own_thread(
                 lambda: PushedFile.of(
                     ident, content, by=by, asked=name, beside=files, included=included
                 )

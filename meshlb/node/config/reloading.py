@@ -4,11 +4,14 @@ First everything is read and checked, then everything that can fail is prepared,
 changes are made in one step. So a fault changes nothing. The name of a node, its ports and its
 directory stay the same until a restart: a file that changes them is refused as a whole, so that a
 node never applies half of a file.
+
+A bug fails a reload like a fault in the file. If it interrupts the step that makes the changes, the
+previous rules are applied again; where that is impossible, `PartlyAppliedError` says so.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import structlog
@@ -22,8 +25,10 @@ from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
 from meshlb.config.credential_files import REVOKED_FILE, pack_revoked, saved_revoked, why_refused
 from meshlb.config.kept_files import kept_if_needed, with_contents
-from meshlb.errors import ConfigError, ListenError, StoreError
+from meshlb.errors import ConfigError, ListenError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.logs.bugs import report_bug
+from meshlb.net.containment import Contained
 from meshlb.node.config.warnings import CertificateDates, advise
 from meshlb.node.credentials import NodeSecrets
 from meshlb.node.overrides import AppliedOverrides
@@ -41,12 +46,37 @@ SETTLE_EVERY_S = 0.5
 """The pause between attempts to bind a listener whose address the previous process may still
 use."""
 
+PART = "configuration changes"
+
 log = structlog.get_logger()
+
+
+class PartlyAppliedError(ConfigError):
+    """A bug has interrupted a change, which could not be undone."""
+
+    def __init__(self) -> None:
+        remedy = "reload again, or restart the node"
+        super().__init__([f"an internal error has left the change partly applied; {remedy}"])
+
+
+@contextmanager
+def errors_as_faults() -> Iterator[None]:
+    """Turn every exception into a `ConfigError`, and report an unexpected one as a bug."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except (OSError, StoreError, ValuesError) as error:
+        raise ConfigError([str(error)]) from error
+    except Exception as error:
+        report_bug(PART)
+        fault = f"internal error ({type(error).__name__}); the node's log has the traceback"
+        raise ConfigError([fault]) from error
 
 
 @dataclass(frozen=True, slots=True)
 class ReloadFailure:
-    """A reload that failed and changed nothing."""
+    """A reload that failed."""
 
     at: float
     """The time of the failure, in seconds of the wall clock."""
@@ -109,6 +139,7 @@ class Reloader:
         self._overrides, self._complete = overrides, complete
         self._turn = trio.Lock()
         self._waiting = 0
+        self._is_partly_applied = False
         self._may_begin = trio.Event()
         self.settings = settings
         self._site_lifetimes = site_lifetimes
@@ -149,14 +180,26 @@ class Reloader:
         finally:
             self._waiting -= 1
         try:
-            return await self._reload(self._load, _at_once)
+            with errors_as_faults():
+                return await self._reload(self._load, _at_once)
         except ConfigError as error:
             self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
             self.failed += 1
-            log.error("reload failed; nothing was changed", faults=error.faults)
+            if isinstance(error, PartlyAppliedError):
+                log.error("reload failed, and is partly applied", faults=error.faults)
+            else:
+                log.error("reload failed; nothing was changed", faults=error.faults)
             raise
         finally:
             self._turn.release()
+
+    @asynccontextmanager
+    async def _changing(self) -> AsyncIterator[None]:
+        """Wait for the node's start and for other changes; the block raises only `ConfigError`."""
+        await self._may_begin.wait()
+        async with self._turn:
+            with errors_as_faults():
+                yield
 
     async def try_out(
         self,
@@ -178,8 +221,7 @@ class Reloader:
         Raises:
             ConfigError: as for `reload`, but this is not recorded as a failed reload.
         """
-        await self._may_begin.wait()
-        async with self._turn:
+        async with self._changing():
             await self._reload(load, may_begin, is_for_upgrade=is_for_upgrade)
 
     async def refresh(self) -> None:
@@ -188,13 +230,15 @@ class Reloader:
         Raises:
             ConfigError: they cannot be applied; nothing has changed.
         """
-        await self._may_begin.wait()
-        async with self._turn:
-            change = await self._serving.plane.prepare(self._complete(self.settings))
+        async with self._changing():
+            settings = self._complete(self.settings)
+            if self._is_partly_applied:
+                settings = _for_full_reload(settings)
+            change = await self._serving.plane.prepare(settings)
             if self._serving.is_paused:  # The next membership, if there is one, applies them.
                 change.close()
                 return
-            self._commit(change)
+            await self._commit_or_undo(change)
             await self._serving.caught_up(change.among)
 
     async def use_files(self, basis: Settings, contents: Mapping[Path, bytes]) -> bool:
@@ -208,25 +252,41 @@ class Reloader:
         """
 
         def load() -> Settings:
-            # Copy the listeners, or the data plane would assume that only sites have changed.
-            listeners = tuple(each.model_copy() for each in basis.listeners)
-            return with_contents(basis.model_copy(update={"listeners": listeners}), contents)
+            return with_contents(_for_full_reload(basis), contents)
 
-        await self._may_begin.wait()
-        async with self._turn:
+        async with self._changing():
             plane = self._serving.plane
             if self.settings is not basis or plane.draining:
                 return False
-            settings, cluster, credentials, _ = await trio.to_thread.run_sync(self._read, load)
+            settings, cluster, credentials, _ = await in_own_thread(self._read, load)
             change = await plane.prepare(self._complete(settings), tries_writing=False)
             if self._serving.is_paused:
                 change.close()
                 return False
-            self._commit(change)
+            await self._commit_or_undo(change)
             self._adopt(settings, cluster, credentials)
-            await self._serving.caught_up()
-            await self._read_dates()
+            with Contained(PART):
+                await self._serving.caught_up()
+                await self._read_dates()
             return True
+
+    async def _commit_or_undo(self, change: PreparedChange) -> tuple[str, ...]:
+        """Do as `_commit`, without a checkpoint; if that fails, restore the previous rules."""
+        plane = self._serving.plane
+        before = plane.settings
+        try:
+            with errors_as_faults():
+                return self._commit(change)
+        except ConfigError as error:
+            self._is_partly_applied = True
+            with suppress(ConfigError), errors_as_faults():
+                for sock in change.sockets.fresh - {it.sock for it in plane.listeners.held_sockets}:
+                    sock.close()
+                self._commit(await plane.prepare(_for_full_reload(before), tries_writing=False))
+                await self._serving.caught_up()
+            if self._is_partly_applied:
+                raise PartlyAppliedError from error
+            raise
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
         """Apply a change; return a line for each override that takes precedence over it."""
@@ -234,10 +294,12 @@ class Reloader:
         weights = {backend: backend.configured_weight for _, backend in backends}
         splits, overrides = self._serving.plane.settings.splits, self._overrides
         self._serving.commit(change)
-        return (
+        met = (
             *overrides.apply_after_reload(weights, change.among),
             *overrides.splits_after_reload(splits),
         )
+        self._is_partly_applied = False
+        return met
 
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
@@ -250,8 +312,10 @@ class Reloader:
                 if plane.is_settled or plane.draining or self._serving.is_paused:
                     return
                 try:
-                    self._serving.commit(await plane.prepare(self._complete(self.settings)))
-                    await self._serving.caught_up()
+                    with errors_as_faults():
+                        change = await plane.prepare(self._complete(self.settings))
+                        await self._commit_or_undo(change)
+                        await self._serving.caught_up()
                 except ConfigError as error:
                     if not left:
                         self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
@@ -268,7 +332,7 @@ class Reloader:
         *,
         is_for_upgrade: bool = False,
     ) -> tuple[Difference, ...]:
-        settings, cluster, credentials, found = await trio.to_thread.run_sync(self._read, load)
+        settings, cluster, credentials, found = await in_own_thread(self._read, load)
         refused = late = [each for each in found if each.needs_restart]
         if is_for_upgrade:
             refused = [each for each in late if each.needs_another_node or each.is_own]
@@ -290,12 +354,17 @@ class Reloader:
         if late or not is_wanted:
             change.close()
             return ()
-        # From here on nothing awaits and nothing fails.
-        self.overrides_met = self._commit(change)
-        self._adopt(settings, cluster, credentials)
+        # No other task runs until all changes are made.
+        self.overrides_met = await self._commit_or_undo(change)
+        self._adopt(settings, cluster, credentials, self.on_change)
         self.loaded_at, self.last_failure = time.time(), None
         self.succeeded += 1
-        self.on_change(settings)
+        with Contained(PART):  # The settings are in force, whatever happens now.
+            await self._finish(settings, found)
+        return found
+
+    async def _finish(self, settings: Settings, found: Iterable[Difference]) -> None:
+        """Wait for the workers and the disk, and log the reload with its warnings."""
         await self._serving.caught_up()
         await self._mesh.disk.wait()  # The next start may have only the new secrets.
         changes = [*map(str, found), *self.overrides_met]
@@ -304,16 +373,30 @@ class Reloader:
             await in_own_thread(access_log.try_out, settings.listeners, settings.redis_clients)
         await in_own_thread(advise, settings)
         await self._read_dates()
-        return found
 
     def _adopt(
-        self, settings: Settings, cluster: ClusterOptions | None, credentials: NodeSecrets
+        self,
+        settings: Settings,
+        cluster: ClusterOptions | None,
+        credentials: NodeSecrets,
+        *followers: Callable[[Settings], None],
     ) -> None:
+        """Give the settings to the rest of the node, even if one part fails to take them.
+
+        This is never undone, as that could bring back a revoked secret.
+        """
+        step = Contained(PART)
         if cluster is not None:
-            self._mesh.reconfigure(cluster)
+            with step:
+                self._mesh.reconfigure(cluster)
         self.settings, self.credentials = settings, credentials
-        self.on_credentials(settings)
-        self._save_revoked()
+        with step:
+            self._save_revoked()
+        for follow in self.on_credentials, *followers:
+            with step:
+                follow(settings)
+        if step.has_failed:
+            raise PartlyAppliedError
 
     def _save_revoked(self) -> None:
         """Keep new revocations for the next start; after a failure, the next reload tries again."""
@@ -331,7 +414,7 @@ class Reloader:
         self._mesh.disk.submit(REVOKED_FILE, save)
 
     async def _read_dates(self) -> None:
-        self.dates = await trio.to_thread.run_sync(
+        self.dates = await in_own_thread(
             CertificateDates, self.settings, self._site_lifetimes, self.dates
         )
         self.dates.warn(utc_now())
@@ -370,6 +453,12 @@ class Reloader:
             followed = before.cluster.model_copy(update={"secrets": cluster.secrets})
             before = before.model_copy(update={"cluster": followed})
         return differences(before, settings)
+
+
+def _for_full_reload(settings: Settings) -> Settings:
+    """Copy the listeners, or the data plane would assume that only sites have changed."""
+    listeners = tuple(each.model_copy() for each in settings.listeners)
+    return settings.model_copy(update={"listeners": listeners})
 
 
 async def _at_once() -> bool:

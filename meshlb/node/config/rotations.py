@@ -59,7 +59,7 @@ from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, 
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
 from meshlb.node.config.common_file import CommonFile
-from meshlb.node.config.reloading import Reloader
+from meshlb.node.config.reloading import Reloader, errors_as_faults
 from meshlb.node.credentials import NodeSecrets
 from meshlb.views import RotationView
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -282,7 +282,7 @@ class CredentialRotator:
         if fault := self.faults.get(label):
             raise _refused([f"{self._mesh.name}: {fault}"])
         if latest is None or (latest.is_finished and not finish):
-            return file, await trio.to_thread.run_sync(Rotation.of, file, self._values.clock_ms())
+            return file, await in_own_thread(Rotation.of, file, self._values.clock_ms())
         return file, latest._replace(is_finished=finish)
 
     async def _try_out(self, rotation: Rotation) -> None:
@@ -330,11 +330,14 @@ class CredentialRotator:
             self._common.wake()
 
     async def _report(self, question: RotationQuestion) -> RotationReport:
-        rotation, is_trial = question
         try:
-            await self._follow()
-        except (ValuesError, StoreError) as error:
+            with errors_as_faults():
+                await self._follow()
+                return await self._report_on(*question)
+        except ConfigError as error:
             return RotationReport(False, str(error))
+
+    async def _report_on(self, rotation: Rotation, is_trial: bool) -> RotationReport:
         file, fault = self._files.get(rotation.label), self.faults.get(rotation.label, "")
         if file is None or file.digest not in (rotation.old, rotation.new):
             return RotationReport(False, fault)
@@ -377,7 +380,8 @@ class CredentialRotator:
             return why_refused(file) if is_trial else ""  # It has a finding of its own.
         write = partial(write_rotated, self._common.file.path, settings, is_trial=is_trial)
         try:
-            after = await in_own_thread(write, file, rotations)
+            with errors_as_faults():
+                after = await in_own_thread(write, file, rotations)
             if after != file and not is_trial:
                 if not await self._reloader.use_files(settings, {file.path: after.content}):
                     return "the node is being reloaded, upgraded or stopped; try again"

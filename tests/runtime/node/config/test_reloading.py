@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 import trio
@@ -18,6 +19,7 @@ from meshlb.config.loader import load
 from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.keyring import first_hash_key
 from meshlb.errors import ConfigError
+from meshlb.logs.bugs import bugs
 from meshlb.model import BackendName, BackendState, NodeName, PoolName
 from meshlb.monitoring.rules.left_behind import ROLLOUT
 from meshlb.monitoring.rules.reloads import of_changes
@@ -320,3 +322,30 @@ async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_r
     status = {"config": {}, "upgrade": {"failed_at": None}}
     found = of_changes(evidence_from(status, (), refused_credentials=secrets.refused))
     assert [each.text.split("`")[1] for each in found] == ["redis-password", "ca"]
+
+
+@pytest.mark.plants_bug
+@pytest.mark.parametrize("step", ["prepare", "use_secrets", "review_clients"])
+async def test_a_bug_fails_a_reload_and_keeps_the_rules(tmp_path: Path, step: str) -> None:
+    async with running(tmp_path) as scene:
+        scene.reloader.begin()
+        scene.path.write_text(FILE + SECOND)
+        once = Mock(wraps=getattr(scene.plane, step), side_effect=[KeyError, *9 * [DEFAULT]])
+        setattr(scene.plane, step, once)
+        before = bugs.total
+        with pytest.raises(ConfigError, match=r"internal error \(KeyError"):
+            await scene.reloader.reload()
+        assert ([*scene.states()], scene.reloader.failed, bugs.total - before) == (["s1"], 1, 1)
+        await scene.reloader.reload()
+        assert [*scene.states()] == ["s1", "s2"]
+
+
+@pytest.mark.plants_bug
+@pytest.mark.parametrize(("owner", "step"), [("plane", "use_secrets"), ("reloader", "on_change")])
+async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, owner: str, step: str) -> None:
+    async with running(tmp_path) as scene:
+        scene.reloader.begin()
+        setattr(getattr(scene, owner), step, Mock(side_effect=KeyError))
+        with pytest.raises(ConfigError):
+            await scene.reloader.reload()
+        assert "partly applied" in scene.faults()[0]

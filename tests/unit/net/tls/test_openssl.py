@@ -1,10 +1,12 @@
 """What is asked of OpenSSL itself; sharing between contexts is tried in `test_to_clients`."""
 
 import ssl
+from unittest.mock import Mock
 
 import pytest
 
 from meshlb.core.protocols.tls.names_and_tickets import PERIODS_BEHIND, TICKET_PERIOD_S, TicketKeys
+from meshlb.logs.bugs import bugs
 from meshlb.net.tls import openssl
 from meshlb.net.tls.resumption_trial import connect
 from meshlb.proxy.fast_path.loading import tls_callbacks
@@ -100,6 +102,7 @@ def test_a_ticket_that_was_changed_opens_nothing(
     assert not connect(own, there.context, session).session_reused
 
 
+@pytest.mark.plants_bug
 def test_a_clock_that_fails_costs_a_full_handshake_and_nothing_else(
     files: Files, compiled: openssl.Callbacks | None
 ) -> None:
@@ -154,3 +157,14 @@ def test_an_older_openssl_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ssl, "OPENSSL_VERSION_INFO", (1, 1, 1, 23, 15))
     with pytest.raises(openssl.UnavailableError):
         openssl.find()
+
+
+@pytest.mark.plants_bug
+def test_a_bug_in_reading_a_client_hello_refuses_the_handshake(files: Files) -> None:
+    context, before = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), bugs.total
+    context.load_cert_chain(files.cert, files.key)
+    kept = openssl.find().watch_offers(context, Mock(side_effect=KeyError))
+    with pytest.raises(ssl.SSLError):
+        connect(client(VERSIONS[0]), context)
+    assert kept
+    assert bugs.total == before + 1

@@ -14,3 +14,10 @@ def test_the_next_check_waits_the_longer_the_more_clients_were_checked() -> None
         expiries.note_review(until=1.0)
     assert (expiries.check_deadline(9.0), reviews) == (10.0, [])
     assert (expiries.check_deadline(11.0), reviews) == (None, [True])
+
+
+def test_a_check_that_has_failed_is_scheduled_again() -> None:
+    times: list[float] = []
+    reactor: Any = SimpleNamespace(now=0.0, schedule=lambda subject, at: times.append(at))
+    RecheckAtExpiry(reactor).abort()
+    assert times == [1.0]

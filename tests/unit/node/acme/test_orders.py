@@ -7,6 +7,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -545,3 +546,39 @@ async def test_certificates_for_former_names_are_forgotten(tmp_path: Path) -> No
     for number in range(5):
         member.issuing.use(settings(names=[f"shop-{number}.test"]))
     assert member.issuing._known.keys() == member.issuing.wanted.keys()
+
+
+@pytest.mark.plants_bug
+@pytest.mark.parametrize("step", ["order", "renewal"])
+async def test_a_lasting_bug_does_not_flood_the_authority(
+    clock: MockClock, tmp_path: Path, step: str
+) -> None:
+    authority = Played()
+    (member,) = meet(tmp_path, authority, size=1)
+    setattr(authority, step, broken := Mock(side_effect=KeyError))
+    if step == "order":
+        member.issuing._note_failure = Mock(side_effect=KeyError)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(member.issuing.run)
+        await until(lambda: broken.called)
+        await trio.sleep(600)
+        nursery.cancel_scope.cancel()
+    assert 2 <= broken.call_count <= 4
+
+
+@pytest.mark.plants_bug
+async def test_an_order_stops_while_its_lease_cannot_be_renewed(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    async def fail(*arguments: object) -> None:
+        raise KeyError
+
+    (member,) = meet(tmp_path, Played(), size=1)
+    member.issuing._hold = fail
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(member.issuing.run)
+        await trio.sleep(60)
+        assert not member.has_certificate
+        del member.issuing._hold
+        await until(lambda: member.has_certificate)
+        nursery.cancel_scope.cancel()

@@ -1074,3 +1074,27 @@ async def test_different_redis_passwords_are_a_finding(
             member.common.compare_tables()
         clock.jump(SETTLE_S)
         assert first.pushing.differing() == expected
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_at_one_member_refuses_the_push(clock: MockClock, cluster: Cluster) -> None:
+    first, _, third = cluster.members.values()
+    third.changes_to = Mock(side_effect=KeyError)
+    with pytest.raises(AdminError) as caught:
+        await first.push()
+    assert caught.value.faults[0].startswith("lb-3: internal error (KeyError)")
+    assert cluster.all_run_by(MINIMAL.encode())
+
+
+async def test_a_member_that_fails_after_the_decision_tries_again(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    first, _, third = cluster.members.values()
+
+    def fail_once() -> None:
+        del third.common.file_changed
+        raise ConfigError(["internal error"])
+
+    third.common.file_changed = fail_once
+    await first.push()
+    assert cluster.all_run_by(OTHER)
