@@ -3,7 +3,7 @@
 import gc
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import trio
 from hypothesis import HealthCheck, settings
 from structlog.dev import ConsoleRenderer, plain_traceback
 
-from tests import tiers
+from tests import contained_bugs, tiers
 from tests.ci import costs, turns
 from tests.descriptors import allow_descriptors
 from tests.failures import difference
@@ -198,6 +198,14 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
             gc.collect()
         finally:
             sys.unraisablehook = hook
+
+
+@pytest.fixture(autouse=True)
+def _no_contained_bugs(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test in which meshlb has survived an exception, unless it is marked `plants_bug`."""
+    yield
+    if (found := contained_bugs.take()) and not request.node.get_closest_marker("plants_bug"):
+        pytest.fail("\n".join(["meshlb has contained a bug", *found]), pytrace=False)
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, ClassVar
 
+from tests import contained_bugs
 from tests.peers.harness.loaded import REPOSITORY, Forked, Loader, can_fork
 from tests.peers.harness.place import LOOPBACK, Place
 
@@ -78,6 +79,7 @@ class Child:
         """
         assert not self.is_running
         with self.log.open("ab") as output:
+            contained_bugs.watch(self.log, lambda: self.is_running)
             self._process = self._begin(output)
         if self not in Child.started:
             Child.started.append(self)

@@ -75,6 +75,7 @@ async def blocked() -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
+@pytest.mark.plants_bug
 async def test_a_callback_that_raises_costs_its_owner_and_nobody_else(reactor: Reactor):
     bad, good = Party(reactor, fail), Party(reactor)
     with capture_logs() as logs:
@@ -88,6 +89,7 @@ async def test_a_callback_that_raises_costs_its_owner_and_nobody_else(reactor: R
     good.close()
 
 
+@pytest.mark.plants_bug
 async def test_a_time_out_that_raises_costs_its_owner_and_nobody_else(reactor: Reactor):
     bad, good = Party(reactor, fail), Party(reactor)
     with capture_logs():
@@ -99,6 +101,7 @@ async def test_a_time_out_that_raises_costs_its_owner_and_nobody_else(reactor: R
     good.close()
 
 
+@pytest.mark.plants_bug
 async def test_an_owner_that_cannot_even_be_ended_costs_nobody_else(reactor: Reactor):
     bad, good = Party(reactor, fail), Party(reactor)
     bad.reactor = None

@@ -84,6 +84,7 @@ async def test_endless_urgent_work_does_not_starve_new_clients(reactor: Reactor)
     assert served == [first + PASSED_OVER_MAX + 1]
 
 
+@pytest.mark.plants_bug
 async def test_a_step_that_raises_costs_its_owner_and_nobody_else(reactor: Reactor):
     class Broken(Party):
         def step(self) -> None:

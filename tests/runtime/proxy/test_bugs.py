@@ -9,6 +9,8 @@ from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
 
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
+pytestmark = pytest.mark.plants_bug
+
 
 class BadTable:
     """A stick table that fails as it is told to."""

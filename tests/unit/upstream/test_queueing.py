@@ -271,6 +271,7 @@ async def test_a_crowd_that_gets_room_at_once_is_admitted_over_several_batches(
     assert batches == [batches[0]] * ADMITTED_MAX + [batches[0] + 1]
 
 
+@pytest.mark.plants_bug
 async def test_a_request_whose_code_raises_is_aborted_and_the_next_one_is_served(
     autojump_clock, capacity_of
 ):

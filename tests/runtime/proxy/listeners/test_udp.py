@@ -384,6 +384,7 @@ async def test_a_host_name_is_looked_up_for_each_flow():
         await rig.exchange(rig.client(), "s1")
 
 
+@pytest.mark.plants_bug
 async def test_a_flow_that_strikes_a_bug_ends_and_the_others_go_on():
     async with running(pool=BY_ADDRESS) as rig:
         well, ill = rig.client(), rig.client("127.0.0.2")

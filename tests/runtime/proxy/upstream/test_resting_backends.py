@@ -75,6 +75,7 @@ class Faulty(TunnelEnd):
         raise ValueError
 
 
+@pytest.mark.plants_bug
 async def test_a_tunnel_that_cannot_rest_ends_and_nobody_else():
     async with running() as rig:
         client, _ = rig.tunnel()

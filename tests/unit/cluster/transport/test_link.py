@@ -295,6 +295,7 @@ async def test_a_frame_that_is_not_authentic_ends_the_link(kind: Kind) -> None:
         assert rig.heard == [(Ack(1), Ack(2), Ack(3))]
 
 
+@pytest.mark.plants_bug
 async def test_an_exception_in_a_frame_handler_closes_only_its_link() -> None:
     async with linked(None) as rig:
         await rig.say(Ack(0))
