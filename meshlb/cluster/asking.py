@@ -15,6 +15,7 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import MemberState, NodeName
 from meshlb.net import own_time
+from meshlb.net.containment import Contained
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec, Topic
 from meshlb.wire.versions import Feature
@@ -171,8 +172,9 @@ class Inquiry(Generic[Q, A]):
         """Answer until cancelled."""
 
         async def answer(sender: NodeName, number: int, question: Q) -> None:
-            found = self._answer.pack(await self._own_answer(question))
-            self._mesh.best_effort.post(self._answer_topic, (number, found), to=sender)
+            with Contained("messages between members"):
+                found = self._answer.pack(await self._own_answer(question))
+                self._mesh.best_effort.post(self._answer_topic, (number, found), to=sender)
             self._checking.remove((sender, number))
 
         async with trio.open_nursery() as nursery:

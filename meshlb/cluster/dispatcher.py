@@ -39,6 +39,7 @@ from meshlb.core.membership import events as swim
 from meshlb.core.membership.membership import Membership
 from meshlb.counters import MeshCounters
 from meshlb.model import Address, BootId, NodeName
+from meshlb.net.containment import Contained, fatal
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import (
     POSTED,
@@ -226,7 +227,8 @@ class Dispatcher:
             self._review_theft()
         self._renewal.step(self.links, now)
         self._check_sync()
-        self.fitness.tick()
+        with Contained("fitness checks"):
+            self.fitness.tick()
 
     def set_seeds(self, seeds: Seeds, *, size: int | None = None) -> None:
         """Look for members at these seeds from now on; for `size` see `Membership.set_seeds`."""
@@ -234,6 +236,7 @@ class Dispatcher:
         self._update_seeds(size=size)
         self._check_sync()
 
+    @fatal("the member loop")
     def _update_seeds(self, *, size: int | None = None) -> None:
         """Pass the seed addresses to the membership; names may resolve to more of them later."""
         now, seeds = self._now(), self._join_attempts.latest.addresses
@@ -242,6 +245,7 @@ class Dispatcher:
             self._membership.set_seeds(seeds, now, has_unresolved=self._may_be_more, size=size)
         )
 
+    @fatal("the member loop")
     def voters_changed(self, now: VotersProven) -> None:
         """Apply new voters that the cluster has agreed on, or newly proven ones."""
         self._perform(self._membership.set_voters(now.voters, now.proven, self._now()))
@@ -253,24 +257,29 @@ class Dispatcher:
         """Resign as a primary and backup of session keys while this node is too sick for that."""
         self.set_resigned(has_resigned=Duty.SLOTS in self.fitness.given_up(self._me.name))
 
+    @fatal("the member loop")
     def set_resigned(self, *, has_resigned: bool) -> None:
         """Ask the others to agree on pins without this node, or with it again."""
         if has_resigned != self._membership.me.has_resigned and not self._is_witness:
             self._perform(self._membership.set_resigned(self._now(), has_resigned=has_resigned))
 
+    @fatal("the member loop")
     def _receive(self, event: swim.Event) -> None:
         self._perform(self._membership.receive(event, self._now()))
 
+    @fatal("the member loop")
     def _perform(self, effects: Sequence[swim.Effect]) -> None:
         is_changed = False
         for effect in effects:
             match effect:
                 case swim.SendDatagram():
-                    self._port.send(effect.to, effect.messages)
-                    self.fitness.sent(effect.peer, Way.DATAGRAM, effect.messages)
+                    with Contained("cluster links"):
+                        self._port.send(effect.to, effect.messages)
+                        self.fitness.sent(effect.peer, Way.DATAGRAM, effect.messages)
                 case swim.SendStream():
-                    self._send(effect.peer, effect.messages)
-                    self.fitness.sent(effect.peer, Way.STREAM, effect.messages)
+                    with Contained("cluster links"):
+                        self._send(effect.peer, effect.messages)
+                        self.fitness.sent(effect.peer, Way.STREAM, effect.messages)
                 case swim.MemberChanged(member, previous_state, reason):
                     is_changed = True
                     self._member_changes.changed(member, previous_state, reason)
@@ -282,8 +291,9 @@ class Dispatcher:
                     self._member_changes.quorum_counted(is_quorate=quorate, reason=reason)
                     self._pins.receive(effect)
                 case swim.Contact(address):
-                    self.links.dial(address)
-                    self._member_changes.dialled(address, self._membership.members())
+                    with Contained("cluster links"):
+                        self.links.dial(address)
+                        self._member_changes.dialled(address, self._membership.members())
                 case swim.PeerRefused(peer, reason):
                     self._contested(peer, reason)
         if is_changed or self.value_peers.is_outdated:
@@ -291,7 +301,8 @@ class Dispatcher:
         if self._timers is not None:
             self._timers.update()
         if is_changed:
-            self.fitness.view_changed()
+            with Contained("fitness checks"):
+                self.fitness.view_changed()
 
     def _send(self, peer: NodeName, messages: Iterable[Message]) -> None:
         if (link := self.links.to(peer)) is not None:
@@ -347,10 +358,12 @@ class Dispatcher:
             self._synced_peers.opened(link.name, link.peer.boot_id, am_synced=self.is_synced())
         self._receive(swim.StreamOpened(link.name))
         link.send(self._keys.state)
-        self.override_gossip.send_all(link)
+        with Contained("overrides"):
+            self.override_gossip.send_all(link)
         self.broadcasts.linked(link.name)
         self.best_effort.opened(link.name)
-        self.fitness.linked(link.name)
+        with Contained("fitness checks"):
+            self.fitness.linked(link.name)
         self.value_peers.opened(link)
         link.flush()
         self._check_sync()
@@ -359,6 +372,7 @@ class Dispatcher:
         """Return whether this node and `peer` both keep pins; a witness does not."""
         return not (self._is_witness or self._membership.is_witness(peer))
 
+    @fatal("the member loop")
     def link_closed(self, link: Link) -> None:
         """Notify all parts that `link` has closed, and that messages on it may be lost."""
         _log.info("link to a peer closed", peer=link.name, reason=link.close_reason)
@@ -452,6 +466,7 @@ class Dispatcher:
         members = self._membership.members()
         return any(m.synced and m.is_live for m in members if m.boot_id == boot_id)
 
+    @fatal("the member loop")
     def _synced(self, now: float) -> None:
         self._keys.serve()
         self._pins.catching_up.synced()

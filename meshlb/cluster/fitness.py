@@ -36,6 +36,7 @@ from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bound
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
 from meshlb.model import Address, NodeName
+from meshlb.net.containment import call_each
 from meshlb.wire.messages import POSTED, Ack, Broadcast, Message, Payload, Ping, TopicName
 from meshlb.wire.versions import Feature
 
@@ -231,8 +232,7 @@ class Fitness:
                 _log.warning("node gave up duties", member=name, duties=_named(lost), reason=reason)
             if regained := old & ~new:
                 _log.info("node took duties back", member=name, duties=_named(regained))
-        for on_change in self._watchers:
-            on_change()
+        call_each("fitness checks", self._watchers)
 
     # For the dispatcher ------------------------------------------------------------------
 

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 import trio
 
 from meshlb.net.alarms import Alarm
-from meshlb.net.containment import FatalError
+from meshlb.net.containment import fatal
 from meshlb.net.reactor import Reactor
 
 E = TypeVar("E")
@@ -228,8 +228,8 @@ class MemberLoop(ABC):
     def schedule(self) -> None:
         """Run the rounds of woken lanes after the present events."""
         if not self._is_scheduled:
-            self._is_scheduled = True
             self._call_soon(self.run_woken)
+            self._is_scheduled = True
 
     def hasten(self, due_at: float) -> None:
         """Move the alarm forward to `due_at`, unless it is set for an earlier time."""
@@ -292,12 +292,7 @@ class RealTimeLoop(MemberLoop):
     def _set_alarm(self, at: float) -> None:
         self._alarm.set(max(at, self.now()))
 
-    def run_woken(self) -> None:
-        """Run the rounds for events. A round that fails may have left its machine inconsistent."""
-        try:
-            MemberLoop.run_woken(self)
-        except Exception as error:
-            raise FatalError("the member loop") from error
+    run_woken = fatal("the member loop")(MemberLoop.run_woken)
 
     def _is_busy(self) -> bool:
         return self._reactor.events >= BUSY_EVENTS_MIN

@@ -64,6 +64,7 @@ from meshlb.model import (
     SessionKey,
 )
 from meshlb.net import alarms
+from meshlb.net.containment import call_each, keep_running
 from meshlb.net.loop_lag import own_lag
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import can_bind
@@ -510,8 +511,12 @@ class ClusterMember:
             await nursery.start(self.links.run, [self._listener])
             nursery.start_soon(self.port.run, self._reactor, self.dispatcher.receive_datagram)
             self.dispatcher.upkeep()
-            nursery.start_soon(alarms.repeat, self._tick, LAG_TICK_S)
-            nursery.start_soon(self._discovery.run, self.dispatcher.set_seeds)
+            nursery.start_soon(
+                keep_running, "cluster upkeep", alarms.repeat, self._tick, LAG_TICK_S
+            )
+            nursery.start_soon(
+                keep_running, "look-ups of members", self._discovery.run, self.dispatcher.set_seeds
+            )
             task_status.started()
 
     def _tick(self) -> float:
@@ -520,8 +525,7 @@ class ClusterMember:
         if (now := self._loop.now()) >= self._upkeep_at:
             self._upkeep_at = now + UPKEEP_S
             self.dispatcher.upkeep()
-            self._note_members()
-            self._retirements.review()
+            call_each("cluster upkeep", (self._note_members, self._retirements.review))
         return TICK_S if self.dispatcher.is_settled else LAG_TICK_S
 
     def _note_members(self) -> None:

@@ -35,6 +35,7 @@ from meshlb.core.load.rebalancing import (
 from meshlb.errors import MeshlbError
 from meshlb.model import BootId, NodeName
 from meshlb.net import alarms
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
@@ -224,14 +225,17 @@ class Rebalancer:
         """Lead the rebalances that operators begin here, and automatic ones, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            while True:
-                settings = self._settings()
-                if settings.auto and not self._is_running and self._leads_automatic:
-                    await self._look(settings)
-                if settings.auto:
-                    await trio.sleep(min(LOOK_S_MAX, settings.delay_s / 2))
-                else:
-                    await alarms.until(lambda: self._settings().auto, 1.0)
+            await keep_running("rebalancing", self._keep_looking)
+
+    async def _keep_looking(self) -> None:
+        while True:
+            settings = self._settings()
+            if settings.auto and not self._is_running and self._leads_automatic:
+                await self._look(settings)
+            if settings.auto:
+                await trio.sleep(min(LOOK_S_MAX, settings.delay_s / 2))
+            else:
+                await alarms.until(lambda: self._settings().auto, 1.0)
 
     @property
     def progress(self) -> RebalanceProgress | None:
@@ -410,17 +414,19 @@ class Rebalancer:
             **{self.kind.value: load.counts},
         )
         self._leading = trio.CancelScope()
-        self._nursery.start_soon(self._take_steps, self._leading, plan, load)
+        self._nursery.start_soon(
+            run_once, "rebalancing", self._take_steps, self._leading, plan, load
+        )
         return self._post(plan._replace(state="running"))
 
     async def _take_steps(
         self, scope: trio.CancelScope, plan: RebalanceProgress, first: ClusterLoad
     ) -> None:
         outsiders, now = len(first.older), trio.current_time()
-        rebalance = Rebalance(
-            first.counts, rate=plan.rate, outsiders=outsiders, now=now, kind=first.kind
-        )
-        with scope:
+        with scope, Contained("rebalancing") as steps:
+            rebalance = Rebalance(
+                first.counts, rate=plan.rate, outsiders=outsiders, now=now, kind=first.kind
+            )
             while rebalance.ending is None:
                 load = await self._survey(first.kind)
                 if scope.cancel_called:
@@ -435,6 +441,8 @@ class Rebalancer:
                 if rebalance.ending is None:
                     await trio.sleep(STEP_S)
             self._end(rebalance.ending)
+        if steps.has_failed:
+            self._end(Ending("failed", f"internal error; see the log of {self._mesh.name}"))
 
     def _interruption(
         self, plan: RebalanceProgress, first: ClusterLoad, load: ClusterLoad

@@ -49,6 +49,7 @@ from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.history_files import keep_events, restore_events
 from meshlb.monitoring.state import MonitoringState
 from meshlb.native import is_compiled
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
@@ -175,7 +176,8 @@ class Node:
         """Build everything; `run` starts to serve."""
         self.settings, self.parts, self.store = settings, parts, store
         cluster = settings.cluster
-        advise(settings)
+        with Contained("start"):
+            advise(settings)
         last_contact = store.last_contact()  # Before `start_at` shifts it, to match pin stamps.
         store.start_at(time.time())
         self.mesh = Mesh(
@@ -236,7 +238,8 @@ class Node:
         """Apply the stored overrides, and from now on also to backends that are discovered."""
         applied = AppliedOverrides(self.mesh.overrides, self.serving)
         for override in self.mesh.overrides.all():
-            applied.apply(override)
+            with Contained("overrides"):
+                applied.apply(override)
         self.serving.on_found = applied.apply_to_found
         return applied
 
@@ -281,7 +284,8 @@ class Node:
             sessions_at=self.store.count_at,
             misses_member=self._opinions.misses_member,
         ).claim
-        self.parts.monitoring.restore_faults(self.parts.state)
+        with Contained("monitoring"):
+            self.parts.monitoring.restore_faults(self.parts.state)
 
     def _watch_fitness(self) -> None:
         """Apply `on_sickness`, and restore which duties the previous process had given up."""
@@ -291,7 +295,8 @@ class Node:
             return cluster is not None and cluster.on_sickness == "report"
 
         self.mesh.fitness.only_reports = only_reports
-        self.mesh.fitness.restore(self.parts.state.fitness)
+        with Contained("fitness checks"):
+            self.mesh.fitness.restore(self.parts.state.fitness)
 
     def _new_tags(self) -> tuple[Tag, Tag]:
         """Return this node's own tags: its release and its zone."""
@@ -568,9 +573,10 @@ class Node:
         """
         parts = self.parts
         if self._is_first and parts.inheritance is None:
-            restore_events(parts.directory.path)
+            with Contained("recent events"):
+                restore_events(parts.directory.path)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._handle_signals, nursery)
+            nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)
             if self._is_first:
                 await parts.nursery.start(partial(self.serving.run, may_listen=self._may_listen))
                 if parts.inheritance is not None:
@@ -578,36 +584,13 @@ class Node:
             await nursery.start(self.mesh.run)
             if self.voting is not None:
                 nursery.start_soon(self.voting.run)
-                nursery.start_soon(self._replace_if_restored, self.voting.shared.memory_restored)
-            self._start_upkeep(nursery)
-            nursery.start_soon(watch_dates, lambda: self.reloader.dates)
-            nursery.start_soon(self.certificate_watch.run)
-            cluster = self.settings.cluster
-            if cluster is not None:
-                for part in (self.programs, self.zones, self.wall_clocks, self.addresses):
-                    nursery.start_soon(part.run)
-            else:
-                nursery.start_soon(review_fitness, self.mesh)
-            if cluster is not None and not cluster.witness:
-                for each in (self.usage, self._limits, self.lost_clients, self._sensors):
-                    nursery.start_soon(each.run)
-            if cluster is None or not cluster.witness:
-                nursery.start_soon(self._opinions.run)
-            self._follow_shared_files(nursery)
-            nursery.start_soon(
-                parts.kubernetes.serve,
-                self.reloader.refresh,
-                self._is_first_member,
-                self.serving.plane.listeners,
-            )
-            await nursery.start(self.rebalancer.run)
-            for service in (self.names, self.redis, self.upgrades_on_request):
-                nursery.start_soon(service.run)
-            nursery.start_soon(self.certificates.run, self.serves)
-            nursery.start_soon(parts.serve_operators, self)
-            self._announce(parts.listening.admin.place)
-            self._update_environment(self.reloader.settings)
-            self.reloader.begin()
+            await nursery.start(keep_running, "rebalancing", self.rebalancer.run)
+            self._start_parts(nursery)
+            with Contained("start"):
+                self._announce(parts.listening.admin.place)
+                self._update_environment(self.reloader.settings)
+            with Contained("reloads"):
+                self.reloader.begin()
             nursery.start_soon(self._open_when_ready, nursery)
             await self._ends.wait()
             successor = None if self._leaving.is_set() else parts.upgrader.successor
@@ -618,17 +601,45 @@ class Node:
             nursery.cancel_scope.cancel()
         return successor
 
-    def _start_upkeep(self, nursery: trio.Nursery) -> None:
-        nursery.start_soon(keep_store, self.store, self.mesh)
-        nursery.start_soon(forget_expired_pins, self.mesh)
-        nursery.start_soon(keep_overrides, self.mesh)
-        nursery.start_soon(keep_events, self.parts.directory.path)
-        nursery.start_soon(keep_temporary, self.parts.directory)
+    def _start_parts(self, nursery: trio.Nursery) -> None:
+        """Start the background work, each part of which can fail alone."""
 
-    def _follow_shared_files(self, nursery: trio.Nursery) -> None:
+        def keep(part: str, run: Callable[..., Awaitable[None]], *arguments: object) -> None:
+            nursery.start_soon(keep_running, part, run, *arguments, name=part)
+
+        parts, cluster = self.parts, self.settings.cluster
+        if self.voting is not None:
+            keep("upgrades", self._replace_if_restored, self.voting.shared.memory_restored)
+        keep("upkeep of the stores", keep_store, self.store, self.mesh)
+        keep("upkeep of the stores", forget_expired_pins, self.mesh)
+        keep("overrides", keep_overrides, self.mesh)
+        keep("recent events", keep_events, parts.directory.path)
+        keep("upkeep of the stores", keep_temporary, parts.directory)
+        keep("certificates", watch_dates, lambda: self.reloader.dates)
+        keep("certificates", self.certificate_watch.run)
+        if cluster is not None:
+            for part in (self.programs, self.zones, self.wall_clocks):
+                keep("messages between members", part.run)
+            keep("floating addresses", self.addresses.run)
+        else:
+            keep("fitness checks", review_fitness, self.mesh)
+        if cluster is not None and not cluster.witness:
+            keep("connection counts", self.usage.run)
+            keep("shared rate limits", self._limits.run)
+            keep("floating addresses", self.lost_clients.run)
+            keep("fitness checks", self._sensors.run)
+        if cluster is None or not cluster.witness:
+            keep("checks before a session moves", self._opinions.run)
         if self.pushing is not None and self.rotator is not None:
-            nursery.start_soon(self.pushing.common.run)
-            nursery.start_soon(self.rotator.run)
+            keep("pushed configuration", self.pushing.common.run)
+            keep("rotation of credentials", self.rotator.run)
+        refresh, listeners = self.reloader.refresh, self.serving.plane.listeners
+        keep("Kubernetes", parts.kubernetes.serve, refresh, self._is_first_member, listeners)
+        keep("DNS server", self.names.run)
+        keep("Redis clients", self.redis.run)
+        keep("upgrades", self.upgrades_on_request.run)
+        keep("certificates", self.certificates.run, self.serves)
+        keep("admin API", parts.serve_operators, self)
 
     def _is_first_member(self) -> bool:
         """Return whether this node's name sorts first among the alive nodes that serve clients."""
@@ -664,23 +675,26 @@ class Node:
         self.mesh.counters.claims.update(parts.state.claims)
         while not self.mesh.readiness()[0]:  # noqa: ASYNC110 - it depends on many things
             await trio.sleep(READY_POLL_S)
-        await nursery.start(self.mesh.disk.run)
+        await nursery.start(keep_running, "files in data_dir", self.mesh.disk.run)
         if self.values is not None:
-            await self.values.agree_on_time()
+            await run_once("the cluster's clock", self.values.agree_on_time)
         if self.pushing is not None:
-            await self.pushing.common.catch_up()
-        await parts.kubernetes.wait_applied()
+            await run_once("pushed configuration", self.pushing.common.catch_up)
+        await keep_running("Kubernetes", parts.kubernetes.wait_applied)
         if self._is_first:
-            self._limits.inherit(parts.state.admitted)
+            with Contained("shared rate limits"):
+                self._limits.inherit(parts.state.admitted)
         self._may_listen.set()
         await self.serving.wait_accepting()
-        self._inherit_times()
+        with Contained("monitoring"):
+            self._inherit_times()
         self.serving.resume()
         self.redis.open(parts.state.redis)
-        self.ports.earlier_outcomes = missing_port_outcomes(
-            self.ports, parts.state.port_outcomes or {}
-        )
-        self.redis.adopt(parts.redis_clients)
+        with Contained("monitoring"):
+            outcomes = parts.state.port_outcomes or {}
+            self.ports.earlier_outcomes = missing_port_outcomes(self.ports, outcomes)
+        with Contained("Redis clients"):
+            self.redis.adopt(parts.redis_clients)
         parts.redis_clients, parts.state = (), NodeState()
         freeze_gc()
         log.info("node ready", node=self.settings.node.name)
@@ -692,7 +706,7 @@ class Node:
             self._settle()
         self.serves.set()
         if is_reload_due:
-            await self._reload()
+            await run_once("reloads", self._reload)
 
     def _inherit_times(self) -> None:
         """Restore since when findings and unchanged backend states have lasted."""
@@ -709,7 +723,7 @@ class Node:
         log.info("upgrade: this process has taken over", version=__version__)
         self._has_all.set()
         self._settle()
-        await self.reloader.settle()
+        await run_once("reloads", self.reloader.settle)
 
     @property
     def is_taking_over(self) -> bool:
@@ -725,11 +739,11 @@ class Node:
     async def _handle_signals(self, nursery: trio.Nursery) -> None:
         async for number in self.parts.supervision.orders:
             if number == signal.SIGUSR2:
-                nursery.start_soon(self._upgrade_by_signal)
+                nursery.start_soon(run_once, "upgrades", self._upgrade_by_signal)
             elif number == signal.SIGHUP:
                 # A waiting reload has not read the file yet, so it also covers this signal.
                 if not self.reloader.is_waiting:
-                    nursery.start_soon(self._reload)
+                    nursery.start_soon(run_once, "reloads", self._reload)
             elif self._leaving.is_set():
                 log.warning(
                     "second stop request: this node is stopping at once, without finishing its"
@@ -792,14 +806,19 @@ class Node:
         self.names.rest()
         parts, abilities = self.parts, successor.redis_abilities
         parts.redis_clients = await self.redis.rest(abilities, timeout_s=REDIS_S_MAX)
-        await self.serving.pause(successor.open_lines(self.serving.processes))
+        with Contained("upgrades") as opening:
+            lines = successor.open_lines(self.serving.processes)
+        if opening.has_failed:  # The handover then fails, and this process resumes.
+            await successor.give_up()
+            lines = []
+        await self.serving.pause(lines)
         await self.mesh.leave(for_good=False)
         parts.state = self._state()
 
     def _state(self) -> NodeState:
         ahead_s, members = time.monotonic() - trio.current_time(), self.mesh.members()
         alive = {m.name: m.since + ahead_s for m in members if m.state is MemberState.ALIVE}
-        return NodeState(
+        state = NodeState(
             members=alive,
             addresses=self.addresses.kept(),
             is_drained=self.addresses.is_away,
@@ -807,20 +826,21 @@ class Node:
             backends=self.serving.plane.backend_watch.pack(),
             admitted=self.serving.known_admitted(),
             redis=self.redis.state(),
-            port_outcomes=pack_port_outcomes(self.ports),
             reloads=(self.reloader.succeeded, self.reloader.failed),
             revoked=[*self.reloader.credentials.revoked],
             claims=dict(self.mesh.counters.claims),
             was_reloaded=self.reloader.succeeded > self._reloads_before_upgrade,
             is_reload_due=self._reloads_due > 0,
-            events=recent.all(),
             fitness=self.mesh.fitness.pack(),
-            **self.parts.monitoring.pack(),
             backends_since=[
                 (*name, backend.state.value, backend.state_since)
                 for name, backend in self.serving.backends()
             ],
         )
+        with Contained("monitoring"):
+            outcomes, findings = pack_port_outcomes(self.ports), self.parts.monitoring.pack()
+            state = state._replace(port_outcomes=outcomes, events=recent.all(), **findings)
+        return state
 
     async def _reload(self) -> None:
         """Reload on SIGHUP; the log has the faults. During an upgrade, the next process does it."""
@@ -854,12 +874,14 @@ class Node:
                 "this node is shutting down, which leaves the cluster without a majority",
                 reason=cost,
             )
-        self.names.leave()
+        with Contained("DNS server"):
+            self.names.leave()
         with trio.move_on_after(total_s * INHERIT_FRACTION_MAX):
             await self._has_all.wait()
         with trio.move_on_after(total_s * ADDRESSES_FRACTION_MAX):
-            await self.addresses.stay_away()
-        self.addresses.give_up()
+            await run_once("floating addresses", self.addresses.stay_away)
+        with Contained("floating addresses"):
+            self.addresses.give_up()
         ends_at -= farewell_s
         redis_s = total_s * REDIS_FRACTION_MIN if self.redis.clients else 0.0
         await self.serving.drain(timeout_s=max(0.0, ends_at - trio.current_time() - redis_s))

@@ -5,6 +5,7 @@ All nodes run the same code on the same input, so a bug that ends one node ends 
     the owner is                   use             what the exception ends
     a connection or a request      `end_failed`    that object, by its `abort`
     a callback of the reactor      `end_owner`     the object of that method, if it can be aborted
+    one of several subscribers     `call_each`     that call
     a block, such as one round     `Contained`     the block
     a task that does one job       `run_once`      the task
     a task that lasts: a part      `keep_running`  the task, which starts again after a pause
@@ -16,12 +17,12 @@ it must not keep without running, such as what a lease allows:
     nursery.start_soon(keep_running, "floating addresses", addresses.run)
 
 Only the few tasks that docs/architecture.md lists as fatal run without containment. Where their
-code is called by others, it raises `FatalError`.
+code is called by others, it is marked as `fatal`.
 """
 
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Any, Final, Protocol, Self, TypeVarTuple
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial, wraps
+from typing import Any, Final, ParamSpec, Protocol, Self, TypeVar, TypeVarTuple
 
 import trio
 
@@ -32,6 +33,8 @@ PAUSE_S_MAX: Final = 30.0
 """The pause before a failed part starts again doubles between these limits. It is short again once
 the part has run for `PAUSE_S_MAX`."""
 
+P = ParamSpec("P")
+T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
@@ -40,6 +43,22 @@ class FatalError(BaseException):
 
     It is not an `Exception`, so nothing contains it.
     """
+
+
+def fatal(part: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Mark a function of `part` that must not be left half done: it raises only `FatalError`."""
+
+    def mark(function: Callable[P, T]) -> Callable[P, T]:
+        @wraps(function)
+        def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+            try:
+                return function(*arguments, **keywords)
+            except Exception as error:
+                raise FatalError(part) from error
+
+        return call
+
+    return mark
 
 
 class Abortable(Protocol):
@@ -71,6 +90,15 @@ def end_owner(callback: object) -> None:
         report_bug("callbacks")
 
 
+def call_each(part: str, callbacks: Iterable[Callable[[*Ts], object]], *arguments: *Ts) -> None:
+    """Call all `callbacks`, even if some of them raise."""
+    for callback in callbacks:
+        try:
+            callback(*arguments)
+        except Exception:
+            report_bug(part)
+
+
 class Contained:
     """A block whose exception is reported as a bug in `part`, and goes no further."""
 
@@ -96,7 +124,7 @@ class Contained:
         return True
 
 
-async def run_once(part: str, job: Callable[[*Ts], Awaitable[object]], *arguments: *Ts) -> None:
+async def run_once(part: str, job: Callable[..., Awaitable[object]], *arguments: object) -> None:
     """Await `job`; its exception is reported as a bug in `part`, and goes no further."""
     with Contained(part):
         await job(*arguments)

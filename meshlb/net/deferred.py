@@ -7,7 +7,7 @@ long as in a loop.
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.net.containment import end_failed
+from meshlb.logs.bugs import report_bug
 
 CALLS_MAX: Final = 32
 """At this many queued calls, `add` runs them all, which takes about a millisecond."""
@@ -32,7 +32,4 @@ class DeferredCalls(list[Callable[[], None]]):
             try:
                 call()
             except Exception:
-                end_failed(self)
-
-    def abort(self) -> None:
-        """Do nothing if a call fails: only its result is lost."""
+                report_bug("access logs")

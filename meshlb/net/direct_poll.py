@@ -21,6 +21,7 @@ from typing import NamedTuple, Self
 import trio
 
 from meshlb.net.alarms import current_alarms
+from meshlb.net.containment import fatal
 
 
 class _Ready(trio.abc.Instrument):
@@ -86,6 +87,7 @@ class DirectPoll:
             if self._handlers.pop(self._trios.descriptor, None) is not None:
                 self._epoll.unregister(self._trios.descriptor)
 
+    @fatal("the reactor")
     def _note_events(self, _: int) -> None:
         self.has_events = True
 

@@ -14,6 +14,7 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
+from meshlb.net.containment import fatal
 from meshlb.net.reactor import Reactor
 
 TRY_AGAIN_S: Final = 1.0
@@ -91,6 +92,7 @@ class JobThread(Generic[T]):
                 self._done.append((take, job()))
                 os.eventfd_write(self._results_fd, 1)
 
+    @fatal("the commits of the stores")
     def _on_results(self, event: int) -> None:
         os.eventfd_read(self._results_fd)
         self._return_results()

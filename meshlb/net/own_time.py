@@ -17,6 +17,8 @@ from typing import Final, Self
 
 import trio
 
+from meshlb.net.containment import call_each, keep_running
+
 STEPS: Final = 10
 """How many steps a time-out has at least: enough for the round trips of a TLS handshake."""
 
@@ -62,9 +64,9 @@ class Timeout:
         self._scope.cancel()
 
     def __enter__(self) -> Self:
-        self._scope.__enter__()
-        self._clock.running.setdefault(trio.lowlevel.current_task(), []).append(self)
         self._clock.plan_for(self)
+        self._clock.running.setdefault(trio.lowlevel.current_task(), []).append(self)
+        self._scope.__enter__()  # This is last: a scope that is never left breaks its task.
         return self
 
     def __exit__(
@@ -78,7 +80,7 @@ class Timeout:
         if not running[task]:
             del running[task]
             if not running:
-                self._clock.rest()
+                call_each("time-outs", [self._clock.rest])
         return bool(self._scope.__exit__(kind, error, traceback))
 
 
@@ -91,7 +93,7 @@ class _Clock:
         self._step_ends_at = math.inf
         """When the current step ends, on trio's clock. `now` stops there until `_run` wakes."""
         self._sleep = trio.CancelScope()
-        trio.lowlevel.spawn_system_task(self._run)
+        trio.lowlevel.spawn_system_task(keep_running, "time-outs", self._run)
 
     def now(self) -> float:
         return min(trio.current_time(), self._step_ends_at) - self._lost_s
@@ -116,14 +118,14 @@ class _Clock:
 
     async def _run(self) -> None:
         while True:
-            with self._sleep:
-                await trio.sleep_forever()
             real_now = trio.current_time()
             self._lost_s += max(0.0, real_now - self._step_ends_at)
             self._step_ends_at, self._sleep = math.inf, trio.CancelScope()
             for timeouts in self.running.values():
                 for timeout in timeouts:
                     self._plan_for(timeout, real_now)
+            with self._sleep:
+                await trio.sleep_forever()
 
 
 _CLOCK: Final = trio.lowlevel.RunVar[_Clock]("own_time")

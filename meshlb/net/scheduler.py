@@ -18,7 +18,7 @@ from typing import Final, Protocol, TypeVar, cast
 import trio
 
 from meshlb.net import own_time
-from meshlb.net.containment import end_owner
+from meshlb.net.containment import end_owner, fatal
 
 ROUND_S_MIN: Final = 0.001
 ROUND_S_MAX: Final = 0.01
@@ -128,8 +128,8 @@ class Scheduler:
         """
         self._waiting[stage].append(step)
         if self.is_idle:
-            self.is_idle, self._busy_since = False, trio.current_time()
             self._reactor.call_after_batch(self._run_round)
+            self.is_idle, self._busy_since = False, trio.current_time()
 
     async def run(self, work: Callable[[], T], stage: Stage) -> T:
         """Call `work` in its turn, and return its result; it is not called after a cancellation.
@@ -168,6 +168,7 @@ class Scheduler:
         for steps in self._waiting:
             steps.clear()
 
+    @fatal("the reactor")
     def _run_round(self) -> None:
         events = self._reactor.events
         caused = min(events, self._events_to_come)

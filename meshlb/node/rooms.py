@@ -26,6 +26,7 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import LIFETIME_S_MAX, Pin, Proposal, endpoint_key
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.net.containment import Contained
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
@@ -153,6 +154,8 @@ class Rooms:
     async def run(self) -> None:
         """Review rooms until cancelled."""
         await self._plane.accepting.wait()  # Before that, the table may not be in sync.
+        self.review_all()  # An earlier run may have failed halfway.
+        self._wake()
         while True:
             with trio.move_on_at(min(self._renew_at, self._repeat_at)):
                 await self._has_news.wait()
@@ -182,7 +185,11 @@ class Rooms:
         orders: dict[RoomProcess, list[RoomPlace]] = {}
         for key in keys:
             self._apart.pop(key, None)
-            if key in self._rooms and (apart := self._review(key, self._rooms[key])):
+            with Contained("rooms") as review:
+                apart = key in self._rooms and self._review(key, self._rooms[key])
+            if review.has_failed:
+                self._repeat(key)
+            elif apart:
                 self._apart[key] = apart
                 for process, place in apart:
                     if self._register.is_shared(place.pool, place.rule):
@@ -212,7 +219,11 @@ class Rooms:
         self._repeat(key := proposal.key)
         if key not in self._claiming:
             self._claiming.add(key)
-            self._plane.table.claim_soon(proposal, partial(self._end_claim, key))
+            try:
+                self._plane.table.claim_soon(proposal, partial(self._end_claim, key))
+            except Exception:
+                self._claiming.discard(key)
+                raise
 
     def _end_claim(self, key: SessionKey, answer: Pin | NoQuorumError) -> None:
         self._claiming.discard(key)

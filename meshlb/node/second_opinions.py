@@ -25,6 +25,7 @@ from meshlb.core.fitness.checks import Duty
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, BackendState, MemberState, NodeName, PoolName
 from meshlb.net.callbacks import answer_of
+from meshlb.net.containment import Contained, call_each, run_once
 from meshlb.net.sockets.connecting import connect_tcp, describe_address
 from meshlb.node.sensors.pools import is_shared
 from meshlb.outcomes import Reason
@@ -65,6 +66,8 @@ answers at most 50 of these questions a second, in a cluster of any size."""
 
 ABSENT_S: Final = 2.0
 """How long an incomplete roll call is valid; by then the silent member is usually suspected."""
+
+_PART: Final = "checks before a session moves"
 
 OPINIONS_MAX: Final = 1_024
 """How many backends are remembered, and how many are probed for other members at a time."""
@@ -120,6 +123,8 @@ class SecondOpinions:
 
     async def run(self) -> None:
         """Ask and answer until cancelled."""
+        self._opinions.clear()  # The questions of a run that has failed get no answers.
+        self._roll_waiting.clear()
         async with trio.open_nursery() as self._nursery:
             try:
                 await trio.sleep_forever()
@@ -161,13 +166,13 @@ class SecondOpinions:
             opinion.waiting.append(then)
         elif (asked := self._to_ask(is_room=is_room)) or is_room:
             keep_newest(self._opinions, (pool, name, is_room), opinion, OPINIONS_MAX)
-            opinion.waiting.append(then)
             question = ReachQuestion(
                 question_number(), pool, name, describe_address(backend.address)
             )
             self._nursery.start_soon(
                 self._ask, asked, question, opinion, backend if is_room else None
             )
+            opinion.waiting.append(then)
         else:
             then(True)
 
@@ -197,6 +202,22 @@ class SecondOpinions:
         opinion: _Opinion,
         of_rooms: Backend | None,
     ) -> None:
+        """Bring `opinion` up to date, and tell those that wait; after a bug, only rooms stay."""
+        with Contained(_PART) as asking:
+            await self._form(asked, question, opinion, of_rooms)
+        if asking.has_failed:
+            opinion.kept_until = None if of_rooms is None else math.inf
+        opinion.at = trio.current_time()
+        waiting, opinion.waiting = opinion.waiting, []
+        call_each(_PART, waiting, opinion.may_move)
+
+    async def _form(
+        self,
+        asked: list[NodeName],
+        question: ReachQuestion,
+        opinion: _Opinion,
+        of_rooms: Backend | None,
+    ) -> None:
         answers = await self._collect(asked, question)
         # If probes pass here too, they do not show what is wrong with the backend.
         is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))
@@ -209,10 +230,6 @@ class SecondOpinions:
             opinion.kept_until = None
         elif opinion.kept_until is None or trio.current_time() > opinion.at + FORGET_S:
             opinion.kept_until = trio.current_time() + KEPT_S_MAX
-        opinion.at = trio.current_time()
-        waiting, opinion.waiting = opinion.waiting, []
-        for then in waiting:
-            then(opinion.may_move)
 
     def _rest_counts(self, backend: Backend) -> bool:
         """Return whether requests that failed only at this node may move the rooms of `backend`."""
@@ -259,19 +276,20 @@ class SecondOpinions:
         elif self._nursery is None or self.misses_member():
             then(False)
         elif asked := [name for name in self._to_ask(is_room=True) if name not in self._mesh.ended]:
-            self._roll_waiting.append(then)
             self._nursery.start_soon(self._call_roll, asked)
+            self._roll_waiting.append(then)
         else:
             then(True)
 
     async def _call_roll(self, asked: list[NodeName]) -> None:
-        question = ReachQuestion(question_number(), PoolName("@"), BackendName(""), "")
-        self._is_complete = len(await self._collect(asked, question)) >= len(asked)
+        self._is_complete = False
+        with Contained(_PART):
+            question = ReachQuestion(question_number(), PoolName("@"), BackendName(""), "")
+            self._is_complete = len(await self._collect(asked, question)) >= len(asked)
         valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
         self._roll_valid_until = trio.current_time() + valid_s
         waiting, self._roll_waiting = self._roll_waiting, []
-        for then in waiting:
-            then(self._is_complete)
+        call_each(_PART, waiting, self._is_complete)
 
     async def _passes(self, question: ReachQuestion) -> bool:
         """Return whether a backend passes a probe and, unless it has rooms, has not just failed."""
@@ -302,7 +320,7 @@ class SecondOpinions:
 
     def _receive_question(self, sender: NodeName, question: ReachQuestion) -> None:
         if self._nursery is not None and len(self._nursery.child_tasks) < OPINIONS_MAX:
-            self._nursery.start_soon(self._answer, sender, question)
+            self._nursery.start_soon(run_once, _PART, self._answer, sender, question)
 
     async def _answer(self, sender: NodeName, question: ReachQuestion) -> None:
         passes = self._serves_rooms if self._has_rooms(question.pool) else self._passes

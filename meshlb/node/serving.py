@@ -24,6 +24,7 @@ from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
+from meshlb.net.containment import keep_running, run_once
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.loop_lag import LoopLag, own_lag
 from meshlb.node.cores import usable_cores
@@ -144,7 +145,7 @@ class Serving:
             await nursery.start(self.earlier.run)
             await nursery.start(serve)
             nursery.start_soon(self._workers.run, self.plane)
-            nursery.start_soon(self.rooms.run)
+            nursery.start_soon(keep_running, "rooms", self.rooms.run)
             task_status.started()
             await may_listen.wait()
             await self._workers.ready.wait()
@@ -557,7 +558,9 @@ class Serving:
         """Accept no new clients; return when all clients have gone or were disconnected."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(self.plane.drain, timeout_s=timeout_s))
-            nursery.start_soon(partial(self.earlier.stop, timeout_s=timeout_s))
+            nursery.start_soon(
+                run_once, "earlier processes", partial(self.earlier.stop, timeout_s=timeout_s)
+            )
             # This process closes its sockets first, so that workers accept the clients that wait.
             while not self.plane.draining:
                 await trio.lowlevel.checkpoint()

@@ -19,6 +19,7 @@ from meshlb.core.pins.pin import TOMBSTONE_GRACE_S
 from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.net import alarms
+from meshlb.net.containment import Contained
 from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory, stores_set_aside
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX
@@ -84,9 +85,10 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
     def step() -> float | None:
         nonlocal write_at, contact_at, doubted_until
         table_now, at = mesh.clock.now(), now()
-        store.fit_to_disk(table_now, available_bytes)
-        if store.needs_sweep(swept_upto := sweep_time()):
-            store.sweep(swept_upto)
+        with Contained("upkeep of the stores"):  # Flushes must go on.
+            store.fit_to_disk(table_now, available_bytes)
+            if store.needs_sweep(swept_upto := sweep_time()):
+                store.sweep(swept_upto)
         store.note_wall_clock(mesh.clock.now(), time.time())
         if at >= contact_at and mesh.is_quorate and mesh.readiness()[0]:
             contact_at = at + CONTACT_EVERY_S

@@ -28,6 +28,7 @@ from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Check, Duty, Reading
 from meshlb.errors import StoreError
 from meshlb.net import alarms
+from meshlb.net.containment import keep_running, run_once
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
@@ -187,9 +188,9 @@ class NodeValues:
     async def run(self) -> None:
         """Take part in the agreement, and maintain the store, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._clock.run)
+            nursery.start_soon(run_once, "the cluster's clock", self._clock.run)
             nursery.start_soon(self.shared.run)
-            nursery.start_soon(self._keep_store)
+            nursery.start_soon(keep_running, "upkeep of the stores", self._keep_store)
 
     async def _keep_store(self) -> None:
         while self._is_flushed_late:

@@ -8,7 +8,8 @@ Before and after `run`, no client is served, and jobs run at once.
 """
 
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -16,6 +17,7 @@ import structlog
 import trio
 
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.net.containment import Contained, call_each, run_once
 
 HUNG_S: Final = 20.0
 """How long a job may take before the disk is considered failed, like a full one."""
@@ -25,6 +27,8 @@ COMMAND_WAIT_S_MAX: Final = 6.0
 
 WAITERS_MAX: Final = 4_096
 """The callbacks of `after` that may wait for one batch; beyond it, the oldest is never called."""
+
+_PART: Final = "files in data_dir"
 
 T = TypeVar("T")
 
@@ -39,7 +43,8 @@ class _Batch:
 
     def release(self) -> None:
         while self.waiters:
-            self.waiters.popleft()()
+            with Contained(_PART):
+                self.waiters.popleft()()
 
 
 class DiskQueue:
@@ -48,20 +53,34 @@ class DiskQueue:
     def __init__(self) -> None:
         self._next = _Batch()
         self._current: _Batch | None = None
+        self._failed = _Batch()
         self._is_running = self._is_hung = False
 
     def submit(
         self, key: Hashable, job: Callable[[], T], take: Callable[[T], object] = lambda _: None
     ) -> None:
-        """Run `job`, which must not raise, and pass its result to `take` in the event loop.
+        """Run `job`, and pass its result to `take` in the event loop.
 
-        `key` is one of a fixed set, usually the file. A replaced job's `take` is not called.
+        `key` is one of a fixed set, usually the file. A replaced job's `take` is not called. A job
+        that raises has a bug, and is tried again with the next batch.
         """
         if self._is_running:
             self._next.jobs[key] = job, take
             self._next.has_jobs.set()
         else:
-            take(job())
+            with self._attempt(key, job, take):
+                take(job())
+
+    @contextmanager
+    def _attempt(
+        self, key: Hashable, job: Callable[[], T], take: Callable[[T], object]
+    ) -> Iterator[None]:
+        """Keep a job for another try if the block raises."""
+        with Contained(_PART) as attempt:
+            yield
+            self._failed.jobs.pop(key, None)
+        if attempt.has_failed:
+            self._failed.jobs[key] = job, take
 
     @property
     def _last(self) -> _Batch | None:
@@ -75,7 +94,7 @@ class DiskQueue:
             self._last.waiters.append(callback)
 
     async def wait(self, *, spent_s: float = 0.0) -> bool:
-        """Wait for all jobs so far; return False if they outlast `COMMAND_WAIT_S_MAX`.
+        """Wait for all jobs so far; return False if one raises, or after `COMMAND_WAIT_S_MAX`.
 
         `spent_s` is deducted from that limit. Like `after`, this does not wait for a hung disk.
         """
@@ -84,7 +103,7 @@ class DiskQueue:
         if not ended.is_set():
             with trio.move_on_after(max(0.0, COMMAND_WAIT_S_MAX - spent_s)):
                 await ended.wait()
-        return ended.is_set()
+        return ended.is_set() and not self._failed.jobs
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run jobs until cancelled, and then those that are left."""
@@ -103,16 +122,16 @@ class DiskQueue:
         batch = self._current = self._next
         self._next, deliveries = _Batch(), []
         with trio.CancelScope(shield=True):
-            for job, take in batch.jobs.values():
+            for key, (job, take) in (self._failed.jobs | batch.jobs).items():
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._notice_hang, batch)
-                    deliveries.append(partial(take, await in_own_thread(job)))
+                    nursery.start_soon(run_once, _PART, self._notice_hang, batch)
+                    with self._attempt(key, job, take):
+                        deliveries.append(partial(take, await in_own_thread(job)))
                     nursery.cancel_scope.cancel()
         if self._is_hung:
             _log.info("the disk of data_dir responds again")
         self._current, self._is_hung = None, False
-        for deliver in deliveries:
-            deliver()
+        call_each(_PART, deliveries)
         batch.release()
 
     async def _notice_hang(self, batch: _Batch) -> None:

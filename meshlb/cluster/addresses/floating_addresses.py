@@ -10,6 +10,7 @@ Spec: protocol/spec/addresses.md.
 """
 
 import contextlib
+import math
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -40,6 +41,7 @@ from meshlb.net.addresses.interfaces import (
     removal,
 )
 from meshlb.net.addresses.neighbours import Neighbours
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.crash_cleanup import CrashCleanup
 from meshlb.net.sockets.tcp import family_of
 from meshlb.store.handoff_file import HandoffFile
@@ -87,6 +89,8 @@ ALONE_ANNOUNCED_S: Final = 1.0
 
 NAMED_MAX: Final = 1_024
 """The number of addresses in one request; a longer one is malformed."""
+
+_PART: Final = "floating addresses"
 
 _AWAY: Final = "this node is drained or leaving"
 
@@ -194,6 +198,7 @@ class FloatingAddresses:
         self._places: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
         self._interfaces_at = -INTERFACES_POLL_S
+        self._fails_since = math.inf
         self._refusal, self._refused_until = "", 0.0
         """The kernel's latest error when interfaces were read or changed."""
         self._given = self._find_interfaces(self._now())
@@ -320,8 +325,14 @@ class FloatingAddresses:
 
     def receive_answer(self, voter: NodeName, leased: LeaseReply) -> None:
         """Use the leases that a voter has granted to this member."""
-        for address in self._holder.answered(voter, *leased, self._now()):
-            self._renew(address, leased.number)
+        with Contained(_PART) as renewal:
+            for address in self._holder.answered(voter, *leased, self._now()):
+                self._renew(address, leased.number)
+                self._fails_since = math.inf
+        if renewal.has_failed:
+            self._fails_since = min(self._fails_since, self._now())
+            if self._now() >= self._fails_since + VALID_S:  # Unused leases would keep others out.
+                self._refused("an internal error keeps this node from using its leases")
 
     async def _look_around(self) -> None:
         """Record which neighbours answer while the other one of two voters is still reachable."""
@@ -420,16 +431,20 @@ class FloatingAddresses:
     # Steps -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Request addresses and hold them until cancelled."""
+        """Request addresses and hold them until cancelled.
+
+        While steps fail, nothing is renewed: the kernel removes each address before its lease ends.
+        """
         try:
             if self.addresses:
-                await self._wait_for_clients()
+                await run_once(_PART, self._wait_for_clients)
                 async with trio.open_nursery() as nursery:
-                    await self._hold(nursery)
+                    await keep_running(_PART, self._hold, nursery)
                     nursery.cancel_scope.cancel()
         finally:
             if not self._is_resting:
-                self.give_up()
+                with Contained(_PART):
+                    self.give_up()
             self._revoke_cleanup()
             self._neighbours.close()
             self._interfaces.close()
@@ -442,15 +457,19 @@ class FloatingAddresses:
         while not self._is_resting:
             step = self._step(may_serve=self._may_serve())
             if step.for_fitter and not self._moving.locked():
-                nursery.start_soon(self._hand_over, step.for_fitter, "another node is fitter")
+                nursery.start_soon(
+                    run_once, _PART, self._hand_over, step.for_fitter, "another node is fitter"
+                )
             elif step.surplus is not None and not self._moving.locked():
                 reason = "rebalancing: another node holds fewer addresses"
-                nursery.start_soon(self._hand_over, (step.surplus,), reason)
+                nursery.start_soon(run_once, _PART, self._hand_over, (step.surplus,), reason)
             for index in {self._places[address] for address in step.probed}:
                 probed = [address for address in step.probed if self._places[address] == index]
-                nursery.start_soon(self._probe, probed, index, step.question.number)
+                nursery.start_soon(
+                    run_once, _PART, self._probe, probed, index, step.question.number
+                )
             if self._is_calm():
-                nursery.start_soon(self._look_around)
+                nursery.start_soon(run_once, _PART, self._look_around)
             self._is_free = trio.Event()
             with trio.move_on_after(self._holder.next_in_s):
                 await self._is_free.wait()

@@ -28,6 +28,7 @@ from meshlb.core.addresses.clients import (
 )
 from meshlb.model import NodeName
 from meshlb.net.addresses.tickles import Tickler
+from meshlb.net.containment import keep_running, run_once
 from meshlb.net.sockets.tcp_connections import connections_to
 from meshlb.wire.topics import Topic
 
@@ -118,17 +119,22 @@ class LostClients:
             self._telling.pop(address).cancel()  # The address was lost in between.
         clients = self._others.at(address)
         if clients and self._nursery is not None:
-            self._nursery.start_soon(self._tell_clients, address, clients)
+            self._nursery.start_soon(
+                run_once, "floating addresses", self._tell_clients, address, clients
+            )
 
     async def run(self) -> None:
         """List this machine's connections, and report changes to others, until cancelled."""
         if not self._addresses.addresses:
             return
         async with trio.open_nursery() as self._nursery:
-            while True:
-                self._others.sweep(self._addresses.holders(), trio.current_time())
-                spent_s = await self._update()
-                await trio.sleep(max(CONNECTIONS_POLL_S, spent_s / CPU_SHARE_MAX))
+            await keep_running("floating addresses", self._keep_listing)
+
+    async def _keep_listing(self) -> None:
+        while True:
+            self._others.sweep(self._addresses.holders(), trio.current_time())
+            spent_s = await self._update()
+            await trio.sleep(max(CONNECTIONS_POLL_S, spent_s / CPU_SHARE_MAX))
 
     def _held(self) -> list[str]:
         holders = self._addresses.holders()

@@ -22,6 +22,7 @@ import trio
 
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.model import Address
+from meshlb.net.containment import run_once
 from meshlb.records import dataclass
 
 RESOLVE_S: Final = 3.0
@@ -96,7 +97,7 @@ class SeedResolver:
         async with trio.open_nursery() as nursery:
             for seed in self._join:
                 if isinstance(seed, DnsSeed):
-                    nursery.start_soon(self._resolve, seed)
+                    nursery.start_soon(run_once, "look-ups of members", self._resolve, seed)
         return self.seeds()
 
     async def _resolve(self, seed: DnsSeed) -> None:

@@ -59,7 +59,9 @@ from meshlb.core.pins.pin import (
     with_lifetime,
 )
 from meshlb.core.pins.room import TRIAL_S
+from meshlb.logs.bugs import report_bug
 from meshlb.model import BackendName, BootId, NodeName, SessionKey
+from meshlb.net.containment import Contained, end_owner
 from meshlb.wire.messages import (
     BucketHashes,
     BucketKeys,
@@ -175,7 +177,7 @@ class ReplicatedPins(Machine[Effect]):
     # Events ------------------------------------------------------------------------------
 
     def claim_soon(self, proposal: Proposal, on_done: Callable[[Pin], None]) -> None:
-        """Claim a pin; `on_done` is called at the end of a round, and must not raise."""
+        """Claim a pin; `on_done` is called at the end of a round."""
         now = self._now()
         if proposal.by_hash == ANY_IF_UNPINNED:
             known = self._store.get(proposal.key)
@@ -230,7 +232,8 @@ class ReplicatedPins(Machine[Effect]):
         """Call `on_moved` if the pin has moved; the claim's outcome hides provisional moves."""
         self._moving.remove(proposal.key)
         if pin.claimer == self._name and pin.backend != proposal.moved_from:
-            self.on_moved(proposal)
+            with Contained("history of pins"):
+                self.on_moved(proposal)
         on_done(pin)
 
     def receive(self, event: Event) -> None:
@@ -457,7 +460,10 @@ class ReplicatedPins(Machine[Effect]):
             if type(effect) is Send:  # `match` takes five times as long.
                 sends.append(effect)
             elif type(effect) is Stored:
-                self.history.note(effect.key, effect.pin, teller=self._name, now=now)
+                try:
+                    self.history.note(effect.key, effect.pin, teller=self._name, now=now)
+                except Exception:
+                    report_bug("history of pins")
                 self.replication.append(effect.key, effect.pin)
             else:
                 done.append(effect)
@@ -479,7 +485,11 @@ class ReplicatedPins(Machine[Effect]):
         for done in answers:
             assert isinstance(done, ClaimDone)
             self.counters.claims[str(done.outcome)] += 1
-            self._waiting.pop(done.token)(done.pin)
+            on_done = self._waiting.pop(done.token)
+            try:
+                on_done(done.pin)
+            except Exception:
+                end_owner(on_done)
 
     def end_round(self, now: float) -> None:
         """Report it if this round has completed the table of a peer."""

@@ -28,8 +28,10 @@ import trio
 
 from meshlb.cluster.transport.link import Link
 from meshlb.errors import WireError
+from meshlb.logs.bugs import report_bug
 from meshlb.model import BootId, NodeName
 from meshlb.net import own_time
+from meshlb.net.containment import call_each
 from meshlb.records import dataclass
 from meshlb.wire.codec import encode_message
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
@@ -62,6 +64,8 @@ Deferral = Callable[[Callable[[], None]], None]
 MaySkip = Callable[[Collection[NodeName]], bool]
 
 IsRefused = Callable[[Topic[Any]], bool]
+
+_PART: Final = "messages between members"
 
 MALFORMED: Final = (ValueError, TypeError, WireError)
 """The exceptions that a payload from a faulty member may cause."""
@@ -215,8 +219,7 @@ class Broadcasts:
     def gone(self, member: NodeName) -> None:
         """Stop waiting for `member`, which is dead or has left."""
         self._streams.pop(member, None)
-        for gone in self._on_gone:
-            gone(member)
+        call_each(_PART, self._on_gone, member)
         for under_way in self._under_way.values():
             under_way.move(member, under_way.gone)
 
@@ -229,18 +232,21 @@ class Broadcasts:
             return
         if message.topic not in self._handlers:
             return  # As this node does not acknowledge, the sender's receipt lists it as missing.
-        if message.number == POSTED or self._is_refused(self._handlers[message.topic][0]):
-            self._handle(peer, message)
-        else:
-            self._handle_once(peer, boot_id, message)
+        try:
+            if message.number == POSTED or self._is_refused(self._handlers[message.topic][0]):
+                self._handle(peer, message)
+            else:
+                self._handle_once(peer, boot_id, message)
+        except Exception:  # The message stays unacknowledged, and pins keep their link.
+            report_bug(_PART, topic=message.topic)
 
     def _handle_once(self, peer: NodeName, boot_id: BootId, message: Broadcast) -> None:
         heard = (peer, boot_id, message.number)
         if heard not in self._handled:
             if len(self._handled) >= HANDLED_MAX:
                 self._handled.popitem(last=False)
-            self._handled[heard] = None
             self._handle(peer, message)
+            self._handled[heard] = None
         stream = self._streams.setdefault(peer, object())
 
         def acknowledge() -> None:
@@ -358,8 +364,7 @@ class BestEffortBroadcasts:
     def closed(self, peer: NodeName) -> None:
         """Drop messages queued for `peer`, as its stream has closed, and notify the watchers."""
         self._waiting.pop(peer, None)
-        for closed in self._on_closed:
-            closed(peer)
+        call_each(_PART, self._on_closed, peer)
 
     def resume(self) -> None:
         """Send queued messages, as some stream has room again."""
@@ -372,8 +377,7 @@ class BestEffortBroadcasts:
                 self._greet(link.name)
 
     def _greet(self, peer: NodeName) -> None:
-        for opened in self._on_opened:
-            opened(peer)
+        call_each(_PART, self._on_opened, peer)
 
 
 def _flush(link: Link, waiting: _Waiting) -> None:

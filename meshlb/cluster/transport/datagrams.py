@@ -30,6 +30,7 @@ from meshlb.bounded import keep_newest
 from meshlb.core.membership.majority import FIRST_QUESTION
 from meshlb.counters import MeshCounters
 from meshlb.errors import ListenError, WireError
+from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
@@ -123,8 +124,7 @@ class DatagramPort:
             self._counters.datagrams_sent += 1
 
     async def run(self, reactor: Reactor, arrived: Arrived) -> None:
-        """Receive until cancelled, then close the socket; raise what `arrived` raises."""
-        errors: list[Exception] = []
+        """Receive until cancelled, then close the socket; a bug costs one datagram."""
 
         def on_event(_: int) -> None:
             # If idle, read only once: the reactor reports further datagrams, which saves an EAGAIN.
@@ -132,18 +132,16 @@ class DatagramPort:
                 for _ in range(BURST_MAX if reactor.events > 1 else 1):
                     if not self._receive(arrived):
                         break
-            except Exception as error:
-                errors.append(error)
-                scope.cancel()
+            except Exception:
+                report_bug("cluster links")
 
         descriptor = self._socket.fileno()
-        with self._socket, trio.CancelScope() as scope:
+        with self._socket:
             reactor.register(descriptor, on_event)
             try:
                 await trio.sleep_forever()
             finally:
                 reactor.unregister(descriptor)
-        raise errors[0]
 
     def _receive(self, arrived: Arrived) -> bool:
         """Receive one datagram; return False if there is none."""

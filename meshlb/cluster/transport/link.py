@@ -21,6 +21,7 @@ import trio
 from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.errors import SealError, WireError
 from meshlb.model import Address, NodeName
+from meshlb.net.containment import end_failed
 from meshlb.net.deadlines import GRACE_S, LATE_S
 from meshlb.net.reactor import READ, WRITE, Reactor
 from meshlb.net.sockets.tcp import write_some
@@ -133,9 +134,12 @@ class Link:
 
     def send(self, *messages: Message) -> None:
         """Queue those of `messages` that the peer understands, until `flush`."""
-        for message in messages:
-            if type(message) in self._kinds:
-                self.enqueue(encode_message(message))
+        try:
+            for message in messages:
+                if type(message) in self._kinds:
+                    self.enqueue(encode_message(message))
+        except Exception:  # A stream must not go on without one of its messages.
+            end_failed(self)
 
     def enqueue(self, encoded: bytes) -> None:
         """Queue an encoded message until `flush`, after all earlier ones."""
@@ -169,8 +173,11 @@ class Link:
 
     def flush(self) -> None:
         """Write queued messages, as far as the kernel accepts them; the others follow later."""
-        while self._outbox and not self._unwritten:
-            self._write_frame(join(self._next_batch()))
+        try:
+            while self._outbox and not self._unwritten:
+                self._write_frame(join(self._next_batch()))
+        except Exception:
+            end_failed(self)
 
     def close(self, reason: CloseReason) -> None:
         """Close the link; only the first reason is kept."""

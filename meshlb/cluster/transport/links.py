@@ -36,6 +36,7 @@ from meshlb.errors import WireError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import Address, NodeName
 from meshlb.net import own_time
+from meshlb.net.containment import end_failed, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import NO_SUCH_ADDRESS, can_bind
@@ -202,7 +203,7 @@ class Links:
         async with trio.open_nursery() as self._nursery:
             serve = partial(
                 trio.serve_listeners,
-                self._accepted,
+                partial(run_once, "cluster links", self._accepted),
                 list(listeners),
                 handler_nursery=self._nursery,
             )
@@ -249,7 +250,7 @@ class Links:
         if self._nursery is None or address in self._dialling or len(self._dialling) >= DIALS_MAX:
             return
         self._dialling.add(address)
-        self._nursery.start_soon(self._dial, address)
+        self._nursery.start_soon(run_once, "cluster links", self._dial, address)
 
     def renew(self, link: Link) -> None:
         """Try once to replace `link` with one that is authenticated by the present secret."""
@@ -269,7 +270,10 @@ class Links:
         match greeted:
             case (stream, SecureStream() as established):
                 self._refusals.admitted_by(address)
-                await self._run_link(stream, established, dialled=address)
+                try:
+                    await self._run_link(stream, established, dialled=address)
+                finally:
+                    await trio.aclose_forcefully(stream)
             case (_, PeerRefusal(reason, is_synced)):
                 self._refusals.refused_by(address, reason)
                 self._events.dial_refused(address, reason, is_peer_synced=is_synced)
@@ -401,28 +405,28 @@ class Links:
     async def _run_link(
         self, stream: MemberStream, established: SecureStream, *, dialled: Address | None
     ) -> None:
+        """Use `stream` as a link until that ends; the caller closes the stream."""
         if not self._channel.accepts(stream, established.peer.name):
-            await trio.aclose_forcefully(stream)  # The CA was removed during the handshake.
-            return
+            return  # The CA was removed during the handshake.
         link = self._link(stream, established, dialled)
         current = self._by_name.get(link.name)
         if current is not None:
             ended = losing_link(current, link, me=self._credentials.me.name)
             ended.close("replaced")
             if ended is link:
-                await trio.aclose_forcefully(stream)
                 return
         self._by_name[link.name] = link
         self._counters.links_opened += 1
-        self._events.link_opened(link)
         try:
+            self._events.link_opened(link)
             await link.run(self._events.deliver)
         finally:
+            link.close("broken")
             self._counters.links_closed[link.close_reason or "shutdown"] += 1
             if self._by_name.get(link.name) is link:
                 del self._by_name[link.name]
-                self._note_lifetime(link)
                 self._events.link_closed(link)
+                self._note_lifetime(link)
 
     def _note_lifetime(self, link: Link) -> None:
         for address in {link.peer.address, link.dialled or link.peer.address}:
@@ -492,7 +496,11 @@ class LinkStreams:
         if link is None or not link.supports(type(message)):
             return
         if (known := self._encoded.get(id(message))) is None:
-            known = self._encoded[id(message)] = encode_message(message), message
+            try:
+                known = self._encoded[id(message)] = encode_message(message), message
+            except Exception:
+                end_failed(link)
+                return
         self._waiting.setdefault(link, []).append(known[0])
 
     def takes_more(self, peer: NodeName) -> bool:
@@ -510,7 +518,10 @@ class LinkStreams:
             waiting, self._waiting = self._waiting, {}
             self._encoded.clear()
             for link in waiting:
-                link.send_encoded(waiting[link])
+                try:
+                    link.send_encoded(waiting[link])
+                except Exception:
+                    end_failed(link)
 
 
 RENEW_S: Final = 0.5

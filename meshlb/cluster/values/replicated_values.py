@@ -74,8 +74,10 @@ from meshlb.errors import (
     StoreFullError,
     ValuesError,
 )
+from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
 from meshlb.net.callbacks import answer_of
+from meshlb.net.containment import Contained, end_owner
 from meshlb.net.job_thread import JobThread
 from meshlb.records import dataclass
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
@@ -735,14 +737,18 @@ class ReplicatedValues(Machine[Effect]):
                 self._streams.send(effect.peer, effect.message)
             elif isinstance(effect, Stored):
                 for key in effect.keys:
-                    self.on_stored(key)
+                    try:
+                        self.on_stored(key)
+                    except Exception:
+                        report_bug("Redis clients")
             elif isinstance(effect, (ChangeDone, ChangeFailed)):  # A union takes longer.
                 answers.append(effect)
             elif isinstance(effect, OwnVote):
                 if not self.machine.are_late((effect.answer,)):
                     self.receive(effect)
             elif isinstance(effect, Expired):
-                self.on_expired(effect.key)
+                with Contained("Redis clients"):
+                    self.on_expired(effect.key)
             elif isinstance(effect, VotersProven):
                 self.on_voters(effect)
             elif isinstance(effect, VotersChanged):
@@ -912,7 +918,16 @@ class _Command(ChangeAsked):
         return self._is_waited_for is not None and not self._is_waited_for()
 
     def end(self, answer: Any) -> None:
-        """Count the command, and pass on its answer or error."""
+        """Pass on the command's answer or error, and count it."""
+        try:
+            try:
+                self._count(answer)
+            finally:
+                self._take(answer)
+        except Exception:
+            end_owner(self._take)
+
+    def _count(self, answer: object) -> None:
         counters = self._values.counters
         if self.key.startswith(OWN_KEYS):
             pass  # The node itself has asked, and the counters are about clients.
@@ -921,4 +936,3 @@ class _Command(ChangeAsked):
         elif not isinstance(answer, Exception):
             times = counters.writes if self._is_write else counters.reads
             times.add(self._values.clock() - self._began_at)
-        self._take(answer)

@@ -33,6 +33,7 @@ from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
 from meshlb.net import alarms
+from meshlb.net.containment import keep_running
 from meshlb.store.damaged_files import set_file_aside
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -142,8 +143,8 @@ class SharedClock:
         """Review, broadcast and save the clock until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._keep_saved)
-                await alarms.repeat(self._tick)
+                nursery.start_soon(keep_running, "the cluster's clock", self._keep_saved)
+                await keep_running("the cluster's clock", alarms.repeat, self._tick)
         finally:
             self._clock.review(self._now(), self._wall_ms(), self._peers())
             self.store()

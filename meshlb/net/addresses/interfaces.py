@@ -184,6 +184,7 @@ class Interfaces:
         """Close the netlink socket; the interfaces keep their addresses."""
         if self._socket is not None:
             self._socket.close()
+            self._socket = None
 
     def addresses(self) -> list[InterfaceAddress]:
         """Return all addresses of all interfaces."""

@@ -18,6 +18,7 @@ from meshlb.core.addresses.holder import Holding
 from meshlb.core.fitness.checks import Duty
 from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
 from meshlb.net.addresses.neighbours import Neighbours
+from meshlb.net.containment import run_once
 from meshlb.node.readiness import why_closed, why_unfit
 from meshlb.node.serving import Serving
 from meshlb.views import FloatingAddressView
@@ -108,7 +109,13 @@ class AddressWatch:
                     self._warn_of_unheld()
                     for address in self._to_ask():
                         if address in places:
-                            nursery.start_soon(self._ask_neighbours, address, places[address])
+                            nursery.start_soon(
+                                run_once,
+                                "floating addresses",
+                                self._ask_neighbours,
+                                address,
+                                places[address],
+                            )
                     await trio.sleep(CHECK_EVERY_S)
         finally:
             self._interfaces.close()

@@ -11,6 +11,7 @@ from meshlb.core.fitness.checks import Check, Reading
 from meshlb.model import Address
 from meshlb.net import alarms, descriptors
 from meshlb.net.addresses.interfaces import Interfaces
+from meshlb.net.containment import keep_running
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.node.sensors.backend_network import BackendNetwork
 from meshlb.node.sensors.client_network import ClientNetwork
@@ -46,9 +47,9 @@ class ServingSensors:
         self._mesh.fitness.add_sensor(lambda: map(self._demand.weighed, self._readings()))
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._parents.run)
-                nursery.start_soon(self._clients.probe_ports)
-                await alarms.repeat(self._tick)
+                nursery.start_soon(keep_running, "fitness checks", self._parents.run)
+                nursery.start_soon(keep_running, "fitness checks", self._clients.probe_ports)
+                await keep_running("fitness checks", alarms.repeat, self._tick)
         finally:
             self.pings.keep_only(())
             self._interfaces.close()

@@ -29,6 +29,7 @@ from meshlb.core.pins.pin import LIFETIME_S_MAX
 from meshlb.counters import ListenerCounters, QueueCounters, WorkerCounters, total
 from meshlb.errors import HandOverError
 from meshlb.model import POSITIONS, BackendName, PoolName, SessionKey
+from meshlb.net.containment import Contained, run_once
 from meshlb.net.fd_passing import Parcel, ParcelService
 from meshlb.proxy.admission.client_guards import Admission
 from meshlb.proxy.context.pins_during_upgrade import PinQuestion
@@ -65,6 +66,8 @@ KEYS_PER_TURN_MAX: Final = 256
 """The most pins that are renewed before other tasks get their turn."""
 
 _ROOMS: Final = PayloadCodec(RoomReport)
+
+_PART: Final = "earlier processes"
 
 log = structlog.get_logger()
 
@@ -185,7 +188,8 @@ class EarlierProcesses:
             while True:
                 await self._has_some.wait()
                 await trio.sleep(CHECK_EVERY_S)
-                self._check()
+                with Contained(_PART):
+                    self._check()
                 if not self.all:
                     self._has_some = trio.Event()
 
@@ -199,10 +203,10 @@ class EarlierProcesses:
         self._plane.on_cut_off = self._cut_off
         self._has_some.set()
         process.line.put("review", answers_questions=True)
-        self._nursery.start_soon(self._serve, process)
+        self._nursery.start_soon(run_once, _PART, self._serve, process)
 
     async def _serve(self, process: EarlierProcessRecord) -> None:
-        await process.line.run(partial(self._handle, process))
+        await run_once(_PART, process.line.run, partial(self._handle, process))
         self.all.remove(process)
         self.on_rooms(process, RoomReport(is_first=True, rows=()))
         self._count()
@@ -230,7 +234,7 @@ class EarlierProcesses:
             case "questions":
                 assert self._nursery is not None
                 questions = unpack_questions(facts["questions"])
-                self._nursery.start_soon(self._answer, process, questions)
+                self._nursery.start_soon(run_once, _PART, self._answer, process, questions)
             case "judge":
                 verdicts = [
                     judge(self._plane, listener, Admission.unpack(packed), process.revoke_verdicts)

@@ -19,9 +19,10 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN
 from meshlb.errors import UpgradeError
 from meshlb.model import NodeName
+from meshlb.net.containment import Contained
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade import obstacles
-from meshlb.node.upgrade.upgrading import Upgrader
+from meshlb.node.upgrade.upgrading import INTERNAL_ERROR, Upgrader
 from meshlb.wire.upgrades import UpgradeQuestion, UpgradeReport
 from meshlb.wire.versions import Feature
 
@@ -68,15 +69,18 @@ class RequestedUpgrades:
             nursery.start_soon(self._inquiry.run)
             while True:
                 await self._ordered.wait()
-                # This node already reports `UPGRADING`, so of two that begin at once, one notices.
-                self._refusals = tuple(
-                    f"{name} is being upgraded too; run only one upgrade at a time"
-                    for name, each in (await self.ask(UpgradeQuestion())).items()
-                    if each.not_ready == UPGRADING and name != self._mesh.name
-                )
-                if not self._refusals and not self._is_locked_down():
-                    with suppress(UpgradeError):  # The log and the next report have the reason.
-                        await self._upgrade()
+                with Contained("upgrades") as attempt:
+                    # This node already reports `UPGRADING`, so of two at once, one notices.
+                    self._refusals = tuple(
+                        f"{name} is being upgraded too; run only one upgrade at a time"
+                        for name, each in (await self.ask(UpgradeQuestion())).items()
+                        if each.not_ready == UPGRADING and name != self._mesh.name
+                    )
+                    if not self._refusals and not self._is_locked_down():
+                        with suppress(UpgradeError):  # The log and the next report have the reason.
+                            await self._upgrade()
+                if attempt.has_failed:
+                    self._refusals = (INTERNAL_ERROR,)
                 self._ordered = trio.Event()
 
     async def ask(self, question: UpgradeQuestion) -> dict[NodeName, UpgradeReport]:

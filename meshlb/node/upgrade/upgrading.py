@@ -43,6 +43,8 @@ import trio
 from meshlb import __version__
 from meshlb.config import Settings
 from meshlb.errors import HandOverError, UpgradeError
+from meshlb.logs.bugs import report_bug
+from meshlb.net.containment import run_once
 from meshlb.net.fd_passing import Parcel, ParcelService
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.listening import ListeningSockets
@@ -85,6 +87,8 @@ REDIS_S_MAX: Final = 3.0
 ANSWER_S: Final = 0.1
 """The time between an accepted order to upgrade and its first effect, so that the response reaches
 the client of the admin API."""
+
+INTERNAL_ERROR: Final = "internal error; see the node's log"
 
 log = structlog.get_logger()
 
@@ -150,6 +154,10 @@ class Upgrader:
         except UpgradeError as error:
             self.failed(str(error), error.faults)
             raise
+        except Exception as error:
+            report_bug("upgrades")
+            self.failed(INTERNAL_ERROR)
+            raise UpgradeError(INTERNAL_ERROR) from error
         finally:
             self._starting = False
         return self.successor
@@ -284,6 +292,10 @@ class Successor:
         except HandOverError as error:
             status = await self.give_up()
             raise UpgradeError(f"the new process ended with status {status}: {error}") from error
+        except Exception as error:
+            report_bug("upgrades")
+            await self.give_up()
+            raise UpgradeError(INTERNAL_ERROR) from error
         self._service.close()
         directory.hand_over()
         if hindered:
@@ -476,7 +488,11 @@ class NodeHandoff:
                 while (parcel := await self._service.receive()).what != "done":
                     if parcel.what == "line":
                         nursery.start_soon(
-                            serving.receive_connections, parcel.facts, parcel.sockets[0]
+                            run_once,
+                            "upgrades",
+                            serving.receive_connections,
+                            parcel.facts,
+                            parcel.sockets[0],
                         )
                     elif parcel.what == "watched":
                         inherit(parcel)

@@ -60,6 +60,7 @@ from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.room import PinRoom, records_max
 from meshlb.errors import StoreError, WireError
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
+from meshlb.net.containment import fatal
 from meshlb.store.background import BackgroundWriter
 from meshlb.store.environment import MAP_BYTES_FIRST, Environment
 from meshlb.store.integrity import Owner, damaged
@@ -586,6 +587,7 @@ class LmdbPins:
             self._contact_due = -math.inf
             self._commit()
 
+    @fatal("the commits of the stores")
     def _commit(self, *, to_tables: bool = False, ends_journal: bool = False) -> None:
         if self.degraded is not None and time.monotonic() < self._retry_at:
             self._bound_memory()
@@ -659,6 +661,7 @@ class LmdbPins:
         self.names.mark(numbers_in(filter(None, self._batch.pins.values())))
         self._free_names()
 
+    @fatal("the commits of the stores")
     def _free_names(self) -> None:
         self.names.mark(self._tables.counts.numbers(self.names))
         self.names.end_collection()
@@ -806,6 +809,7 @@ class LmdbPins:
             journal = self._journals.get(name)
             return journal is not None and journal.resize(self._batch_pins * ROOM_BYTES_PER_PIN)
 
+    @fatal("the commits of the stores")
     def begin_journal(self) -> None:
         """Write commits to the file that `prepare_journal` has made ready. Never raises."""
         self.commit()
@@ -879,6 +883,7 @@ class LmdbPins:
             self._degrade(str(outcome))
         return outcome is True
 
+    @fatal("the commits of the stores")
     def _continue_emptying(self) -> None:
         """Start the next step, unless one is under way; all pins have to be committed."""
         if not self._writer.finish(0) or not self._is_emptying() or self.degraded:
@@ -1058,6 +1063,7 @@ class LmdbPins:
         pin = self.get(key)
         return pin is not None and pin.is_tombstone and self.on_expiring_tombstone(key, pin)
 
+    @fatal("the commits of the stores")
     def _bury(self, dead: SweepResult) -> None:
         rows: PinRows = dict.fromkeys(dead.removed)
         rows.update(dead.retiring)
