@@ -1,6 +1,6 @@
 """Answers DNS questions over UDP and TCP, at any number of addresses.
 
-Each kind of error is logged at most once an hour, because anybody can provoke errors at will.
+Each of the `TROUBLES` is logged at most once an hour, because anybody can provoke them at will.
 Questions are answered one after the other, in small batches, so a flood of them delays the rest of
 the process only for the time of one batch.
 """
@@ -9,18 +9,24 @@ import contextlib
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 import structlog
 import trio
 
+from meshlb.logs.bugs import report_bug
 from meshlb.logs.throttle import LogThrottle
 from meshlb.nameserver.limits import RateLimitAction, ResponseRateLimiter
 from meshlb.nameserver.messages import QUESTION_BYTES_MAX, DnsOutcome
 from meshlb.net import own_time
+from meshlb.net.containment import keep_running, run_once
 from meshlb.net.descriptors import left_to_clients
+from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Disconnect, Strangers
 from meshlb.net.sockets.udp import receive, receive_destinations
+
+PART: Final = "name server"
 
 ANSWERS_PER_TURN_MAX: Final = 8
 """The most answers in one turn, which takes some two milliseconds. Then others have their turn."""
@@ -56,7 +62,6 @@ TROUBLES: Final = {
         "info",
         "too many DNS questions from one network: answering it only over TCP",
     ),
-    DnsOutcome.FAILED: ("error", "internal error while answering a DNS question"),
 }
 """The level and the text of the log line for an outcome."""
 
@@ -86,21 +91,17 @@ class NameServer:
     async def run(self, sockets: Iterable[socket.socket]) -> None:
         """Answer on bound UDP and TCP sockets until cancelled; the caller has to close them."""
         async with trio.open_nursery() as nursery:
-            for each in sockets:
-                sock = each.dup()
-                sock.setblocking(False)
-                serves = self._serve_datagrams
+            for sock in sockets:
                 if sock.type is socket.SOCK_STREAM:
-                    sock.listen(BACKLOG_CONNECTIONS)
-                    serves = self._serve_streams
-                nursery.start_soon(serves, sock)
+                    nursery.start_soon(keep_running, PART, self._serve_streams, sock, nursery)
+                else:
+                    nursery.start_soon(keep_running, PART, self._serve_datagrams, sock)
 
     def _count(self, outcome: DnsOutcome, client: str) -> None:
         self.outcomes[outcome] += 1
         if outcome in TROUBLES and self._throttle.due(trio.current_time(), outcome):
             level, event = TROUBLES[outcome]
-            is_internal = outcome is DnsOutcome.FAILED
-            getattr(log, level)(event, client=client, exc_info=is_internal)
+            getattr(log, level)(event, client=client)
 
     def _answer(
         self, wire: bytes, client: str, *, by_tcp: bool, is_too_much: bool = False
@@ -109,6 +110,8 @@ class NameServer:
         try:
             outcome, reply = self._find_answer(wire, by_tcp, is_too_much)
         except Exception:
+            if self._throttle.due(trio.current_time(), DnsOutcome.FAILED):
+                report_bug(PART, "internal error while answering a DNS question", client=client)
             self._count(DnsOutcome.FAILED, client)
             return b""
         self._count(outcome, client)
@@ -116,10 +119,11 @@ class NameServer:
 
     # UDP ---------------------------------------------------------------------------------
 
-    async def _serve_datagrams(self, sock: socket.socket) -> None:
-        receive_destinations(sock)
-        buffer = bytearray(QUESTION_BYTES_MAX + 1)
+    async def _serve_datagrams(self, bound: socket.socket) -> None:
+        buffer, sock = bytearray(QUESTION_BYTES_MAX + 1), bound.dup()
         try:
+            sock.setblocking(False)
+            receive_destinations(sock)
             while True:
                 await trio.lowlevel.wait_readable(sock)
                 async with self._turn:
@@ -137,7 +141,11 @@ class NameServer:
                 return
             except OSError:
                 continue  # This is the fate of an earlier answer.
-            reply = self._reply_to_datagram(bytes(buffer[:size]), source[0], source[1])
+            try:
+                reply = self._reply_to_datagram(bytes(buffer[:size]), source[0], source[1])
+            except Exception:
+                report_bug(PART)
+                return
             if reply:
                 answers += 1
                 # Networks lose datagrams, too, so clients ask again.
@@ -160,9 +168,9 @@ class NameServer:
 
     # TCP ---------------------------------------------------------------------------------
 
-    async def _serve_streams(self, sock: socket.socket) -> None:
-        listener = trio.SocketListener(trio.socket.from_stdlib_socket(sock))
-        await trio.serve_listeners(self._serve_stream, [listener])
+    async def _serve_streams(self, sock: socket.socket, clients: trio.Nursery) -> None:
+        serve = partial(run_once, PART, self._serve_stream)
+        await accept_streams(sock, serve, clients, backlog=BACKLOG_CONNECTIONS)
 
     async def _serve_stream(self, stream: trio.SocketStream) -> None:
         async with stream:

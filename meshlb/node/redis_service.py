@@ -68,7 +68,7 @@ class RedisService:
         from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 
         self.ports, self._address = (port,), str(address_of(port))
-        self._may_begin = trio.Event()
+        self._may_begin, self._has_rules = trio.Event(), trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
         self._gate = gate
@@ -100,7 +100,9 @@ class RedisService:
         """Serve clients from the call of `open` until cancelled."""
         if self._server is not None:
             await self._may_begin.wait()
-            await self._server.run(*self.ports)
+            await self._has_rules.wait()  # If `use` has failed, the server lacks its password.
+            if self.ports[0].fileno() >= 0:  # `close` may have come first.
+                await self._server.run(*self.ports)
 
     def open(self, state: dict[str, Any] | None = None) -> None:
         """Accept clients, as the node is ready; `state` is that of the previous service, if any."""
@@ -122,6 +124,7 @@ class RedisService:
             self._server.review_addresses()
             self._server.use_password(secrets.redis_password, secrets.earlier_password)
             self._server.use_tls(secrets.redis_tls)
+            self._has_rules.set()
 
     async def rest(
         self, abilities: Collection[str], *, timeout_s: float

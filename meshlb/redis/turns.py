@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 import trio
 
 from meshlb.errors import MeshlbError
+from meshlb.logs.bugs import report_bug
 
 STEPS_PER_TURN: Final = 500
 """Steps before other tasks get their turn. Most take as long as a message to a subscriber."""
@@ -57,15 +58,19 @@ class Turns:
         self._waiting.append(work)
         if len(self._waiting) == 1 and self._left > 0:
             began = time.perf_counter()  # `thread_time` is a system call.
-            for steps, _ in enumerate(work, 1):
-                taken_s = time.perf_counter() - began
-                if steps == BRIEF_STEPS_MAX or taken_s > BRIEF_S_MAX:
-                    self._left_s -= min(taken_s, time.thread_time() - self._measured_at)
-                    self._left = self._left - steps if self._left_s > 0 else 0
-                    break
-            else:
-                self._waiting.popleft()
-                return
+            try:
+                for steps, _ in enumerate(work, 1):
+                    taken_s = time.perf_counter() - began
+                    if steps == BRIEF_STEPS_MAX or taken_s > BRIEF_S_MAX:
+                        self._left_s -= min(taken_s, time.thread_time() - self._measured_at)
+                        self._left = self._left - steps if self._left_s > 0 else 0
+                        break
+                else:
+                    self._waiting.popleft()
+                    return
+            except Exception:
+                self._due.set()  # The next turn removes the failed job.
+                raise
         while len(self._waiting) > WAITING_MAX:
             for _ in self._waiting.popleft():
                 pass
@@ -77,18 +82,26 @@ class Turns:
             await self._due.wait()
             self._due = trio.Event()
             self._left, self._left_s = STEPS_PER_TURN, TURN_S_MAX
-            self._work()
+            try:
+                self._work()
+            except Exception:
+                self._due.set()  # The next call of `run` continues.
+                raise
 
     def _work(self) -> None:
         began = time.thread_time()
         until = began + self._left_s
         while self._waiting and self._left > 0:
-            for _ in self._waiting[0]:
-                self._left -= 1
-                if self._left <= 0 or time.thread_time() > until:
-                    self._left = 0
-                    break
-            else:
+            try:
+                for _ in self._waiting[0]:
+                    self._left -= 1
+                    if self._left <= 0 or time.thread_time() > until:
+                        self._left = 0
+                        break
+                else:
+                    self._waiting.popleft()
+            except Exception:  # It ends only this job, which need not be the caller's.
+                report_bug("Redis server")
                 self._waiting.popleft()
         self._measured_at = time.thread_time()
         self._left_s -= self._measured_at - began

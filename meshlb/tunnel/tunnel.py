@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.errors import Cause
 from meshlb.model import SessionKey
-from meshlb.net.containment import end_failed
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor
 from meshlb.net.sockets.tcp import acked_bytes, is_receive_queue_empty
 from meshlb.net.stream import READ_BYTES, ReactorStream, SocketChannel
@@ -566,13 +565,7 @@ class Tunnel:
 
     def rest_soon(self) -> None:
         """Call `rest` after the events that are being handled now."""
-        self._reactor.call_after_batch(self._rest_or_end)
-
-    def _rest_or_end(self) -> None:
-        try:
-            self.rest()
-        except Exception:
-            end_failed(self)
+        self._reactor.call_after_batch(self.rest)
 
     def wake(self) -> None:
         """Recreate both ends if the tunnel is at rest."""

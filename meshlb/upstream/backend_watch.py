@@ -12,6 +12,7 @@ from typing import Any, Final
 import trio
 
 from meshlb.model import PoolName
+from meshlb.net.containment import keep_running
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.discovery.host_names import BackendResolver
 from meshlb.upstream.discovery.service_discovery import Discoverer
@@ -61,10 +62,10 @@ class BackendWatch:
         """Probe the backends and resolve their names, until `stop`."""
         with self._running:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self.health.run)
-                nursery.start_soon(self.slow_start.run)
-                await nursery.start(self.resolver.run)
-                await nursery.start(self.discoverer.run)
+                nursery.start_soon(keep_running, "health checks", self.health.run)
+                nursery.start_soon(keep_running, "slow start", self.slow_start.run)
+                await nursery.start(keep_running, "discovery", self.resolver.run)
+                await nursery.start(keep_running, "discovery", self.discoverer.run)
                 task_status.started()
 
     def stop(self) -> None:

@@ -64,6 +64,10 @@ class _Failover:
             self._call_soon(self._rank)
         self._judge(backend)
 
+    def abort(self) -> None:
+        """Rank again at the next probe, after an internal error."""
+        self._is_due, self._tier = False, math.inf
+
     def _rank(self) -> None:
         self._is_due = False
         if not self._pool.chooser.is_notified:

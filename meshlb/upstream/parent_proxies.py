@@ -19,6 +19,7 @@ from meshlb.core.access.destinations import AllowList
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.errors import UpstreamError
 from meshlb.model import Address
+from meshlb.net.containment import run_once
 from meshlb.net.tls.to_backends import connect
 
 PARENT_REST_S: Final = 30.0
@@ -95,7 +96,7 @@ class Parent:
         """Find out in the background whether the parent accepts connections again."""
         if self.settings.url is not None and trio.current_time() >= self._probe_at:
             self._probe_at = trio.current_time() + PROBE_S
-            nursery.start_soon(self._probe, self.settings.url)
+            nursery.start_soon(run_once, "health checks", self._probe, self.settings.url)
 
     async def _probe(self, address: Address) -> None:
         with suppress(UpstreamError):

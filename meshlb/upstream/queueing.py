@@ -380,7 +380,9 @@ class Capacity:
                 turn.until = min(turn.until + lag_s, now + self.wait_s)
 
     def abort(self) -> None:
-        """Do nothing: the next check is scheduled before any request is called."""
+        """Leave the queue to the next check, after an internal error."""
+        self.will_admit = self._will_check = False
+        self._check_later()
 
     async def wait(self, *, roams: bool = False) -> bool:
         """Return once there is room, in turn; the caller must take it before anything else runs.

@@ -12,6 +12,7 @@ from typing import Any, Final
 import trio
 
 from meshlb.model import Address
+from meshlb.net.containment import keep_running
 from meshlb.records import dataclass
 
 NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
@@ -99,7 +100,9 @@ class _Resolver(trio.abc.HostnameResolver):
         question = self._questions.get(asked)
         if question is None:
             question = self._questions[asked] = _Question()
-            trio.lowlevel.spawn_system_task(self._wait_for, asked, question)
+            trio.lowlevel.spawn_system_task(
+                keep_running, "name look-ups", self._wait_for, asked, question
+            )
         await question.answered.wait()
         if question.error is not None:
             raise question.error.with_traceback(None)

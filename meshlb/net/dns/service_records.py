@@ -7,7 +7,9 @@ with dnspython, but otherwise behaves like that resolver: see resolv.conf(5) and
 import copy
 import io
 import os
+import struct
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -144,7 +146,7 @@ async def find_host(host: str, servers: Sequence[Address]) -> str:
     """
     try:
         name = dns.name.from_text(host)
-    except dns.exception.DNSException:
+    except _BAD_NAME:
         return ""  # No host can have such a name.
     return await _address_of(_resolver(servers), name) or ""
 
@@ -199,9 +201,15 @@ class _NameServer(dns.nameserver.Do53Nameserver):
 
 _UNKNOWN_EDNS: Final = (dns.rcode.FORMERR, dns.rcode.NOTIMP, dns.rcode.BADVERS)
 
+_BAD_NAME: Final = (dns.exception.DNSException, ValueError, struct.error)
+"""The errors of dnspython for a text that is not a DNS name."""
+
 
 def _resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
-    resolver = dns.asyncresolver.Resolver(configure=False)
+    try:
+        resolver = dns.asyncresolver.Resolver(configure=False)
+    except _BAD_NAME as error:
+        raise NameServerError(f"this machine's host name is not a DNS name: {error}") from error
     if servers:
         resolver.nameservers = [_NameServer(server.host, server.port) for server in servers]
     else:
@@ -209,7 +217,7 @@ def _resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
         found = _read_resolv_conf(resolver)
         # If there is no name server in the file, the one of this machine is used.
         resolver.nameservers = [_NameServer(ip) for ip in found[:SERVERS_MAX] or ["127.0.0.1"]]
-    resolver.timeout = min(resolver.timeout, TRY_S_MAX)
+    resolver.timeout = min(max(resolver.timeout, 1), TRY_S_MAX)
     resolver.use_edns(0, 0, PAYLOAD_BYTES)
     return resolver
 
@@ -222,7 +230,7 @@ def _read_resolv_conf(resolver: dns.asyncresolver.Resolver) -> list[str]:
         lines = []
     for variable, keyword in (("LOCALDOMAIN", "search"), ("RES_OPTIONS", "options")):
         lines.append(f"{keyword} {os.environ.get(variable, '')}")
-    found = []
+    found, others = [], []
     for words in (line.split() for line in lines):
         if words[:1] == ["nameserver"] and words[1:]:
             try:
@@ -230,10 +238,21 @@ def _read_resolv_conf(resolver: dns.asyncresolver.Resolver) -> list[str]:
             except ValueError:
                 continue  # The system's resolver ignores it too.
             found.append(words[1])
-    others = [line for line in lines if not line.startswith("nameserver")]
+        elif words[:1] in (["search"], ["domain"]):
+            others.append(" ".join([words[0], *map(_search_domain, words[1:])]))
+        elif words[:1] == ["options"]:
+            others.append(" ".join(words))
     # dnspython refuses a file without a name server.
     resolver.read_resolv_conf(io.StringIO("\n".join([*others, "nameserver 127.0.0.1"])))
     return found
+
+
+def _search_domain(text: str) -> str:
+    """Return a domain without a leading dot, as glibc reads it; the root if it is not a name."""
+    try:
+        return dns.name.from_text(text.removeprefix(".")).to_text()
+    except _BAD_NAME:
+        return "."
 
 
 def _in_hosts_file(host: str) -> Iterator[str]:
@@ -255,14 +274,17 @@ def _in_hosts_file(host: str) -> Iterator[str]:
 
 def _names(resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool) -> list[Name]:
     """Return the full names that a name may stand for, in the order in which to ask for them."""
-    name = dns.name.from_text(text, None)
-    if name.is_absolute():
-        return [name]
-    full = name.concatenate(dns.name.root)
-    if not searches:
+    try:
+        name, full = dns.name.from_text(text, None), dns.name.from_text(text)
+    except _BAD_NAME as error:
+        raise NameServerError(f"not a DNS name: {error}") from error
+    if name.is_absolute() or not searches:
         return [full]
     domains = resolver.search or ([resolver.domain] if resolver.domain else [])
-    found = [name.concatenate(domain) for domain in domains if domain != dns.name.root]
+    found = []
+    for domain in (each for each in domains if each != dns.name.root):
+        with suppress(dns.name.NameTooLong):
+            found.append(name.concatenate(domain))
     ndots = 1 if resolver.ndots is None else resolver.ndots
     return [full, *found] if len(name) > ndots else [*found, full]
 

@@ -200,13 +200,14 @@ def ends_of(fd: int) -> tuple[Address, Address]:
 
 def local_host(fd: int) -> str:
     """Return this machine's IP address to which a client has connected; empty if it has gone."""
-    sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
     try:
-        host: str = sock.getsockname()[0]
-    except OSError:
+        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
+        try:
+            host: str = sock.getsockname()[0]
+        finally:
+            sock.detach()
+    except (OSError, ValueError):  # A closed socket has the descriptor -1.
         return ""
-    finally:
-        sock.detach()
     return host.removeprefix("::ffff:")
 
 

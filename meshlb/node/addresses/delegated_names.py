@@ -16,6 +16,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config import Settings
 from meshlb.config.schema import DnsSettings
 from meshlb.core.addresses.dns_answers import NodeStanding, best, of_version
+from meshlb.net.containment import Contained, keep_running
 from meshlb.views import DnsView
 
 if TYPE_CHECKING:
@@ -93,11 +94,11 @@ class DelegatedNames:
 
     def _zones(self) -> "Zones":
         if self._made_of is not self._dns or self._known_texts != self._texts():
-            self._made_of = dns = self._dns
-            self._known_texts = self._texts()
+            dns, texts = self._dns, self._texts()
             self._known_zones = self._new_zones(
-                dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=self._known_texts
+                dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=texts
             )
+            self._made_of, self._known_texts = dns, texts
         return self._known_zones
 
     # Answers to queries ------------------------------------------------------------------
@@ -136,12 +137,12 @@ class DelegatedNames:
         if self._server is None:
             return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._clients.run)
+            nursery.start_soon(keep_running, "name server", self._clients.run)
             with self._scope:
-                with trio.move_on_after(KNOWN_S_MAX):
+                with Contained("name server"), trio.move_on_after(KNOWN_S_MAX):
                     while not any(map(self._best, VERSIONS)):  # noqa: ASYNC110 - others tell it
                         await trio.sleep(KNOWN_POLL_S)
-                await self._server.run(self._sockets)
+                await keep_running("name server", self._server.run, self._sockets)
 
     def leave(self) -> None:
         """Make all nodes direct clients elsewhere from now on."""

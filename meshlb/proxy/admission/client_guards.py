@@ -27,6 +27,7 @@ from meshlb.core.protocols.http.forwarded import Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import first_certificate
 from meshlb.errors import DownstreamError, UpstreamError
+from meshlb.net.containment import Contained, keep_running
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
@@ -255,7 +256,7 @@ class Guards:
         if isinstance(verdict, bool):
             return verdict
         if not self._undecided:
-            self._context.nursery.start_soon(self._check_passwords)
+            self._context.nursery.start_soon(keep_running, "access rules", self._check_passwords)
         self._undecided[admission, refuse_later] = None
         return True
 
@@ -264,13 +265,16 @@ class Guards:
         while self._undecided:
             admission, refuse = next(iter(self._undecided))
             await trio.lowlevel.checkpoint()
-            while isinstance(verdict := self._judge_request(admission), PasswordCheck):
-                try:
-                    await verdict.users.check(verdict.credentials, self._context.reactor.scheduler)
-                except UpstreamError:
-                    await trio.sleep(BUSY_S)
+            with Contained("access rules") as check:
+                while isinstance(verdict := self._judge_request(admission), PasswordCheck):
+                    try:
+                        await verdict.users.check(
+                            verdict.credentials, self._context.reactor.scheduler
+                        )
+                    except UpstreamError:
+                        await trio.sleep(BUSY_S)
             self._context.reactor.catch_up()
-            if not verdict:
+            if check.has_failed or not verdict:
                 refuse()
             del self._undecided[admission, refuse]
 
@@ -325,4 +329,5 @@ class Farewell:
         return None
 
     def abort(self) -> None:
-        """Do nothing: this is the reactor's last resort, and there is nothing to release."""
+        """Call `end` at once, so that an internal error lets no refused client stay."""
+        self._end()

@@ -107,8 +107,18 @@ class OverloadQueue:
 
     def _ask_for_turn(self) -> None:
         """Ask the scheduler to serve just one more client, so that listeners alternate."""
-        self._is_enqueued = True
         self._scheduler.enqueue(self._serve_next, Stage.NEW)
+        self._is_enqueued = True
+
+    def abort(self) -> None:
+        """Continue at the next tick, after an internal error."""
+        self._is_enqueued = False
+        self._reactor.schedule(self, self._reactor.now)
+
+    def check_deadline(self, now: float) -> None:
+        """End the pause that `abort` has begun."""
+        if not self._is_enqueued:
+            self._ask_for_turn()
 
     def _serve_next(self) -> None:
         if self._queue.size:

@@ -18,6 +18,7 @@ from typing import IO, Final, Protocol, TypeVar, TypeVarTuple
 import trio
 
 from meshlb.net.containment import end_failed
+from meshlb.net.owned_tasks import run_for
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.buffers.memory_and_disk_limits import (
@@ -130,6 +131,11 @@ class Spool:
         if self._has_work is not None:
             self._has_work.set()
 
+    def abort(self) -> None:
+        """End the owner after an internal error, unless it no longer needs the body."""
+        if not self._is_closed:
+            self._owner.abort()
+
     def _read_cached(self) -> bytes:
         """Return the next piece of the file if the kernel has it in memory; otherwise nothing."""
         assert self._file is not None
@@ -160,7 +166,7 @@ class Spool:
     def _wake(self) -> None:
         if self._has_work is None:
             self._has_work = trio.Event()
-            self._nursery.start_soon(self._keep_file)
+            self._nursery.start_soon(run_for, self, self._keep_file)
         self._has_work.set()
 
     async def _keep_file(self) -> None:

@@ -36,6 +36,7 @@ from meshlb.errors import UpstreamError
 from meshlb.files.lookup_cache import is_known_missing
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import Address, BackendName
+from meshlb.net.containment import run_once
 from meshlb.net.descriptors import left_to_requests
 from meshlb.net.sockets.tcp import send_all
 from meshlb.records import dataclass
@@ -374,7 +375,7 @@ class FileServer:
             raise OSError(errno.EMFILE, "the node is out of descriptors")
         ours.setblocking(False)
         theirs.setblocking(False)
-        self._nursery.start_soon(self._serve, theirs)
+        self._nursery.start_soon(run_once, "static files", self._serve, theirs)
         return ours
 
     async def _serve(self, sock: socket.socket) -> None:

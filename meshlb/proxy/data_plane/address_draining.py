@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from meshlb.net.containment import run_once
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.tunnel.websocket_closing import close_websockets
 
@@ -66,7 +67,9 @@ async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s
         async with trio.open_nursery() as nursery:
             sockets = plane.clients.websockets_at(hosts)
             if sockets:
-                nursery.start_soon(close_websockets, plane.tunnels, timeout_s, sockets)
+                nursery.start_soon(
+                    run_once, "draining", close_websockets, plane.tunnels, timeout_s, sockets
+                )
             if plane.clients.connections_at(hosts):
                 await trio.sleep(ASK_S)
             while True:

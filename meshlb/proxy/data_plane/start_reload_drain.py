@@ -7,6 +7,7 @@ A reload has two steps: `prepare` builds the new parts (see `reload_preparation`
 
 import socket
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -31,7 +32,10 @@ from meshlb.core.pins.pin import Proposal
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import Address, BackendName, PoolName
+from meshlb.net.containment import Contained, keep_running, run_once
+from meshlb.net.owned_tasks import call_until_done
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.tls.to_clients import ServerTls
@@ -73,7 +77,7 @@ from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.connections.reuse import IdleReaper
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
 from meshlb.upstream.failover import watch_failover
-from meshlb.upstream.pool import Pool, pools_among
+from meshlb.upstream.pool import Among, Pool, pools_among
 from meshlb.upstream.session_meter import SampleQueue
 
 ASK_FRACTION_MAX = 0.3
@@ -208,6 +212,8 @@ class DataPlane:
         self.on_cut_off: Callable[[CutOffServer], None] = lambda server: None
         """Called when the connections to a server have to be reset."""
         self.accepting, self.draining = trio.Event(), False
+        self._is_half_changed = False
+        """Whether a bug has interrupted `commit`, so that the next change must renew all parts."""
 
     @property
     def settings(self) -> Settings:
@@ -263,17 +269,22 @@ class DataPlane:
                     pools = self._pools_of(settings, limits)
                     self.listeners.current.append(self._make_listener(settings, sock, pools))
                 limits.apply()
-                self._nursery.start_soon(self.surplus.run)
-                self._nursery.start_soon(self.backend_closing.run)
-                self._nursery.start_soon(self._census.run)
-                resolved = self.backend_watch.inherit()
-                await self._nursery.start(self.backend_watch.run)
-                self._nursery.start_soon(self._access_logs.run)
+                self._nursery.start_soon(keep_running, "rebalancing", self.surplus.run)
+                self._nursery.start_soon(keep_running, "draining", self.backend_closing.run)
+                self._nursery.start_soon(keep_running, "rooms", self._census.run)
+                resolved: Collection[PoolName] = ()
+                with Contained("upgrades"):
+                    resolved = self.backend_watch.inherit()
+                await self._nursery.start(keep_running, "health checks", self.backend_watch.run)
+                self._nursery.start_soon(keep_running, "access logs", self._access_logs.run)
                 task_status.started()
-                await self.backend_watch.wait_first_round(resolved=resolved)
+                with Contained("health checks") as first_round:
+                    await self.backend_watch.wait_first_round(resolved=resolved)
+                if first_round.has_failed:
+                    call_until_done(self._nursery, "health checks", self.backend_watch.follow_pools)
                 await may_listen.wait()
-                self.backend_watch.end_upgrade()
-                self._watch_failover(self.pools.values())
+                call_until_done(self._nursery, "health checks", self.backend_watch.end_upgrade)
+                call_until_done(self._nursery, "failover", self._watch_failover)
                 for listener in self.listeners.current:
                     listener.acceptor.listen()
                 self._close_given()
@@ -299,23 +310,25 @@ class DataPlane:
         assert self._nursery is not None, "`run` comes first"
         sys.setswitchinterval(THREAD_TURN_S)
         issued, only = self._factory.issued, SitesChange.between(self._settings, settings)
+        if self._is_half_changed:
+            only = None
         among = None if only is None else only.pools
         tls, forward = self._tls, self._forward
         if only is None:
             # A thousand certificates take a second or two. The thread keeps clients served.
             make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
-            tls = await trio.to_thread.run_sync(make_tls)
+            tls = await in_own_thread(make_tls)
             if any(each.tracing for each in settings.listeners):
-                await trio.to_thread.run_sync(self._factory.tracers.prepare, settings.listeners)
+                await in_own_thread(self._factory.tracers.prepare, settings.listeners)
             make_forward = partial(self._factory.forward, settings, before=forward)
-            forward = await trio.to_thread.run_sync(make_forward)
+            forward = await in_own_thread(make_forward)
             if tries_writing:
-                await trio.to_thread.run_sync(partial(self._try_files, settings, creates=False))
+                await in_own_thread(partial(self._try_files, settings, creates=False))
         elif only.listeners:
             added = filter(None, only.listeners.values())
             tls = {name: each for name, each in tls.items() if name not in only.listeners}
-            tls |= await trio.to_thread.run_sync(self._factory.tls, added, {}, settings.sites)
-        users = await trio.to_thread.run_sync(self._users_of, settings, only)
+            tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
+        users = await in_own_thread(self._users_of, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
             settings.listeners,
@@ -339,7 +352,9 @@ class DataPlane:
         try:
             # Thousands of routes take a while. The thread keeps clients served.
             before = {each.name: each.pools for each in self.listeners.current}
-            answering |= await trio.to_thread.run_sync(self._answering_by, change, before)
+            answering |= await in_own_thread(
+                self._answering_by, change, before, threading.get_ident()
+            )
             await self.backend_watch.look_at_new(pools_among(pools, among), among)
         except BaseException:
             change.close()
@@ -367,24 +382,28 @@ class DataPlane:
         return kept | users_of((), self._users, settings.sites)
 
     def commit(self, change: PreparedChange) -> None:
-        """Apply a prepared change in one step, which cannot fail.
+        """Apply a prepared change in one step, which only a bug can interrupt.
 
         Connections stay. Exchanges in progress end under the old settings; later ones use the new
         settings. The clients of a removed listener are drained, and a removed backend gets no new
-        requests.
+        requests. If this raises, the listeners that it has not reached keep their rules.
         """
+        assert self._nursery is not None
         if self.draining:
             change.close()
             return
-        guards = self._guards()
+        guards = dict.fromkeys(self.addresses, ()) if self._is_half_changed else self._guards()
         self._reactor.catch_up()
+        self._is_half_changed = True
         change.sockets.begin()
         # Requests that have arrived at removed listeners still find their backends.
         self.listeners.release(change.settings.listeners, change.sockets)
         if change.only is None:  # Changes of single sites are too frequent for this.
-            self.tunnels.count_bytes()
+            with Contained("reloads"):
+                self.tunnels.count_bytes()
         self.tunnels.forget_terms()
-        self.samples.unmade.run()
+        with Contained("reloads"):
+            self.samples.unmade.run()
         before, self.pools = self.pools, change.pools
         changed = pools_among(self.pools, change.among)
         for pool in changed:
@@ -392,7 +411,8 @@ class DataPlane:
         for pool in pools_among(before, change.among):
             if pool.name not in self.pools:
                 pool.retire()
-        self.backend_watch.follow_pools(change.among)
+        follow = partial(self.backend_watch.follow_pools, change.among)
+        call_until_done(self._nursery, "health checks", follow)
         self._settings = change.settings
         change.limits.apply()
         self._factory.buffers.settings = change.settings.node.buffers
@@ -408,15 +428,21 @@ class DataPlane:
             self._use_sites_in_tls(change, change.only)
         self._users, self.listeners.unbound = change.users, change.sockets.unbound
         self.listeners.place(change.settings.listeners, partial(self._set_up_listener, change))
-        if change.issued is not made.issued:
-            self.use_issued(made.issued)
-        self.splits.keep_only(change.settings.splits)
-        made.tracers.keep_only(change.settings.listeners)
-        self._review(guards, change)
+        self._is_half_changed = False
+        call_until_done(self._nursery, "access rules", partial(self._review, guards, change))
+        call_until_done(self._nursery, "reloads", partial(self._follow_commit, change, before))
+
+    def _follow_commit(self, change: PreparedChange, before: Mapping[PoolName, Pool]) -> None:
+        """Update the parts that a change can be in force without. This may be repeated."""
+        if change.issued is not self._factory.issued:
+            self.use_issued(self._factory.issued)
+        self.splits.keep_only(self._settings.splits)
+        self.tracers.keep_only(self._settings.listeners)
+        changed = pools_among(self.pools, change.among)
         if any(p.has_rooms and p.rules != before.get(p.name, p).rules for p in changed):
             self._find_new_rooms()
         if self.accepting.is_set():
-            self._watch_failover(changed)
+            self._watch_failover(change.among)
 
     def _use_sites_in_tls(self, change: PreparedChange, only: SitesChange) -> None:
         found = {}
@@ -460,8 +486,8 @@ class DataPlane:
         for listener in changed.values():
             listener.review(*self.clients.of_listener(listener.name))
 
-    def _watch_failover(self, pools: Iterable[Pool]) -> None:
-        for pool in pools if self._role.resolves else ():
+    def _watch_failover(self, among: Among = None) -> None:
+        for pool in pools_among(self.pools, among) if self._role.resolves else ():
             watch_failover(pool, self.cut_off, self._reactor.call_after_batch)
 
     def cut_off(self, backend: Backend, ips: tuple[str, ...]) -> None:
@@ -533,7 +559,8 @@ class DataPlane:
             listener.acceptor.set_socket(sock)
             listener.apply(settings, pools, tls=self._tls.get(settings.name))
         if self.accepting.is_set():
-            listener.acceptor.listen()
+            assert self._nursery is not None
+            call_until_done(self._nursery, "listeners", listener.acceptor.listen)
         return listener
 
     def _make_listener(
@@ -548,7 +575,10 @@ class DataPlane:
             nursery=self._nursery,
         )
         if isinstance(listener, StreamListener):
-            listener.context.expiries.review = partial(self._review_expired, settings.name)
+            review = partial(self._review_expired, settings.name)
+            listener.context.expiries.review = partial(
+                call_until_done, self._nursery, "access rules", review
+            )
         return listener
 
     def _review_expired(self, listener: str) -> None:
@@ -556,11 +586,13 @@ class DataPlane:
         self.on_expiry()
 
     def _answering_by(
-        self, change: PreparedChange, before: Mapping[str, ListenerPools]
+        self, change: PreparedChange, before: Mapping[str, ListenerPools], loop_thread: int
     ) -> dict[str, ListenerPools]:
         """Return the pools and routes of the listeners that `change` concerns. Runs in a thread."""
 
         def make_own(route: RouteSettings, pages: tuple[ErrorPages, ...]) -> Pool:
+            if threading.get_ident() == loop_thread:  # No thread could be started.
+                return self._make_own(route, pages)
             return trio.from_thread.run_sync(self._make_own, route, pages)
 
         identity_fields = identity_fields_of(change.settings)
@@ -835,7 +867,7 @@ class DataPlane:
                 listener.drain()
         with trio.move_on_after(timeout_s) as scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(close_websockets, self.tunnels, timeout_s)
+                nursery.start_soon(run_once, "draining", close_websockets, self.tunnels, timeout_s)
                 await self.clients.wait_empty()
                 nursery.cancel_scope.cancel()
         if scope.cancelled_caught:

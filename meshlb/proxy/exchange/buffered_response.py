@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Final
 
 from meshlb.errors import UpstreamError
-from meshlb.net.containment import end_failed
 from meshlb.net.stream import READ_BYTES
 from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.memory_and_disk_limits import BODY_LIMIT, Overflow
@@ -81,7 +80,7 @@ class BufferedResponse:
         self._spool.append(piece)
         if not self._will_read:
             self._will_read = True
-            self._after_batch(self._read_on)
+            self._context.reactor.call_after_batch(self._read_on)
         return self._spool.has_room
 
     def _read_on(self) -> None:
@@ -105,16 +104,7 @@ class BufferedResponse:
         """Send more, because the client has taken everything."""
         self._is_client_full = False
         # An HTTP/2 stream calls this while it is writing, when it cannot accept more.
-        self._after_batch(self._send_on)
-
-    def _after_batch(self, step: Callable[[], None]) -> None:
-        def take_step() -> None:
-            try:
-                step()
-            except Exception:
-                end_failed(self)
-
-        self._context.reactor.call_after_batch(take_step)
+        self._context.reactor.call_after_batch(self._send_on)
 
     def _send_on(self) -> None:
         """Send as much as the client takes, and resume the backend if there is room."""

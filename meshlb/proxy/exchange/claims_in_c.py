@@ -7,7 +7,6 @@ If Python takes the exchange over in the meantime, the same claim goes on there.
 from collections.abc import Callable
 
 from meshlb.core.protocols.http.response import ResponseHead
-from meshlb.net.containment import end_failed
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.upstream.connections.connector import Claimant
@@ -43,13 +42,10 @@ class AwaitedClaim:
         self._reactor.call_after_batch(self._continue)
 
     def _continue(self) -> None:
-        try:
-            if self.successor is None:
-                self._after(self._fd, self, self._result())
-            if self.successor is not None:  # The C code may have just left the exchange to Python.
-                self.successor.claimed()
-        except Exception:
-            end_failed(self)
+        if self.successor is None:
+            self._after(self._fd, self, self._result())
+        if self.successor is not None:  # The C code may have just left the exchange to Python.
+            self.successor.claimed()
 
     def abort(self) -> None:
         """End the exchange after an internal error."""

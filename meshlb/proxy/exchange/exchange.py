@@ -36,7 +36,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
-from meshlb.net.containment import end_failed
+from meshlb.net.owned_tasks import run_for
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import Decisions, KnownSession
@@ -726,15 +726,12 @@ class Exchange(ResponseReceiver):
         """Let a task continue with the request, and pause reading from the client meanwhile."""
         self.state.enter_waiting(phase)
         self.connection.watch_reading(False)
-        self.context.nursery.start_soon(self._run, work)
+        self.context.nursery.start_soon(run_for, self, self._run, work)
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         scope = self._scope = trio.CancelScope()
-        try:
-            with scope:
-                await work()
-        except Exception:
-            end_failed(self)
+        with scope:
+            await work()
         if self._scope is scope:  # The next request may have one by now.
             self._scope = None
 

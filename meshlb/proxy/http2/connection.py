@@ -15,8 +15,6 @@ from base64 import b64encode
 from time import monotonic
 from typing import Final, NoReturn, cast
 
-import structlog
-
 from meshlb.bounded import MEMO_KEY_BYTES_MAX, cache
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.http2.frames import ErrorCode
@@ -27,6 +25,7 @@ from meshlb.core.protocols.http2.translation import (
     request_head,
 )
 from meshlb.core.protocols.proxy_protocol import AddressPair
+from meshlb.logs.bugs import report_bug
 from meshlb.net.deadlines import TICK_S
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -75,8 +74,6 @@ GOAWAY_BYTES: Final = 17
 
 UNREAD_BYTES_MAX: Final = 1 << 20
 """The most frame bytes that a client has yet to take; beyond that, its requests are not read."""
-
-log = structlog.get_logger()
 
 
 def new_session(context: ListenerContext) -> Http2Session:
@@ -386,7 +383,7 @@ class Http2Connection(ReactorStream):
             try:
                 self._write()
             except Exception:
-                log.exception("internal error in a client's HTTP/2 connection")
+                report_bug("connections", "internal error in a client's HTTP/2 connection")
                 self.abort()
 
     def write_of(self, stream: Http2Stream) -> None:

@@ -13,6 +13,7 @@ that queue once their ClientHello has arrived.
 Without overload, the C code gets a *credit*: a number of clients that it may accept on its own.
 """
 
+import errno
 import math
 import os
 import socket
@@ -23,6 +24,7 @@ from typing import Protocol
 from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.errors import ListenError
 from meshlb.native import c_struct
+from meshlb.net.containment import end_failed, keep_running
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import READ
 from meshlb.net.sockets.tcp import (
@@ -40,7 +42,8 @@ from meshlb.net.sockets.tcp import (
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import ListenerContext
-from meshlb.proxy.listeners.handshakes import WaitingClient
+from meshlb.proxy.listeners.handshakes import WaitingClient, drop_failed
+from meshlb.proxy.listeners.reopening import reopen
 
 ACCEPTS_PER_EVENT_MAX = 16
 """How many clients are accepted before the reactor handles other events."""
@@ -61,6 +64,9 @@ Shorter pauses are normal on a busy site, and no new client notices them.
 """
 
 OUT_OF_DESCRIPTORS = "the node is out of descriptors or memory"
+
+CLIENT_ERRORS = frozenset((errno.ECONNABORTED, errno.ECONNRESET, errno.EPROTO))
+"""The errors of `accept` that concern only one client. Others may recur at once."""
 
 
 class AcceptTurn(Protocol):
@@ -173,7 +179,14 @@ class Acceptor:
         if not self._accepts_max:
             return
         self._accepting = True
-        self._reactor.register(self.sock.fileno(), self._on_newcomers)
+        self._watch(READ)
+
+    def _watch(self, interest: int) -> None:
+        if self.sock is not None and self._accepting:
+            try:
+                self._reactor.register(self.sock.fileno(), self._on_newcomers, interest)
+            except Exception:
+                end_failed(self)
 
     def release_socket(self, *, close: bool) -> None:
         """Stop accepting on the current socket; connected clients stay.
@@ -199,8 +212,11 @@ class Acceptor:
     def accept_waiting(self) -> None:
         """Accept all clients that have already connected."""
         left = BACKLOG_CONNECTIONS
-        while self._accepting and left > 0 and self._accept(self._accepts_max):
-            left -= self._accepts_max
+        try:
+            while self._accepting and left > 0 and self._accept(self._accepts_max):
+                left -= self._accepts_max
+        except Exception:
+            end_failed(self)
 
     def _on_newcomers(self, event: int) -> None:
         turn, sock = self._turn, self.sock
@@ -217,14 +233,18 @@ class Acceptor:
     def take_accepted(self, fd: int, peer: bytes) -> None:
         """Own a connection that the C code has accepted, and leaves to Python."""
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
-        self._on_declined(socket.socket(self._family, kind, 0, fd), peer.decode())
+        sock = socket.socket(self._family, kind, 0, fd)
+        try:
+            self._on_declined(sock, peer.decode())
+        except Exception:
+            drop_failed(self._context, sock)
         if fd >= self._clients.last_fd:
             self._clients.accept_credit = 0
             self._pause(OUT_OF_DESCRIPTORS)
 
     def _resume(self, sock: socket.socket) -> None:
         if self.sock is sock and self._accepting and not self._paused:
-            self._reactor.watch(sock.fileno(), READ)
+            self._watch(READ)
 
     def _accept(self, count: int, *, is_behind: bool = False) -> bool:
         """Accept up to `count` new clients. Return True if there may be more of them."""
@@ -253,18 +273,21 @@ class Acceptor:
                 self._is_late = False
                 return False
             except OSError as error:
-                if error.errno in OUT_OF_RESOURCES:
-                    self._pause(OUT_OF_DESCRIPTORS)
-                    return False
-                continue
+                if error.errno in CLIENT_ERRORS:
+                    continue
+                self._pause_after(error)
+                return False
             is_last = sock.fileno() >= last_fd
-            if self._reactor.now >= self._sample_at:
-                self._sample_at = self._reactor.now + SAMPLE_EVERY_S
-                self._is_late = silent_s(sock) >= LONG_S
-            if is_behind and not context.has_tls:
-                WaitingClient(context, sock, partial(self._on_accepted, sock, peer))
-            else:
-                self._on_accepted(sock, peer)
+            try:
+                if self._reactor.now >= self._sample_at:
+                    self._sample_at = self._reactor.now + SAMPLE_EVERY_S
+                    self._is_late = silent_s(sock) >= LONG_S
+                if is_behind and not context.has_tls:
+                    WaitingClient(context, sock, partial(self._on_accepted, sock, peer))
+                else:
+                    self._on_accepted(sock, peer)
+            except Exception:
+                drop_failed(context, sock)
             if is_last:
                 self._pause(OUT_OF_DESCRIPTORS)
                 return False
@@ -287,6 +310,12 @@ class Acceptor:
         assert self.sock is not None
         return not is_silent(self.sock.fileno()) and self._context.newcomers.make_room()
 
+    def _pause_after(self, error: OSError) -> None:
+        if error.errno in OUT_OF_RESOURCES:
+            self._pause(OUT_OF_DESCRIPTORS)
+        else:
+            self.abort(f"its socket has failed: {describe(error)}")
+
     def _pause(self, reason: str) -> None:
         """Stop accepting for a moment."""
         if not self._paused and self.sock is not None:
@@ -294,7 +323,7 @@ class Acceptor:
             self._paused_at = self._reactor.now
             self._context.listener_counters.pauses += 1
             self._context.failure_log.about_pause(reason, now=self._reactor.now)
-            self._reactor.watch(self.sock.fileno(), 0)
+            self._watch(0)
             self._reactor.schedule(self, self._reactor.now + ACCEPT_PAUSE_S)
 
     def check_deadline(self, now: float) -> float | None:
@@ -310,8 +339,7 @@ class Acceptor:
                     self._report_full(by_limit=is_full, by_descriptors=not is_full)
                     self._count_kept_out(self.sock, by_limit=is_full)
                 return now + ACCEPT_PAUSE_S
-            if self._accepting:
-                self._reactor.watch(self.sock.fileno(), READ)
+            self._watch(READ)
         self._paused, self._kept_out = False, 0
         self._report_full(by_limit=False, by_descriptors=False)
         return None
@@ -329,9 +357,20 @@ class Acceptor:
         counters = self._context.listener_counters
         counters.full_by_limit, counters.full_by_descriptors = int(by_limit), int(by_descriptors)
 
-    def abort(self) -> None:
-        """Close the listening socket, which has failed. This is the reactor's last resort."""
-        self.stop_accepting()
+    def abort(self, reason: str = "an internal error") -> None:
+        """Stop accepting after a failure, and begin again in a moment."""
+        if self.sock is not None:
+            self._context.nursery.start_soon(keep_running, "listeners", reopen, self._listen_again)
+            self._reactor.unregister(self.sock.fileno())
+            self._context.listener_counters.pauses += 1
+            self._context.failure_log.about_pause(reason, now=self._reactor.now)
+
+    def _listen_again(self) -> None:
+        self._paused, self._clients.accept_credit = False, 0
+        if self.sock is not None and self._accepting:
+            self.sock.listen(BACKLOG_CONNECTIONS)  # `ss --kill`, for one, ends the listening.
+            self._reactor.register(self.sock.fileno(), self._on_newcomers)
+        self._report_full(by_limit=False, by_descriptors=False)
 
     def stop_accepting(self) -> None:
         """Close the listening socket; connected clients stay."""

@@ -31,11 +31,13 @@ from meshlb.core.protocols.tls.names_and_tickets import (
     offers_ticket,
 )
 from meshlb.errors import DownstreamError
+from meshlb.logs.bugs import report_bug
+from meshlb.net.containment import end_failed
 from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import BROKEN, READ, WRITE
 from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import has_hung_up, is_receive_queue_empty, silent_s
-from meshlb.net.stream import ReactorStream
+from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, handshake_fault, openssl_of_python, was_broken_off
 from meshlb.net.tls.client_chains import admitted_until, take_refused
 from meshlb.net.tls.failures import reason_with_client
@@ -153,7 +155,10 @@ class Handshake(ReactorStream, Generic[Result]):
     def _finish(self, result: Result) -> None:
         """Pass the result on, and leave the socket to the next step."""
         self.spend()
-        self._done(result)
+        try:
+            self._done(result)
+        except Exception:
+            drop_failed(self._context, self._sock)
         self._context.clients.forget(self)
 
     def close(self) -> None:
@@ -161,6 +166,15 @@ class Handshake(ReactorStream, Generic[Result]):
         if not self.closed:
             super().close()
             self._context.clients.forget(self)
+
+
+def drop_failed(context: ListenerContext, sock: SocketChannel) -> None:
+    """Report the exception that is being handled, and disconnect the new client that met it."""
+    name = context.settings.name
+    report_bug("connections", "internal error while accepting a client", listener=name)
+    context.reactor.unregister(sock.fileno())
+    sock.close()
+    context.listener_counters.count(Reason.INTERNAL_ERROR)
 
 
 class WaitingClient(ReactorStream):
@@ -175,8 +189,11 @@ class WaitingClient(ReactorStream):
         super().__init__(context.reactor, sock)
         self._context = context
         self._done = done
-        context.newcomers.join(self, resumes=self._has_session())
-        context.clients.enter(self)
+        try:
+            context.newcomers.join(self, resumes=self._has_session())
+            context.clients.enter(self)
+        except Exception:
+            end_failed(self)
 
     def _has_session(self) -> bool:
         """Return whether the request has a sticky rule's cookie. This is a hint, not a check."""
@@ -192,7 +209,10 @@ class WaitingClient(ReactorStream):
     def take_turn(self) -> None:
         """Stop waiting, and pass the socket on to be served."""
         self.spend()
-        self._done()
+        try:
+            self._done()
+        except Exception:
+            drop_failed(self._context, self._sock)
         self._context.clients.forget(self)
 
     def drain(self) -> None:

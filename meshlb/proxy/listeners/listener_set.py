@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.counters import ProxyCounters
+from meshlb.net.containment import Contained
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.proxy.listeners.listener import StreamListener
@@ -80,9 +81,14 @@ class ListenerSet:
         """Complete a reload. `set_up` updates a kept listener, or creates one if given None."""
         staying = {listener.name: listener for listener in self.current}
         self.current = []
-        for settings in wanted:
-            self.current.append(set_up(settings, staying.get(settings.name)))
-        self._forget_retired()
+        try:
+            for settings in wanted:
+                self.current.append(set_up(settings, staying.get(settings.name)))
+                staying.pop(settings.name, None)
+        finally:
+            self.current += staying.values()  # After an internal error, they keep their rules.
+        with Contained("reloads"):
+            self._forget_retired()
 
     def _forget_retired(self) -> None:
         """Drop removed listeners without clients, and their counters."""

@@ -9,12 +9,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import structlog
-
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import DownstreamError
+from meshlb.net.containment import end_failed
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
@@ -32,14 +31,13 @@ from meshlb.proxy.listeners.handshakes import (
     TlsHandshake,
     TlsHandshakes,
     TlsResult,
+    drop_failed,
 )
 from meshlb.proxy.listeners.http_opening import HttpOpening
 from meshlb.proxy.listeners.tcp import TcpClient
 from meshlb.proxy.listeners.tcp_plan import FailedAttempt, TcpPlan
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.upstream.pool import Pool
-
-log = structlog.get_logger()
 
 NO_HELLO: Final = ServerNameResult(None, b"")
 
@@ -276,18 +274,16 @@ class ProtocolChoice:
         try:
             stream = make()
         except Exception:
-            # Even if that fails, the listener must go on.
-            log.exception(
-                "internal error while accepting a client", listener=self._context.settings.name
-            )
-            self._context.listener_counters.count(Reason.INTERNAL_ERROR)
-            self._close(sock)
+            drop_failed(self._context, sock)
             return
         if stream.closed:
             return
         clients = self._context.clients
-        clients.enter(stream)
-        if clients.draining and not clients.allows_first_request:
-            stream.drain()
-        elif clients.parking:
-            stream.park()
+        try:
+            clients.enter(stream)
+            if clients.draining and not clients.allows_first_request:
+                stream.drain()
+            elif clients.parking:
+                stream.park()
+        except Exception:
+            end_failed(stream)

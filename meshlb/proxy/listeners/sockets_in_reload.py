@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from meshlb.config.schema import ListenerSettings
 from meshlb.errors import ConfigError, ListenError
 from meshlb.model import Address
+from meshlb.net.containment import Contained
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.shared_ports import (
     hold_back,
@@ -243,7 +244,8 @@ class Latecomers:
         self._ends_at = reactor.now + LATE_S_MAX * (1 if on_accepted else 2)
         leave_newcomers(sock)
         if on_accepted is not None:
-            reactor.register(sock.fileno(), self._accept)
+            with suppress(OSError):  # `close` accepts the clients then.
+                reactor.register(sock.fileno(), self._accept)
         reactor.schedule(self, self._ends_at)
 
     @property
@@ -264,7 +266,8 @@ class Latecomers:
                     self._reactor.unregister(self.sock.fileno())
                     return
                 continue
-            self._on_accepted(sock, peer)
+            with Contained("connections"):
+                self._on_accepted(sock, peer)
 
     def check_deadline(self, now: float) -> None:
         """Close the socket, because no more clients can arrive."""

@@ -16,6 +16,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, UpstreamError
 from meshlb.net.containment import end_failed
+from meshlb.net.owned_tasks import run_for
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
@@ -156,14 +157,11 @@ class TcpClient(ReactorStream):
         self.open(0)  # Nothing is read yet, so any event means a disconnect.
         self._scope = trio.CancelScope()
         with suppress(RuntimeError):  # The tasks have ended, and the node cuts its clients next.
-            self._context.nursery.start_soon(self._decide, self._scope)
+            self._context.nursery.start_soon(run_for, self, self._decide, self._scope)
 
     async def _decide(self, scope: trio.CancelScope) -> None:
-        try:
-            with scope:
-                await self._connect()
-        except Exception:
-            end_failed(self)
+        with scope:
+            await self._connect()
 
     async def _connect(self) -> None:
         context = self._context

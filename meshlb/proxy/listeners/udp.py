@@ -17,8 +17,9 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from meshlb.config.schema import ListenerSettings
+from meshlb.logs.bugs import report_bug
 from meshlb.model import Address
-from meshlb.net.containment import end_failed
+from meshlb.net.containment import Contained, end_failed, keep_running
 from meshlb.net.descriptors import left_to_flows
 from meshlb.net.owned_clients import take_from_c
 from meshlb.net.reactor import READ
@@ -36,6 +37,7 @@ from meshlb.net.sockets.udp import (
 from meshlb.outcomes import Reason
 from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
+from meshlb.proxy.listeners.reopening import reopen
 from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
 from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
 from meshlb.proxy.listeners.udp_ports import FlowPorts
@@ -103,7 +105,7 @@ class UdpListener:
         self._refused: set[object] = set()
         self._refused_until = -math.inf
         self._waiting_bytes = 0
-        self._reading = False
+        self._reading = self._is_reopening = False
         self._is_wildcard = False
         self._is_compiled = self.reactor.fast_path is not None
         self._plan = UdpPlan(self, self._flows)
@@ -163,6 +165,14 @@ class UdpListener:
         """Accept datagrams from now on."""
         if self._sock is not None and self._serves and not self._reading:
             self._reading = True
+            try:
+                self._watch()
+            except Exception:
+                end_failed(self)
+
+    def _watch(self) -> None:
+        self._is_reopening = False
+        if self._sock is not None and self._reading:
             self._is_wildcard = self.address.is_wildcard
             if self._is_wildcard:
                 receive_destinations(self._sock)
@@ -231,7 +241,10 @@ class UdpListener:
                 break
             except OSError:
                 continue  # The error belongs to an earlier reply, and concerns no flow.
-            self._pass_on(size, source, answering)
+            try:
+                self._pass_on(size, source, answering)
+            except Exception:
+                report_bug("connections")
         self.count_unread()
 
     def _read_out(self) -> None:
@@ -317,13 +330,17 @@ class UdpListener:
         """Keep `backend` in `closed_ports` until it is back, or has had its time to restart."""
         if backend not in self.closed_ports:
             self.closed_ports[backend] = {}
-            self.context.nursery.start_soon(self._wait_for_port, backend)
+            self.context.nursery.start_soon(
+                keep_running, "health checks", self._wait_for_port, backend
+            )
             pool.connector.log_restart(backend, Reason.PORT_UNREACHABLE.words)
 
     async def _wait_for_port(self, backend: Backend) -> None:
-        is_back = await opens_again(backend)
+        is_back = False
+        with Contained("health checks"):
+            is_back = await opens_again(backend)
         self.reactor.catch_up()
-        flows = self.closed_ports.pop(backend)
+        flows = self.closed_ports.pop(backend, {})
         self.reactor.in_turns(flows, lambda flow: flow.end_wait(backend, is_back=is_back))
 
     def leave_drained(self, backend: Backend, upto: int) -> None:
@@ -367,8 +384,10 @@ class UdpListener:
         self.clients.forget(flow)
 
     def abort(self) -> None:
-        """Close the socket, which has failed. This is the reactor's last resort."""
-        self.stop_accepting()
+        """Read the socket again in a moment, as the reactor drops a handler that has failed."""
+        if self._reading and not self._is_reopening:
+            self._is_reopening = True
+            self.context.nursery.start_soon(keep_running, "listeners", reopen, self._watch)
 
     def stop_accepting(self) -> None:
         """Close the socket."""

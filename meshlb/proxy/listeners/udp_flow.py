@@ -37,7 +37,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, PoolName
-from meshlb.net.containment import end_failed
+from meshlb.net.owned_tasks import run_for
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.udp import (
@@ -346,7 +346,7 @@ class UdpFlow:
         self._forget_failures()
         self._deciding, self._failed_pools = True, failed_pools
         if (pool := pool_at_once(context, target, self._client, failed_pools)) is None:
-            context.nursery.start_soon(self._agree_on_pool)
+            context.nursery.start_soon(run_for, self, self._agree_on_pool)
         else:
             self._route(pool)
 
@@ -364,8 +364,6 @@ class UdpFlow:
                     self._route(pool)
         except UpstreamError as error:
             self._give_up(error.outcome)
-        except Exception:
-            end_failed(self)
 
     def _route(self, pool: Pool) -> None:
         earlier, self._pool = self._pool, pool
@@ -416,7 +414,7 @@ class UdpFlow:
             except UpstreamError as error:
                 self._give_up(error.outcome)
         else:
-            self._listener.context.nursery.start_soon(self._connect, backend)
+            self._listener.context.nursery.start_soon(run_for, self, self._connect, backend)
 
     def _try_other_pool(self, pool: Pool) -> None:
         """Leave `pool`, which has no backend left, if the listener has another one."""
@@ -457,8 +455,6 @@ class UdpFlow:
                     self._give_up(error.outcome)
                     return
                 self._open(backend, sock)
-        except Exception:
-            end_failed(self)
         finally:
             self._scope = None
 

@@ -58,6 +58,8 @@ class PlanHost(FlowHost, Protocol):
     def count_unread(self) -> None: ...
     def on_datagrams(self, event: int) -> None: ...
 
+    def abort(self) -> None: ...
+
 
 @c_struct
 class FlowPlan:
@@ -259,7 +261,8 @@ class UdpPlan:
         self._listener.on_datagrams(event)
 
     def abort(self) -> None:
-        """Count a datagram that was lost to an internal error."""
+        """Count a datagram that was lost to an internal error, and keep the listener reading."""
+        self._listener.abort()
         self.context.listener_counters.count(Reason.INTERNAL_ERROR)
 
     # Calls from the C code

@@ -116,7 +116,7 @@ class Users:
         """Return the user with `credentials`, or `ANONYMOUS`; equal ones are hashed only once.
 
         Raises:
-            UpstreamError: 503, because too many others are waiting.
+            UpstreamError: 503, because too many others are waiting, or no thread can start.
         """
         digest = self._digest(credentials)
         while (found := self._known.get(digest, self._wrong.get(digest))) is None:
@@ -173,9 +173,12 @@ class Users:
 
     async def _matches(self, hashed: bytes, password: bytes, scheduler: Scheduler) -> bool:
         if is_bcrypt(hashed):
-            return await trio.to_thread.run_sync(
-                matches, hashed, password, abandon_on_cancel=True, limiter=self._threads
-            )
+            try:
+                return await trio.to_thread.run_sync(
+                    matches, hashed, password, abandon_on_cancel=True, limiter=self._threads
+                )
+            except RuntimeError as error:
+                raise UpstreamError(503, f"cannot check a password: {error}") from error
         # In a thread, these would hold the interpreter lock after each system call of the reactor.
         steps = match_in_steps(hashed, password)
         while (is_right := await scheduler.run(steps.__next__, Stage.ADMITTED)) is None:

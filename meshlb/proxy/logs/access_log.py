@@ -27,9 +27,11 @@ from meshlb.config.schema import ListenerSettings, PubsubSettings
 from meshlb.config.values.log_destinations import STDERR, STDOUT, LogDestination, Syslog
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
+from meshlb.logs.bugs import report_bug
 from meshlb.logs.log_output import is_writable
 from meshlb.model import UnixAddress
 from meshlb.net import alarms
+from meshlb.net.containment import run_once
 from meshlb.net.deferred import DeferredCalls
 from meshlb.net.sockets.tcp import describe
 from meshlb.proxy.logs.access_line import MONTHS, AccessLine
@@ -143,6 +145,10 @@ class AccessLog:
                     reason=describe(error),
                 )
             self._is_failing = True
+        except Exception:
+            report_bug("access logs")
+            self._counters.access_lines_lost += len(self._unwritten)
+            self._unwritten.clear()
         else:
             if self._is_failing:
                 log.info("writing an access log works again", path=str(destination))
@@ -186,7 +192,7 @@ class AccessLogs:
             async with trio.open_nursery() as nursery:
                 for each in self._logs.values():
                     if each.waiting:
-                        nursery.start_soon(_write_batch, each)
+                        nursery.start_soon(run_once, "access logs", _write_batch, each)
                 await alarms.until(self._has_lines, WRITE_EVERY_S)
 
     def _has_lines(self) -> bool:

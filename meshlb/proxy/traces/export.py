@@ -10,6 +10,7 @@ import os
 import socket
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -132,11 +133,13 @@ class SpanExport(SpanExporter):
 
     def close_soon(self) -> None:
         """Begin to send the last spans, without waiting for the collector."""
-        self._closing.start()
+        with suppress(RuntimeError):  # No thread can start; the exporter keeps its own pace.
+            self._closing.start()
 
     def wait_closed(self, timeout_s: float) -> bool:
         """Return whether the last spans have been sent or dropped, after `close_soon`."""
-        self._closing.join(timeout_s)
+        if self._closing.is_alive():
+            self._closing.join(timeout_s)
         return not self._closing.is_alive()
 
 

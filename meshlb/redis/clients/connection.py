@@ -330,8 +330,11 @@ class Connection:
         """Release the socket and the subscriptions, also in a cancelled task; `run` does so too."""
         self._strangers.discard(self._scope.cancel)
         with trio.CancelScope(shield=True):  # This takes a turn for every few hundred names.
-            await self._client.unsubscribe_all()
-            await self._stream.aclose()
+            try:
+                await self._client.unsubscribe_all()
+            finally:
+                self.has_said_all = True  # It is listed a little longer than it has a descriptor.
+                await self._stream.aclose()
 
     async def _until_gone(self) -> None:
         """Wait until the client disconnects or has to go, during a blocking command."""
@@ -362,8 +365,8 @@ class Connection:
 
     @property
     def host(self) -> str:
-        """The IP address of this machine that the client has connected to."""
-        return local_host(self._descriptor)
+        """The IP address of this machine that the client has connected to; empty once closed."""
+        return local_host(self._sock.fileno())
 
     @property
     def has_subscriptions(self) -> bool:
@@ -436,7 +439,7 @@ class Connection:
     def go_at_pause(self) -> None:
         """Once all replies are sent, park the client for an upgrade, or close it if it pauses."""
         assert self._departure is not None
-        if self._owes_reply:
+        if self._owes_reply or self.has_said_all:
             return
         if (begun := self._to_move(self._departure.way)) is not None:
             self._park(begun)
@@ -584,12 +587,9 @@ class Connection:
 
     def _take_unread(self) -> None:
         self._is_to_take_unread = False
-        try:
-            if self._is_watched:
-                self.on_event(READ)
-                self._take_unread_soon()
-        except Exception:
-            end_failed(self)
+        if self._is_watched:
+            self.on_event(READ)
+            self._take_unread_soon()
 
     def _unwatch(self) -> None:
         if self._is_watched:
@@ -856,11 +856,8 @@ class Connection:
 
     def _catch_up_late(self) -> None:
         self._is_to_catch_up = False
-        try:
-            if not (self._has_let_others and self._publish_alone()):
-                self._catch_up()
-        except Exception:
-            end_failed(self)
+        if not (self._has_let_others and self._publish_alone()):
+            self._catch_up()
 
     def _publish_alone(self) -> bool:
         """Run the PUBLISH that has waited; return False if there may be more to do than that."""

@@ -19,8 +19,11 @@ import trio
 from meshlb.core.consensus.value import SharedValues
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import RedisCounters
+from meshlb.logs.bugs import report_bug
+from meshlb.net.containment import Contained, end_failed, keep_running, run_once
 from meshlb.net.descriptors import left_to_clients
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import keep_alive
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
@@ -40,6 +43,8 @@ from meshlb.redis.upgrade.client_handover import PASSWORD, ParkedClient
 
 if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
+
+PART: Final = "Redis server"
 
 CLIENTS_MAX: Final = 10_000
 """The most clients, as in Redis, if there are enough descriptors; further ones are refused."""
@@ -151,22 +156,23 @@ class RedisServer:
         keep_alive(listening, idle_s=KEEPALIVE_S)  # Accepted sockets inherit these options.
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_S * 1_000)
         listening.listen(BACKLOG_CONNECTIONS)
-        listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening.dup()))
         task_status.started()
         with self._scope:
             async with trio.open_nursery() as self._clients:
-                self._clients.start_soon(self._hub.turns.run)
-                self._clients.start_soon(self._pulse.run)
-                self._clients.start_soon(self._arrivals.run)
+                self._clients.start_soon(keep_running, PART, self._hub.turns.run)
+                self._clients.start_soon(keep_running, PART, self._pulse.run)
+                self._clients.start_soon(keep_running, PART, self._arrivals.run)
                 if self.keyspace is not None:
-                    self._clients.start_soon(self.keyspace.run)
-                self._begin_with_adopted(self._clients)
+                    self._clients.start_soon(keep_running, PART, self.keyspace.run)
                 with self._accepting:
-                    await trio.serve_listeners(
-                        self._serve_stream, [listener], handler_nursery=self._clients
-                    )
+                    await keep_running(PART, self._accept, listening, self._clients)
                 self._is_deaf.set()
                 await trio.sleep_forever()
+
+    async def _accept(self, listening: socket.socket, clients: trio.Nursery) -> None:
+        self._begin_with_adopted(clients)
+        serve = partial(run_once, PART, self._serve_stream)
+        await accept_streams(listening, serve, clients, backlog=BACKLOG_CONNECTIONS)
 
     async def rest(
         self, *, moves: bool, timeout_s: float, subscribed: bool = False, complete: bool = False
@@ -192,7 +198,7 @@ class RedisServer:
         await self._wait_for_handshakes(timeout_s)
         async with trio.open_nursery() as nursery:
             if way >= ClientExit.ALONG:
-                nursery.start_soon(self._keep_cutting_held_up, way)
+                nursery.start_soon(keep_running, PART, self._keep_cutting_held_up, way)
             if way >= ClientExit.ALONG_SUBSCRIBED:
                 # Subscribers go last, so that they get all that the others publish until then.
                 others = {each for each in self._connections if not each.has_subscriptions}
@@ -237,7 +243,7 @@ class RedisServer:
 
     def _begin_with_adopted(self, nursery: trio.Nursery) -> None:
         while self._adopted:
-            nursery.start_soon(self._serve, *self._adopted.pop())
+            nursery.start_soon(run_once, PART, self._serve, *self._adopted.pop())
 
     async def close(self, listening: socket.socket, *, timeout_s: float) -> None:
         """Send all clients to other nodes; `listening` is closed, so that new ones are refused."""
@@ -246,7 +252,7 @@ class RedisServer:
             await self._is_deaf.wait()
             with contextlib.suppress(OSError):
                 while True:  # Clients that have connected in time are still served.
-                    self._clients.start_soon(self._serve, listening.accept()[0])
+                    self._clients.start_soon(run_once, PART, self._serve, listening.accept()[0])
         listening.close()
         ends_at = trio.current_time() + timeout_s
         await self._wait_for_handshakes(timeout_s)
@@ -282,9 +288,12 @@ class RedisServer:
             while connections := staying():
                 passed_s = trio.current_time() - began_at
                 for number, each in enumerate(connections, 1):
-                    each.ask_to_go(way).note_time(passed_s / timeout_s)
-                    if passed_s >= patience_s:
-                        each.go_at_pause()
+                    try:
+                        each.ask_to_go(way).note_time(passed_s / timeout_s)
+                        if passed_s >= patience_s:
+                            each.go_at_pause()
+                    except Exception:
+                        end_failed(each)
                     if number % GO_AT_A_TIME == 0:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(POLL_CLIENTS_S)
@@ -307,7 +316,7 @@ class RedisServer:
             chosen = sorted(free, key=attrgetter("surplus_rank"))[:count]
             for each in chosen:
                 each.ask_to_go(ClientExit.BACK)
-            self._clients.start_soon(self._close_surplus, chosen)
+            self._clients.start_soon(run_once, PART, self._close_surplus, chosen)
 
     async def _close_surplus(self, chosen: Collection[Connection]) -> None:
         gone = await self._let_reconnect(chosen)
@@ -332,7 +341,9 @@ class RedisServer:
         self._is_fit_again.set()
         if is_sick and self._clients is not None and self.is_accepting:
             self._is_fit_again = trio.Event()
-            self._clients.start_soon(self._send_elsewhere, self._is_fit_again, floating)
+            self._clients.start_soon(
+                run_once, PART, self._send_elsewhere, self._is_fit_again, floating
+            )
 
     async def _send_elsewhere(self, is_fit_again: trio.Event, floating: Collection[str]) -> None:
         for pause_s in ELSEWHERE_AFTER_S:
@@ -357,7 +368,7 @@ class RedisServer:
         outdated = frozenset(it for it in self._connections if it.password_given not in digests)
         if self._clients is not None and digests and outdated:
             log.info("Redis password changed; clients must log in again", clients=len(outdated))
-            self._clients.start_soon(self._dismiss, outdated)
+            self._clients.start_soon(keep_running, PART, self._dismiss, outdated)
 
     def use_tls(self, tls: "RedisTls | None") -> None:
         """Use these settings from now on, and disconnect the clients that they would not admit.
@@ -368,12 +379,15 @@ class RedisServer:
         self._review_certificates()
         if self._clients is not None and not self._scope.cancel_called and not self._admits(None):
             plain = frozenset(each for each in self._connections if each.tls is None)
-            self._clients.start_soon(self._dismiss, plain)
+            self._clients.start_soon(keep_running, PART, self._dismiss, plain)
 
     def _review_certificates(self) -> None:
         for each in self._connections:
-            if each.tls is not None and not self._admits(each.tls, is_review=True):
-                each.cut()
+            try:
+                if each.tls is not None and not self._admits(each.tls, is_review=True):
+                    each.cut()
+            except Exception:
+                end_failed(each)
 
     def _admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
         """Return whether the TLS settings admit a client now; None stands for one without TLS."""
@@ -389,15 +403,19 @@ class RedisServer:
     def review_addresses(self) -> None:
         """Disconnect the clients whose addresses are no longer allowed, whatever is under way."""
         for each in self._connections:
-            if not self._has_place_for(each.address):
-                each.cut()
+            try:
+                if not self._has_place_for(each.address):
+                    each.cut()
+            except Exception:
+                end_failed(each)
 
     def _has_place_for(self, address: str) -> bool:
         return self._gate is None or self._gate.has_place_for(address)
 
     async def _dismiss(self, connections: frozenset[Connection]) -> None:
         """Disconnect clients, which may connect again."""
-        await self.send_away(ClientExit.BACK, timeout_s=LOG_IN_AGAIN_S, only=connections)
+        with Contained(PART):
+            await self.send_away(ClientExit.BACK, timeout_s=LOG_IN_AGAIN_S, only=connections)
         for connection in connections & self._connections:
             connection.cut()
 
@@ -418,7 +436,8 @@ class RedisServer:
     async def _serve(self, sock: socket.socket, state: dict[str, Any] | None = None) -> None:
         sock.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
-        await self._serve_stream(stream, state)
+        with stream.socket:
+            await self._serve_stream(stream, state)
 
     def _refusal(self, address: str, descriptor: int, *, is_new: bool) -> Reason | None:
         """Return why a client is refused, and count that; None if it may come in."""
@@ -508,7 +527,7 @@ class RedisServer:
                 connection.use_passwords(self._password_digests)
             await self._run_connection(connection, state)
         except Exception:
-            log.exception("internal error on a connection; closing it", kind="pubsub")
+            report_bug("connections", "internal error on a connection; closing it", kind="pubsub")
         finally:
             self.counters.clients -= 1
 

@@ -221,25 +221,28 @@ class Hub:
         channel, message = publication
         encoded: dict[bytes, bytes] = {}
         encoded_for, count = channel, 0
-        for receiver in self._here.receivers(channel):
-            if receiver is not None:
-                name, client = receiver
-                if name is not encoded_for:
-                    encoded, encoded_for = {}, name
-                push_type = client.dialect.push_type
-                if push_type not in encoded:
-                    encoded[push_type] = _message(push_type, name, channel.text, message)
-                client.send(encoded[push_type])
-                count += 1
-                self.counters.delivered += 1
-            yield
-        if delivery is not None:
-            for receivers in self._elsewhere.receivers(channel):
-                count += receivers
+        try:
+            for receiver in self._here.receivers(channel):
+                if receiver is not None:
+                    name, client = receiver
+                    if name is not encoded_for:
+                        encoded, encoded_for = {}, name
+                    push_type = client.dialect.push_type
+                    if push_type not in encoded:
+                        encoded[push_type] = _message(push_type, name, channel.text, message)
+                    client.send(encoded[push_type])
+                    count += 1
+                    self.counters.delivered += 1
                 yield
-            delivery.receivers = count
-            if delivery.over is not None:
-                delivery.over.set()
+            if delivery is not None:
+                for receivers in self._elsewhere.receivers(channel):
+                    count += receivers
+                    yield
+        finally:  # The publisher must not wait for good after an internal error.
+            if delivery is not None:
+                delivery.receivers = count
+                if delivery.over is not None:
+                    delivery.over.set()
 
 
 async def _receivers(delivery: _Delivery) -> int:

@@ -24,6 +24,7 @@ import trio
 import meshlb
 from meshlb.files.kept_program import child_python
 from meshlb.logs.throttle import LogThrottle
+from meshlb.net.containment import keep_running
 from meshlb.redis.keys.changes import CommandError
 from meshlb.redis.protocol.replies import ErrorReply, MapReply, Reply, StatusReply
 from meshlb.redis.protocol.resp import number_text
@@ -139,9 +140,12 @@ class _Budget(Pending):
         # To find out when the turn ends costs as much as a short script, so most do without.
         if self._renewed is None and self._spent_s > BUSY_S_MAX / 8:
             self._renewed = trio.Event()
-            trio.lowlevel.current_trio_token().run_sync_soon(self._renew, self._renewed)
+            trio.lowlevel.spawn_system_task(
+                keep_running, "Redis server", self._renew, self._renewed
+            )
 
-    def _renew(self, renewed: trio.Event) -> None:
+    async def _renew(self, renewed: trio.Event) -> None:
+        await trio.lowlevel.checkpoint()
         self._spent_s, self._renewed = 0.0, None
         renewed.set()
 

@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgpack
-import structlog
 import trio
 
 from meshlb.bounded import UNUSED_S, RecentCache, empty_if_over
@@ -35,7 +34,9 @@ from meshlb.core.consensus.value import (
     VersionedAnswer,
 )
 from meshlb.errors import MeshlbError, ValuesError
+from meshlb.logs.bugs import report_bug
 from meshlb.net.callbacks import answer_of, answers_of
+from meshlb.net.containment import Contained, keep_running
 from meshlb.records import dataclass
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.wire.values import is_past
@@ -78,8 +79,6 @@ PAUSE_S_MAX: Final = 0.008
 """The longest pause before a claim is checked again."""
 
 _DONE, _CALLED_OFF = b"done", b"called off"
-
-log = structlog.get_logger("meshlb.redis")
 
 
 class _Claim(NamedTuple):
@@ -171,7 +170,9 @@ class Commits(ValueLayer[SharedValues]):
                 self._waiting[key].append(asked)
             else:
                 self._waiting[key] = deque([asked])
-                trio.lowlevel.spawn_system_task(self._wait, key, answer.commit)
+                trio.lowlevel.spawn_system_task(
+                    keep_running, "Redis server", self._wait, key, answer.commit
+                )
 
         self._values.change_soon(key, asked.change, take, since=asked.since, resolve=self._resolve)
 
@@ -197,12 +198,16 @@ class Commits(ValueLayer[SharedValues]):
             await self._look_for_verdict(commit)
         except ValuesError as refusal:
             error = refusal
+        except Exception as bug:
+            report_bug("Redis server")
+            error = bug
         for asked in self._waiting.pop(key):
-            if error is None:
-                ASKER.set(asked.asker)  # This task runs only for the waiting changes.
-                self._ask(key, asked)
-            else:
-                asked.take(error)
+            with Contained("Redis server"):
+                if error is None:
+                    ASKER.set(asked.asker)  # This task runs only for the waiting changes.
+                    self._ask(key, asked)
+                else:
+                    asked.take(error)
 
     async def _look_for_verdict(self, commit: bytes) -> None:
         """Ask for the verdict once. A change that finds the claim again afterwards asks again."""
@@ -411,7 +416,9 @@ class Commits(ValueLayer[SharedValues]):
         self._remember(commit, is_done=is_done)
         end = trio.Event()
         self._releasing.add(end)
-        trio.lowlevel.spawn_system_task(self._release_claims, commit, keys, is_done, end)
+        trio.lowlevel.spawn_system_task(
+            keep_running, "Redis server", self._release_claims, commit, keys, is_done, end
+        )
 
     async def _release_claims(
         self, commit: bytes, keys: Sequence[bytes], is_done: bool, end: trio.Event
@@ -432,7 +439,10 @@ class Commits(ValueLayer[SharedValues]):
         except ValuesError:
             pass  # The verdict stays, for nodes that find one of the claims.
         except Exception:
-            log.exception("internal error while cleaning up after a Redis write to several keys")
+            report_bug(
+                "Redis server",
+                "internal error while cleaning up after a Redis write to several keys",
+            )
         finally:
             self._releasing.remove(end)
             end.set()

@@ -249,5 +249,5 @@ class IdleReaper:
         return now + REAP_EVERY_S
 
     def abort(self) -> None:
-        """Stop: this is the reactor's last resort."""
-        self.stop()
+        """Try again later, after an internal error."""
+        self._reactor.schedule(self, self._reactor.now + REAP_EVERY_S)

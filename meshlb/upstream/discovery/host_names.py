@@ -17,6 +17,7 @@ import trio
 
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
+from meshlb.net.containment import keep_running, run_once
 from meshlb.net.dns.host_names import NO_SUCH_NAME, ONLY_LOOPBACK, is_loopback, look_up
 from meshlb.net.sockets.tcp import describe
 from meshlb.records import dataclass
@@ -107,7 +108,9 @@ class BackendResolver:
                         backend.reason = f"the name {backend.address.host} is being looked up"
                         backend.set_healthy(False)
                         watch = _Watch(pool.name, pool.settings.allows_loopback)
-                        nursery.start_soon(self._look_up_in_time, backend, watch)
+                        nursery.start_soon(
+                            run_once, "discovery", self._look_up_in_time, backend, watch
+                        )
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
         """Keep resolving the backends of `pools`, and stop for others in the pools in `among`."""
@@ -120,14 +123,26 @@ class BackendResolver:
             if backend not in self._watches:
                 watch = self._watches[backend] = _Watch(pool.name, pool.settings.allows_loopback)
                 watch.seen = {e.ip: (e.since_ms, trio.current_time()) for e in backend.endpoints}
-                self._nursery.start_soon(self._keep_looking, backend, watch)
+                self._nursery.start_soon(
+                    keep_running, "discovery", self._keep_looking, backend, watch
+                )
 
     async def _keep_looking(self, backend: Backend, watch: _Watch) -> None:
-        with watch.scope:
-            while True:
-                if not await self._look_up_in_time(backend, watch):
-                    await self._look_up(backend, watch)  # The answer is used however late it comes.
-                await trio.sleep(LOOK_UP_EVERY_S * random.uniform(0.8, 1.2))
+        if watch.scope.cancel_called:
+            return
+        if watch.fault:  # The failed task may have made a change without announcing it.
+            self._on_change()
+        try:
+            with trio.CancelScope() as watch.scope:
+                while True:
+                    if not await self._look_up_in_time(backend, watch):
+                        await self._look_up(
+                            backend, watch
+                        )  # The answer is used however late it comes.
+                    await trio.sleep(LOOK_UP_EVERY_S * random.uniform(0.8, 1.2))
+        except Exception:
+            watch.fault = "an internal error"
+            raise
 
     async def _look_up_in_time(self, backend: Backend, watch: _Watch) -> bool:
         """Look the name up once; return False if there was no answer within `ANSWER_S`."""

@@ -26,6 +26,7 @@ import math
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import field
+from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
 
@@ -38,6 +39,7 @@ from meshlb.config.values.kinds import BackendSource, ServicePort
 from meshlb.errors import NameServerError
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName
 from meshlb.net import own_time
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.dns.host_names import ONLY_LOOPBACK, ResolvedAddress, is_loopback
 from meshlb.net.long_steps import pause_after_step
 from meshlb.records import dataclass
@@ -263,6 +265,8 @@ class Discoverer:
         self._by_pods: dict[PoolName, PodDiscovery] = {}
         self._due: dict[PoolName, None] = {}
         """The pools whose pods may have changed, in the order in which they are updated."""
+        self._failed: set[PoolName] = set()
+        """The pools whose update has met an internal error; a task for each tries again."""
         self._has_due = trio.Event()
         self._table_now = table_now
         self._look_up = look_up
@@ -274,13 +278,16 @@ class Discoverer:
         """Look up until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
-            while True:
-                await self._has_due.wait()
-                self._has_due = trio.Event()
-                while self._due:
-                    began_at = trio.current_time()
-                    self._update_next()
-                    await pause_after_step(began_at)
+            await keep_running("discovery", self._update_due)
+
+    async def _update_due(self) -> None:
+        while True:
+            while self._due:
+                began_at = trio.current_time()
+                self._update_next()
+                await pause_after_step(began_at)
+            await self._has_due.wait()
+            self._has_due = trio.Event()
 
     def of(self, pool: PoolName) -> PoolDiscovery | PodDiscovery | None:
         """Return the state of discovery for a pool; None if it has no `discover`."""
@@ -305,14 +312,15 @@ class Discoverer:
                 for pool in pools:
                     source, known = pool.settings.discover, self._followed.get(pool.name)
                     if isinstance(source, BackendSource) and not (known and known.is_of(pool)):
-                        nursery.start_soon(self._look_first, pool, source)
+                        nursery.start_soon(run_once, "discovery", self._look_first, pool, source)
                 if new := self._new_services(pools):
                     await self._pods.wait_for(new.values())
         room = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
             # At start-up the pool is already in use, and `follow` fills it.
             if not pool.chooser.is_notified and room > 0:
-                room -= len(self._list_pods(pool, PodDiscovery(service)))
+                with Contained("discovery"):
+                    room -= len(self._list_pods(pool, PodDiscovery(service)))
                 await trio.lowlevel.checkpoint()
 
     async def _look_first(self, pool: Pool, source: BackendSource) -> None:
@@ -341,7 +349,9 @@ class Discoverer:
                 assert isinstance(pool.settings.discover, BackendSource)
                 discovery = PoolDiscovery(pool.settings.discover, pool.settings.resolvers)
                 self._followed[name] = discovery
-                self._nursery.start_soon(self._keep_looking, name, discovery)
+                self._nursery.start_soon(
+                    keep_running, "discovery", self._keep_looking, name, discovery
+                )
                 self.on_found(pool, list(pool.backends.values()))
 
     # Pods
@@ -398,14 +408,38 @@ class Discoverer:
     def _update_next(self) -> None:
         del self._due[name := next(iter(self._due))]
         if name in self._by_pods:
-            self._update([name])
+            with Contained("discovery") as update:
+                self._update([name])
+            if update.has_failed:
+                self._retry(name)
+
+    def _retry(self, name: PoolName) -> None:
+        async def update() -> None:
+            if name in self._by_pods:
+                self._list_pods(self._pools()[name], self._by_pods[name])
+                self._announce(name)
+            self._failed.remove(name)
+
+        if name not in self._failed and self._nursery is not None:
+            self._failed.add(name)
+            self._nursery.start_soon(keep_running, "discovery", update)
+
+    def _announce(self, name: PoolName) -> None:
+        """Announce all backends of a pool, since an internal error may have hidden a change."""
+        pool = self._pools()[name]
+        self._on_change({name})
+        self.on_found(pool, list(pool.backends.values()))
 
     def _update(self, names: Iterable[PoolName]) -> None:
         pools, changed = self._pools(), []
         for name in names:
             pool, discovery = pools[name], self._by_pods[name]
             before = _standing_of(pool)
-            new = self._list_pods(pool, discovery)
+            with Contained("discovery") as listing:
+                new = self._list_pods(pool, discovery)
+            if listing.has_failed:
+                self._retry(name)
+                continue
             if new or before != _standing_of(pool):
                 _log_change(pool, new, discovery.leaving)
                 changed.append((pool, new))
@@ -444,17 +478,25 @@ class Discoverer:
     # Looking up
 
     async def _keep_looking(self, name: PoolName, discovery: PoolDiscovery) -> None:
-        with discovery.scope:
-            while True:
-                pause_s = await self._look(name, discovery)
-                looked_at = trio.current_time()
-                next_at = looked_at + pause_s
-                while (now := trio.current_time()) < next_at:
-                    self._remove_missing(name, discovery, now)
-                    with trio.move_on_at(min([next_at, *discovery.leaving.values()])):
-                        await discovery.look_up_now.wait()
-                        discovery.look_up_now = trio.Event()
-                        next_at = min(next_at, looked_at + TTL_S_MIN)
+        if discovery.scope.cancel_called:
+            return
+        if discovery.fault:
+            self._announce(name)
+        try:
+            with trio.CancelScope() as discovery.scope:
+                while True:
+                    pause_s = await self._look(name, discovery)
+                    looked_at = trio.current_time()
+                    next_at = looked_at + pause_s
+                    while (now := trio.current_time()) < next_at:
+                        self._remove_missing(name, discovery, now)
+                        with trio.move_on_at(min([next_at, *discovery.leaving.values()])):
+                            await discovery.look_up_now.wait()
+                            discovery.look_up_now = trio.Event()
+                            next_at = min(next_at, looked_at + TTL_S_MIN)
+        except Exception:
+            discovery.fault = "an internal error"
+            raise
 
     async def _look(self, name: PoolName, discovery: PoolDiscovery) -> float:
         """Look up once; return the pause until the next time."""
@@ -553,7 +595,7 @@ class Discoverer:
             if self.find_listed is None or self._nursery is None:
                 pool.unknown.decide(unknown.name, gone_before=math.inf)
             else:
-                self._nursery.start_soon(self._ask_others, pool.name, unknown.name)
+                self._search(pool, unknown, partial(self._ask_others, pool.name, unknown.name))
             return
         discovery = self.of(pool.name)
         if discovery is None or self._nursery is None:
@@ -568,10 +610,26 @@ class Discoverer:
                 pool.unknown.decide(unknown.name, gone_before=known_to_all)
                 return
         if isinstance(discovery, PodDiscovery):
-            self._nursery.start_soon(self._identify_pod, pool, unknown, discovery.source)
+            self._search(
+                pool, unknown, partial(self._identify_pod, pool, unknown, discovery.source)
+            )
             return
         discovery.look_up_now.set()
-        self._nursery.start_soon(self._identify, pool.name, unknown.name, discovery)
+        self._search(pool, unknown, partial(self._identify, pool.name, unknown.name, discovery))
+
+    def _search(
+        self, pool: Pool, unknown: UnknownBackend, job: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Run `job` in a task. If it fails, clients stop waiting, and their pins stay."""
+
+        async def search() -> None:
+            with Contained("discovery"):
+                await job()
+                return
+            pool.unknown.decide(unknown.name, gone_before=None)
+
+        assert self._nursery is not None
+        self._nursery.start_soon(keep_running, "discovery", search)
 
     async def _ask_others(self, pool_name: PoolName, name: BackendName) -> None:
         """Look for the backend `name` at other nodes, which may have a newer configuration.

@@ -14,6 +14,7 @@ import trio
 from meshlb.bounded import keep_newest
 from meshlb.config.schema import BackendSettings
 from meshlb.model import Address, BackendName
+from meshlb.net.containment import Contained
 from meshlb.upstream.backend import Backend
 
 UNKNOWN_MAX: Final = 1_024
@@ -101,7 +102,10 @@ class UnknownBackends:
         ):
             unknown = UnknownBackend(name, made_at)
             keep_newest(self._by_name, name, unknown, UNKNOWN_MAX)
-            self._identify(unknown)
+            with Contained("discovery") as search:
+                self._identify(unknown)
+            if search.has_failed:
+                self.decide(name, gone_before=None)
         return unknown if made_at > unknown.gone_before else None
 
     def gone_before(self, name: BackendName) -> float:

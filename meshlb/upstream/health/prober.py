@@ -38,6 +38,7 @@ from meshlb.core.upstream.rise_fall import Health
 from meshlb.errors import UpstreamError
 from meshlb.model import Address, BackendState, PoolName, UnixAddress
 from meshlb.net import own_time
+from meshlb.net.containment import keep_running, run_once
 from meshlb.net.descriptors import left_to_probes
 from meshlb.net.sockets.connecting import connect_failure, describe_address, status_of
 from meshlb.net.sockets.tcp import describe
@@ -391,7 +392,7 @@ class Prober:
         ]
         async with trio.open_nursery() as nursery:
             for number, (backend, pool) in enumerate(new, start=1):
-                nursery.start_soon(self._probe_once, backend, pool)
+                nursery.start_soon(run_once, "health checks", self._probe_once, backend, pool)
                 if number % CHANGES_PER_TURN == 0:
                     await trio.lowlevel.checkpoint()
 
@@ -460,43 +461,56 @@ class Prober:
                 for _ in range(min(CHANGES_PER_TURN, len(self._ended))):
                     self._ended.popleft().scope.cancel()
                 for _ in range(min(CHANGES_PER_TURN, len(self._begun))):
-                    nursery.start_soon(self._watch, *self._begun.popleft())
+                    nursery.start_soon(
+                        keep_running, "health checks", self._watch, *self._begun.popleft()
+                    )
                 if not self._ended and not self._begun:
                     self._changed = trio.Event()
                 await self._changed.wait()
 
     async def _watch(self, backend: Backend, watch: _Watch) -> None:
-        with watch.scope:
-            while True:
-                if watch.due_at > -math.inf:
-                    watch.is_hurried = await _pause(watch)
-                if watch.is_resting:
-                    await _sit_out_rest(watch)
-                    settings = watch.pool.settings.health
-                    watch.health = Health(rise=settings.rise, fall=settings.fall)
-                watch.probe_now, watch.due_at = trio.Event(), -math.inf
-                began_at = trio.current_time()
-                reason = await self._probe(backend, watch.pool)
-                if reason is None:
-                    await trio.sleep(min(watch.pool.settings.health.interval_s, RETRY_S_MAX))
-                    continue
-                if self._watches.get(backend) is not watch:
-                    return
-                reason = _note_drain(backend, watch.pool, reason)
-                watch.note_probe(backend, reason, began_at)
-                if not (watch.is_resting or watch.is_too_early(good=not reason)):
-                    if self._cuts_off(backend, watch, reason):
-                        await self._record_after_cut_off(backend, watch, reason)
-                    else:
-                        self._record(backend, watch, reason)
-                interval_s = self._interval_s(watch.pool, is_well=backend.healthy and not reason)
-                watch.due_at = trio.current_time() + interval_s
-                if backend.healthy or not watch.pool.settings.health.has_standbys:
-                    backend.stands_by = False
-                elif reason:  # This comes last, so that it does not delay a failover.
-                    await self._probe_standby(backend, watch.pool)
-                if backend.stands_by or (backend.healthy and not reason):
-                    backend.whole.starts_until = -math.inf
+        """Probe until `_end`. After an internal error, `backend` keeps its state."""
+        if watch.scope.cancel_called:
+            return
+        try:
+            with trio.CancelScope() as watch.scope:
+                await self._keep_probing(backend, watch)
+        except Exception:
+            self._unprobed.discard(backend)  # The node's start must not wait for it.
+            self._probed()
+            raise
+
+    async def _keep_probing(self, backend: Backend, watch: _Watch) -> None:
+        while True:
+            if watch.due_at > -math.inf:
+                watch.is_hurried = await _pause(watch)
+            if watch.is_resting:
+                await _sit_out_rest(watch)
+                settings = watch.pool.settings.health
+                watch.health = Health(rise=settings.rise, fall=settings.fall)
+            watch.probe_now, watch.due_at = trio.Event(), -math.inf
+            began_at = trio.current_time()
+            reason = await self._probe(backend, watch.pool)
+            if reason is None:
+                await trio.sleep(min(watch.pool.settings.health.interval_s, RETRY_S_MAX))
+                continue
+            if self._watches.get(backend) is not watch:
+                return
+            reason = _note_drain(backend, watch.pool, reason)
+            watch.note_probe(backend, reason, began_at)
+            if not (watch.is_resting or watch.is_too_early(good=not reason)):
+                if self._cuts_off(backend, watch, reason):
+                    await self._record_after_cut_off(backend, watch, reason)
+                else:
+                    self._record(backend, watch, reason)
+            interval_s = self._interval_s(watch.pool, is_well=backend.healthy and not reason)
+            watch.due_at = trio.current_time() + interval_s
+            if backend.healthy or not watch.pool.settings.health.has_standbys:
+                backend.stands_by = False
+            elif reason:  # This comes last, so that it does not delay a failover.
+                await self._probe_standby(backend, watch.pool)
+            if backend.stands_by or (backend.healthy and not reason):
+                backend.whole.starts_until = -math.inf
 
     async def _probe_standby(self, backend: Backend, pool: Pool) -> None:
         if (fault := await self._probe(backend, pool, as_standby=True)) is not None:

@@ -479,3 +479,23 @@ async def test_a_busy_flow_leaves_a_stand_in_once_its_backend_is_back(unhurried,
                 await rig.exchange(client, name)
                 sources.add(rig.backends[name].peer)
             assert len(sources) == 1, "the flow was ended without a reason"
+
+
+@pytest.mark.plants_bug
+async def test_a_failing_check_of_access_drops_the_datagram_and_keeps_the_listener(monkeypatch):
+    async with running(listener='from = ["127.0.0.0/8"]') as rig:
+        with monkeypatch.context() as patch, capture_logs() as logs:
+            patch.setattr(UdpListener, "admit", lambda *_: 1 / 0)
+            await rig.send(rig.client(), b"refused")
+            await eventually(lambda: bool(logs))
+        await rig.exchange(rig.client(), "s1")
+
+
+@pytest.mark.plants_bug
+@pytest.mark.plain
+async def test_a_listener_whose_handler_has_failed_reads_again(monkeypatch):
+    async with running() as rig:
+        monkeypatch.setattr(UdpListener, "count_unread", lambda *_: 1 / 0)
+        for _ in range(2):
+            await rig.exchange(rig.client(), "s1")
+        monkeypatch.undo()

@@ -1,6 +1,7 @@
 """Clients that do not read, do not say who they are, or send what is no request."""
 
 import contextlib
+import errno
 import time
 from collections import Counter
 from contextlib import closing
@@ -498,3 +499,35 @@ async def test_messages_and_replies_to_their_publisher_wake_no_writing_task() ->
         assert await mouth.ask("PUBLISH", "news", "hello") == b":1\r\n"
         await ear.read_until(b"hello")
         assert [task.coro.cr_await is wait for task, wait in waits.items()] == [True, True]
+
+
+@pytest.mark.plants_bug
+async def test_an_unusual_error_of_accept_costs_neither_the_port_nor_a_client(monkeypatch) -> None:
+    async def fail_once(listener: object) -> None:
+        monkeypatch.undo()
+        raise OSError(errno.ENOSPC, "too many watched descriptors")
+
+    async with serving(alone()) as address, connected(address) as first:
+        await first.ask("PING")
+        monkeypatch.setattr(trio.SocketListener, "accept", fail_once)
+        for _ in range(2):
+            async with connected(address) as later:
+                assert await later.ask("PING") == await first.ask("PING") == b"+PONG\r\n"
+
+
+async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for() -> None:
+    reactor = patient_reactor()
+    with bind_tcp(FREE) as sock, closing(reactor):
+        server_ = server.RedisServer(alone(), reactor=reactor, password=None)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(reactor.run)
+            await nursery.start(server_.run, sock)
+            async with connected(address_of(sock)) as client:
+                await client.ask("PING")
+                (gone,) = server_._connections
+            await until(lambda: not server_.counters.clients)
+            assert (gone.host, gone.has_said_all) == ("", True)
+            gone.ask_to_go(server.ClientExit.ALONG)
+            gone.go_at_pause()
+            assert gone.parked is None
+            nursery.cancel_scope.cancel()

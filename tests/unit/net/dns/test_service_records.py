@@ -151,6 +151,12 @@ def system(
     ("resolv_conf", "name", "asked"),
     [
         ("", "app.test", ["app.test"]),
+        ("search .b.test", "app", ["app.b.test"]),
+        ("domain .b.test", "app", ["app.b.test"]),
+        (f"search a..test {'a' * 64} \\999 \ufffd . b.test", "app", ["app.b.test"]),
+        (f"search {'a.' * 126} b.test", "app", ["app.b.test"]),
+        (" nameserver nonsense", "app.test", ["app.test"]),
+        ("options timeout:0", "app.test", ["app.test"]),
         ("search a.test b.test", "app", ["app.a.test", "app.b.test"]),
         ("search a.test b.test", "app.", ["app"]),
         ("search b.test", "x.app", ["x.app", "x.app.b.test"]),

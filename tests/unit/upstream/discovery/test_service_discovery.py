@@ -562,3 +562,16 @@ async def test_a_partial_reload_prepares_a_limited_number_of_pods(scene: Scene) 
     pools = [scene.make(discover=SERVICE) for _ in range(2)]
     await scene.discoverer.look_up_new(pools, {APP})
     assert [bool(pool.backends) for pool in pools] == [True, False]
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_in_a_look_up_keeps_the_backends_and_discovery_goes_on(
+    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+) -> None:
+    await scene.begin(nursery)
+    del scene.services
+    await trio.sleep(120)
+    assert scene.open == ["app-0", "app-1"]
+    scene.services = [pod(0), pod(1), pod(2)]
+    await trio.sleep(60)
+    assert scene.held == ["app-0", "app-1", "app-2"]
