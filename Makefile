@@ -56,7 +56,7 @@ CHECK := $(BIN)/ruff check --quiet . && $(BIN)/ruff format --quiet --check . \
 PYTEST_ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs gate check fmt demo bench sim beside twins outages sick protocols runbooks guest soak model fuzz lock deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb quick test test-all test-extended test-alone costs gate check fmt demo bench sim beside twins outages sick protocols runbooks guest bugs soak model fuzz lock deb image chart archive dist clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' Makefile
@@ -212,6 +212,9 @@ runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic
 
 guest: $(STAMP) ## boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'
 	@tests/guest/run $(ONLY)
+
+bugs: $(STAMP) ## make functions of a busy node raise, and show what that costs; as root: FUNCTIONS=300, SEED=0, ONLY=name, WORKERS=2, SITES=6
+	$(BIN)/python -m tests.peers.planted_bugs $(if $(FUNCTIONS),--functions $(FUNCTIONS)) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(WORKERS),--workers $(WORKERS)) $(if $(SITES),--sites $(SITES))
 
 soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60, SEED=0, RELEASE=0.5.0
 	$(BIN)/python -m tests.peers.soak $(if $(MINUTES),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE))
