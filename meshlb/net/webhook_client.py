@@ -122,7 +122,8 @@ def _pause_s(fields: Mapping[str, str]) -> float:
     """Return the pause that `Retry-After` asks for; a date is by the receiver's clock."""
     after = fields.get("Retry-After", "")
     with suppress(ValueError):
-        return max(0.0, float(after))
+        # Without an API version in its URL, Discord gives `Retry-After` in milliseconds.
+        return max(0.0, min(float(after), float(fields.get("X-RateLimit-Reset-After", after))))
     with suppress(ValueError, OverflowError):
         now = parsedate_to_datetime(fields["Date"]).timestamp() if "Date" in fields else time.time()
         return max(0.0, parsedate_to_datetime(after).timestamp() - now)

@@ -88,6 +88,12 @@ def test_a_receiver_can_ask_for_a_pause(after: str, pause_s: int) -> None:
         assert post(WebhookSettings.model_construct(url=url), {}).pause_s == pause_s
 
 
+def test_the_milliseconds_of_discord_are_not_taken_for_seconds() -> None:
+    fields = ("Retry-After", "1800"), ("X-RateLimit-Reset-After", "2")
+    with receiving(429, fields=fields) as (url, _):
+        assert post(WebhookSettings.model_construct(url=url), {}).pause_s == 2
+
+
 def test_an_https_proxy_is_verified(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     with receiving(host="localhost", tls=authority.sign("localhost")) as (url, _):

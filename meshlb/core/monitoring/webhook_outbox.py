@@ -38,8 +38,9 @@ STANDBY_S: Final = 60.0
 RETRY_S_MAX: Final = 30.0
 """The longest pause after a failed post; it doubles from one second."""
 
-PAUSE_S_MAX: Final = 3_600.0
-"""The longest pause that a receiver can ask for; it is tried again then."""
+PAUSE_S_MAX: Final = RETRY_S_MAX
+"""The longest pause that a receiver can ask for. An early attempt costs one more refusal, while a
+wrong `Retry-After` would silence all alarms."""
 
 BUNDLE_MAX: Final = 100
 """The most notices in one message; further ones go into the next."""

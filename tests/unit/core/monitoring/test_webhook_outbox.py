@@ -177,7 +177,9 @@ def test_a_deferred_mail_is_given_up_at_last_and_never_follows_a_later_one() -> 
     assert not box.deferred
 
 
-@pytest.mark.parametrize(("asked_s", "pause_s"), [(100, 100), (10**9, PAUSE_S_MAX)])
+@pytest.mark.parametrize(
+    ("asked_s", "pause_s"), [(20, 20), (1_800, 30), (float("inf"), PAUSE_S_MAX)]
+)
 def test_no_node_gets_the_turn_during_a_pause_that_the_receiver_asks_for(asked_s, pause_s) -> None:
     box = Outbox("a", 0)
     notice = see(box, 50, START)
