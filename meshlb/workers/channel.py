@@ -97,6 +97,11 @@ class Channel:
             while self._send_some():
                 await trio.lowlevel.wait_writable(self._sock)
 
+    def flush(self) -> None:
+        """Send as much as the kernel accepts at once, as this process is about to end."""
+        with contextlib.suppress(WorkerGoneError):
+            self._send_some()
+
     def _send_some(self) -> bool:
         """Send until the kernel accepts no more; return True if something is left."""
         while self._sending or self._queue:

@@ -18,10 +18,11 @@ import trio
 from meshlb.errors import WorkerError
 from meshlb.model import PoolName
 from meshlb.net import own_time
+from meshlb.net.containment import Contained
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend, Endpoint, endpoint_states
 from meshlb.upstream.pool import Among, Pool, pools_among
-from meshlb.workers.messages import BackendSeen, ConnectFailed, Message, States
+from meshlb.workers.messages import PART, BackendSeen, ConnectFailed, Message, States
 from meshlb.workers.worker_slot import WorkerSlot
 
 CAUGHT_UP_S_MAX: Final = 5.0
@@ -81,7 +82,8 @@ class HealthFeed:
         Returns:
             The workers that have not applied them in that time.
         """
-        self._send_changes(among)
+        with Contained(PART):
+            self._send_changes(among)
         serial = self._serial
         try:
             with own_time.move_on_after(CAUGHT_UP_S_MAX):

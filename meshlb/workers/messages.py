@@ -16,6 +16,7 @@ from meshlb.core.affinity.split import SplitOverride
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import WireError, WorkerError
+from meshlb.logs.bugs import Bug
 from meshlb.model import BackendId, BackendName, BackendState, PoolName, SessionKey
 from meshlb.tunnel.room_register import RoomPlace, RoomReport
 from meshlb.upstream.backend import EndpointState
@@ -249,6 +250,10 @@ class ShareLimits(NamedTuple):
     """The offset of this node's first process among them; see `DataPlane.place`."""
 
 
+class ReportRooms(NamedTuple):
+    """A command to report all rooms again, as a report may have been lost."""
+
+
 # From a worker -------------------------------------------------------------------------------
 
 
@@ -341,6 +346,12 @@ class Logged(NamedTuple):
     fields: dict[str, Any]
 
 
+class BugReport(NamedTuple):
+    """The internal errors of the worker since its last such report."""
+
+    bugs: tuple[Bug, ...]
+
+
 class SampleReport(NamedTuple):
     """A sample of an exchange with a sticky pool; the member judges those of all workers."""
 
@@ -388,7 +399,27 @@ Message = (
     | SampleReport
     | RoomReport
     | CloseRooms
+    | BugReport
+    | ReportRooms
 )
+
+Essential = (
+    Reload
+    | Secrets
+    | Open
+    | Pause
+    | Resume
+    | SendConnections
+    | ReceiveConnections
+    | Ready
+    | Accepting
+)
+"""The messages whose failure ends the worker. Otherwise it would serve with outdated access rules
+or secrets, or disagree with the member about descriptors or about who accepts clients."""
+
+PART: Final = "messages of workers"
+"""The part under which the failure of any other message is reported. That makes the supervisor
+send all states again."""
 
 News = Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
 """The messages that a `WorkerSlot` passes on to the supervisor."""

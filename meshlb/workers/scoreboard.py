@@ -23,7 +23,6 @@ All other numbers stand alone, or are read only after a message from their write
 import mmap
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import partial
 from typing import Final, Self
 
 import trio
@@ -31,6 +30,7 @@ import trio
 from meshlb.core.affinity.table import MOVES_COUNTERS
 from meshlb.files.memory_files import memory_file
 from meshlb.model import BackendId, BackendName, PoolName
+from meshlb.net.containment import keep_running
 from meshlb.net.memory_order import ordered
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferUsage
 
@@ -328,7 +328,7 @@ class AcceptShare:
     def later(self, resume: Callable[[], None]) -> None:
         """Call `resume` when the others have had their chance."""
         assert self.nursery is not None
-        self.nursery.start_soon(partial(self._wait, resume))
+        self.nursery.start_soon(keep_running, "listeners", self._wait, resume)
 
     async def _wait(self, resume: Callable[[], None]) -> None:
         await trio.sleep(ASIDE_S)

@@ -12,6 +12,7 @@ accepts no TCP clients.
 import pickle
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,8 +29,10 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.configuration.acme_schedule import NOTHING_ISSUED
 from meshlb.counters import WorkerCounters, total
 from meshlb.errors import WorkerError
+from meshlb.logs.bugs import bugs
 from meshlb.model import BackendId, PoolName
 from meshlb.net import alarms
+from meshlb.net.containment import Contained, keep_running
 from meshlb.proxy.data_plane.reload_preparation import ALONE, ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
@@ -41,7 +44,7 @@ from meshlb.wire.messages import Payload
 from meshlb.workers import control, messages
 from meshlb.workers.health import HealthFeed, obey
 from meshlb.workers.scoreboard import BACKENDS_MAX, BackendPlaces, Scoreboard
-from meshlb.workers.worker_process import Standby
+from meshlb.workers.worker_process import Standby, WorkerProcess
 from meshlb.workers.worker_slot import TICK_S, WorkerSlot
 
 LIVED_WELL_S: Final = 10.0
@@ -49,6 +52,9 @@ LIVED_WELL_S: Final = 10.0
 
 PAUSE_S_MIN, PAUSE_S_MAX = 0.1, 30.0
 """The bounds of the restart delay for a worker that exits sooner; the delay doubles each time."""
+
+STRIKES_MAX: Final = 16
+"""The most early exits in a row that are counted; the doubled delay must not overflow."""
 
 DRAIN_GRACE_FRACTION: Final = 0.1
 """The part of a drain's time that is reserved for workers to exit."""
@@ -115,6 +121,10 @@ class Supervisor:
         self._ended = WorkerCounters()
         self._plane: DataPlane | None = None
         self._contents: dict[Path, bytes] = {}
+        self._sent_settings: Settings | None = None
+        self._discovered: set[PoolName] = set()
+        """The pools whose backends have changed since their settings were sent."""
+        self._repeated_at = time.monotonic()
         self._nursery: trio.Nursery | None = None
         self._secrets = messages.Secrets((), b"")
         self._issued = messages.Certificates(NOTHING_ISSUED)
@@ -180,7 +190,10 @@ class Supervisor:
             case messages.ShareLimits():
                 self._shares = message._replace(owed_s=0.0)
         for slot in self.slots:
-            slot.send(message)
+            with Contained(messages.PART) as sending:
+                slot.send(message)
+            if sending.has_failed and isinstance(message, messages.Essential):
+                slot.kill()
         if message is self._splits or message is self._secrets:
             self._health_feed.ask_for_receipts()
 
@@ -203,10 +216,13 @@ class Supervisor:
                 self._count_failure(news)
             case messages.IdentifyBackend():
                 assert self._nursery is not None
-                self._nursery.start_soon(self._identify, teller, news)
+                self._nursery.start_soon(keep_running, "workers", self._identify, teller, news)
 
     def _relay_admitted(self, teller: WorkerSlot, told: messages.Admitted) -> None:
-        self.on_admitted(told.payload)  # This raises if it is malformed, before others are told.
+        try:
+            self.on_admitted(told.payload)
+        except ValueError as error:
+            raise WorkerError(f"Admitted: {error}") from error
         for slot in self.slots:
             if slot is not teller:
                 slot.send(told)
@@ -246,7 +262,7 @@ class Supervisor:
             self.ready.set()
             self.accepting.set()
             return
-        self._plane = plane
+        self._plane, self._sent_settings = plane, plane.settings
         self._places.have(_backends(plane.pools.values()))
         self._contents = contents_of(plane.settings)
         self._health_feed.follow(plane)
@@ -254,13 +270,16 @@ class Supervisor:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 for slot in self.slots:
-                    nursery.start_soon(self._keep_filled, slot)
-                nursery.start_soon(alarms.repeat, self._count_silence, TICK_S)
-                nursery.start_soon(self._health_feed.run)
+                    nursery.start_soon(keep_running, "workers", self._keep_filled, slot)
+                nursery.start_soon(
+                    keep_running, "workers", alarms.repeat, self._count_silence, TICK_S
+                )
+                nursery.start_soon(keep_running, "workers", alarms.repeat, self._repair, TICK_S)
+                nursery.start_soon(keep_running, messages.PART, self._health_feed.run)
                 for slot in self.slots:
                     await slot.tried.wait()
                 self.ready.set()
-                await self._standby.keep()
+                await keep_running("workers", self._standby.keep)
         finally:
             self._store.environment.on_write = lambda committed: None
             self._store.on_degraded = lambda is_degraded: None
@@ -293,6 +312,16 @@ class Supervisor:
         """Apply the settings of the member's data plane in all workers, or only this change."""
         if not self.slots:
             return
+        for attempt in (change, None):  # All settings also suit a worker that has the change.
+            with Contained("workers"), suppress(OSError):  # Descriptors may have run out.
+                self._send_settings(attempt)
+                return
+        for slot in self.slots:
+            if slot.channel is not None:  # It must not go on with outdated access rules.
+                log.error("cannot send the settings to a worker; killing it", worker=slot.number)
+                slot.kill()
+
+    def _send_settings(self, change: SitesChange | None) -> None:
         pools, (names, fds) = self._running.pools, self._sockets(change)
         if change is None:
             settings = self._settings()
@@ -307,15 +336,39 @@ class Supervisor:
         serial, states = self._health_feed.restart(None if change is None else change.pools)
         for slot in self.slots:  # Also to those not ready yet: their setup had earlier settings.
             slot.send(messages.Reload(serial, packed, places, names, states), fds)
+        self._sent_settings = self._running.settings
+        self._discovered.difference_update(change.pools if change else tuple(self._discovered))
+
+    def _repair(self) -> float:
+        """Send again whatever a bug, here or in a worker, may have kept from the workers."""
+        if self._leaving.is_set() or not self._may_start.is_set():
+            return TICK_S
+        if self._sent_settings is not self._running.settings:
+            self.reload()
+        now = time.monotonic()
+        if any(it.part == messages.PART and it.last_at >= self._repeated_at for it in bugs.all()):
+            for pool in pools_among(self._running.pools, tuple(self._discovered)):
+                self.update_backends(pool)
+            for message in (self._issued, self._health_feed.restart(), *self._notices()):
+                self.send(message)
+            self.send(messages.ReportRooms())
+            self._repeated_at = now
+        return TICK_S
+
+    def _notices(self) -> tuple[messages.Message, ...]:
+        """Return the notices in force that are not part of a worker's `Setup`."""
+        return self._shares, self._earlier, self._cookie_clock, self._splits
 
     def update_backends(self, pool: Pool) -> None:
         """Send the backends to which the name of `pool` now resolves to all workers."""
         if not self.slots:
             return
-        serial, states = self._health_feed.restart({pool.name})
-        listed = pickle.dumps(pool.settings_now.backends)
-        places = self._places_in({pool.name})
-        self.send(messages.BackendsFound(serial, pool.name, listed, places, states))
+        self._discovered.add(pool.name)
+        with Contained(messages.PART):
+            serial, states = self._health_feed.restart({pool.name})
+            listed = pickle.dumps(pool.settings_now.backends)
+            places = self._places_in({pool.name})
+            self.send(messages.BackendsFound(serial, pool.name, listed, places, states))
 
     def _places_in(self, pools: Collection[PoolName]) -> dict[BackendId, int]:
         """Note which backends these pools have now, and return their places."""
@@ -407,17 +460,21 @@ class Supervisor:
         strikes = 0
         while await self._is_wanted():
             began_at = trio.current_time()
-            how = await self._run_worker(slot)
+            how = "after an internal error"
+            with Contained("workers"):
+                how = await self._run_worker(slot)
+            slot.tried.set()
             lived_s = trio.current_time() - began_at
-            self._scoreboard.clear(slot.number, self._places.all)
-            self._ended.retire(slot.counters)
+            with Contained("workers"):
+                self._scoreboard.clear(slot.number, self._places.all)
+                self._ended.retire(slot.counters)
             slot.vacate()
             self._standby.replace_soon()
             if self._leaving.is_set():
                 break  # The store may already be closed.
             if self._may_start.is_set():
                 self._store.environment.free_readers()
-            strikes = 0 if lived_s >= LIVED_WELL_S else strikes + 1
+            strikes = 0 if lived_s >= LIVED_WELL_S else min(strikes + 1, STRIKES_MAX)
             pause_s = _pause_s(strikes)
             log.error(
                 "worker exited; restarting it",
@@ -439,13 +496,21 @@ class Supervisor:
         """Run one worker from its start to its end, and return how it ended."""
         try:
             process = await self._standby.worker()
-        except WorkerError as error:
-            slot.tried.set()
+        except (WorkerError, OSError) as error:
             slot.obeyed.set()
             return str(error)
-        if not await self._is_wanted():  # Starting it may have taken a while.
-            process.kill()
-            return await process.reap()
+        try:
+            if await self._is_wanted():  # Starting it may have taken a while.
+                await self._set_up_and_run(slot, process)
+            else:
+                process.kill()
+        finally:
+            how = await process.reap()
+        return how
+
+    async def _set_up_and_run(self, slot: WorkerSlot, process: WorkerProcess) -> None:
+        if self._sent_settings is not self._running.settings:
+            self._send_settings(None)  # This brings the contents of files up to date.
         names, fds = self._sockets()
         setup = messages.Setup(
             number=slot.number,
@@ -460,22 +525,17 @@ class Supervisor:
             key_secret=self._secrets.key_secret,
             issued=self._issued.issued,
         )
-        try:
-            first: list[messages.Message] = [self._health_feed.all(), self._shares, self._earlier]
-            first.append(self._cookie_clock)
-            first += (self._splits, *map(messages.Admitted, self.known_admitted()))
-            if self._is_open:
-                first.append(messages.Open())
-            await slot.run(
-                process,
-                setup=(setup, [self._scoreboard.fd, *fds]),
-                first=first,
-                table=self._table,
-                now=self._table_now,
-            )
-        finally:
-            how = await process.reap()
-        return how
+        first: list[messages.Message] = [self._health_feed.all(), *self._notices()]
+        first += map(messages.Admitted, self.known_admitted())
+        if self._is_open:
+            first.append(messages.Open())
+        await slot.run(
+            process,
+            setup=(setup, [self._scoreboard.fd, *fds]),
+            first=first,
+            table=self._table,
+            now=self._table_now,
+        )
 
     @property
     def _streams(self) -> tuple[ListenerSettings, ...]:

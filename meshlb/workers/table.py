@@ -26,6 +26,7 @@ from meshlb.counters import WorkerCounters
 from meshlb.errors import NoQuorumError, WorkerError
 from meshlb.model import NodeName, SessionKey
 from meshlb.net.callbacks import answer_of
+from meshlb.net.containment import end_owner
 from meshlb.wire.messages import Rank
 from meshlb.workers.messages import (
     Claim,
@@ -125,12 +126,17 @@ class WorkerTable:
 
     def receive_answer(self, answer: ClaimResult) -> None:
         """Handle the member's answer to a claim."""
+        if answer.token not in self._waiting:
+            return  # The member has refused the claim before, after an internal error.
         key, on_done = self._waiting.pop(answer.token)
-        if answer.pin is None:
-            on_done(NoQuorumError(answer.reason))
-            return
-        self._note_local_pin(key, answer.pin)
-        on_done(answer.pin)
+        try:
+            if answer.pin is None:
+                on_done(NoQuorumError(answer.reason))
+            else:
+                self._note_local_pin(key, answer.pin)
+                on_done(answer.pin)
+        except Exception:
+            end_owner(on_done)
 
     def _note_local_pin(self, key: SessionKey, pin: Pin) -> None:
         """Keep a pin that the member does not store, to avoid asking for it with each request."""

@@ -38,9 +38,12 @@ from meshlb.core.clock.ticks import next_tick
 from meshlb.counters import WorkerCounters
 from meshlb.errors import ListenError, StoreError, WorkerError, WorkerGoneError
 from meshlb.logs import log_output
+from meshlb.logs.bugs import bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.model import BackendId, PoolName
+from meshlb.net import alarms
 from meshlb.net.alarms import Alarm
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.dns.host_names import use_own_threads
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.garbage import keep_pauses_short
@@ -102,6 +105,13 @@ async def serve(sock: socket.socket) -> None:
             nursery.cancel_scope.cancel()
     except* WorkerGoneError:
         pass  # The member has ended, and has logged the reason.
+    except* (WorkerError, OSError):
+        raise
+    except* Exception:
+        report_bug("workers", "internal error in a worker; it exits")
+        channel.put(messages.BugReport(tuple(bugs.take())))
+        channel.flush()
+        raise SystemExit(1) from None
     finally:
         channel.close()
 
@@ -242,11 +252,12 @@ class Worker:
         async with trio.open_nursery() as nursery:
             self._nursery = self._share.nursery = nursery
             nursery.start_soon(self._reactor.run)
-            nursery.start_soon(keep_memory, self._setup.workers + 1)
+            nursery.start_soon(keep_running, "memory upkeep", keep_memory, self._setup.workers + 1)
             await nursery.start(serve_clients)
             self._channel.put(messages.Ready())
-            nursery.start_soon(self._report_accepting)
-            nursery.start_soon(self._report_counters)
+            nursery.start_soon(keep_running, "reports of workers", self._report_accepting)
+            nursery.start_soon(keep_running, "reports of workers", self._report_counters)
+            nursery.start_soon(keep_running, "reports of workers", alarms.repeat, self._report_bugs)
             batch = early
             while True:
                 for message in batch:
@@ -258,11 +269,19 @@ class Worker:
                         await self._linger(detach)
                         nursery.cancel_scope.cancel()
                         return
-                    await self._handle(message)
+                    await self._receive(message)
                 if self._is_to_open and not self._channel.has_unread:
                     self._may_listen.set()
                     self._is_to_open = False
                 batch = await self._channel.receive()
+
+    async def _receive(self, message: messages.Message) -> None:
+        try:
+            await self._handle(message)
+        except Exception as error:
+            if isinstance(error, WorkerError) or isinstance(message, messages.Essential):
+                raise
+            report_bug(messages.PART)
 
     async def _handle(self, message: messages.Message) -> None:
         match message:
@@ -271,6 +290,8 @@ class Worker:
             case messages.States(serial, backends):
                 self._apply_states(backends)
                 self._channel.put(messages.Applied(serial))
+            case messages.ReportRooms():
+                self._plane.tunnels.rooms.start_over()
             case messages.Open():
                 self._is_to_open = True
             case messages.Reload():
@@ -286,7 +307,9 @@ class Worker:
                 self._resume(directory, clock_ahead_s)
             case messages.ReceiveConnections():
                 (line,) = self._take_lines(1)
-                self._nursery.start_soon(handover.receive_connections, self._plane, line)
+                self._nursery.start_soon(
+                    run_once, "upgrade", handover.receive_connections, self._plane, line
+                )
             case _ if isinstance(message, control.Notice):
                 control.apply(self._plane, message)
             case _ if isinstance(message, control.Command):
@@ -340,7 +363,10 @@ class Worker:
         self._channel.put(messages.Applied(found.serial))
 
     async def _obey(self, command: control.Command, lines: list[ParcelService]) -> None:
-        self._channel.put(messages.Done(await control.carry_out(self._plane, command, lines)))
+        fault = "internal error in a worker"
+        with Contained("workers"):
+            fault = await control.carry_out(self._plane, command, lines)
+        self._channel.put(messages.Done(fault))
 
     def _take_lines(self, count: int) -> list[ParcelService]:
         return [ParcelService(_socket_of(fd)) for fd in self._channel.take_fds(count)]
@@ -366,6 +392,12 @@ class Worker:
         await self._plane.accepting.wait()
         self._share.show()
         self._channel.put(messages.Accepting())
+
+    def _report_bugs(self) -> float:
+        """Pass bugs on. Empty reports show that the worker is alive, even if its counters fail."""
+        if bugs.total and not self._lingers:
+            self._channel.put(messages.BugReport(tuple(bugs.take())))
+        return REPORT_ANYWAY_S
 
     async def _report_counters(self) -> None:
         """Report soon after the worker has done anything, and else every `REPORT_ANYWAY_S`."""
@@ -395,6 +427,7 @@ class Worker:
         def report_soon() -> None:
             alarm.set(min(alarm.at, next_tick(trio.current_time(), REPORT_EVERY_S)))
 
+        self._plane.tunnels.rooms.start_over()  # A failed run may have lost a report.
         alarm = Alarm(report)
         report()
         await alarm.run()
@@ -446,7 +479,7 @@ class Worker:
         while True:
             for message in await self._channel.receive():
                 if not isinstance(message, messages.Drain):
-                    await self._handle(message)
+                    await self._receive(message)
 
 
 def _socket_of(fd: int) -> socket.socket:

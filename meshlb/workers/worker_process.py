@@ -306,7 +306,7 @@ class Standby:
                 if self._is_to_be_replaced:
                     await trio.sleep(AGAIN_S)
                     await self._replace()
-            except WorkerError:  # A slot that needs a worker logs this.
+            except (WorkerError, OSError):  # A slot that needs a worker logs this.
                 await trio.sleep(RETRY_S)
 
     def _has_work(self) -> bool:

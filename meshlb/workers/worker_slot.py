@@ -5,6 +5,7 @@ that sends none for too long, is killed.
 """
 
 import contextlib
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -15,6 +16,7 @@ import trio
 from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError, WorkerGoneError
+from meshlb.logs.bugs import bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.net.loop_lag import LoopLag
 from meshlb.tunnel.room_register import RoomPlace, RoomReport
@@ -102,10 +104,10 @@ class WorkerSlot:
         table_server = self.table_server = TableServer(table, now, partial(self._answer, channel))
         self._process, self.pid, self.channel = process, process.pid, channel
         self._silent_ticks = 0
-        channel.put(*setup)
-        for message in first:
-            channel.put(message)
         try:
+            channel.put(*setup)
+            for message in first:
+                channel.put(message)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(channel.send_all)
                 while True:
@@ -138,8 +140,12 @@ class WorkerSlot:
         self._silent_ticks = 0
         try:
             self._handle(message, table_server)
-        except (ValueError, TypeError, LookupError) as error:
-            raise WorkerError(f"{type(message).__name__}: {error}") from error
+        except Exception as error:
+            if isinstance(error, WorkerError) or isinstance(message, messages.Essential):
+                raise
+            report_bug(messages.PART)
+            if isinstance(message, messages.Claim):
+                self.send(messages.ClaimResult(message.token, None, "internal error"))
 
     def _handle(self, message: messages.Message, table_server: TableServer) -> None:
         match message:
@@ -152,6 +158,9 @@ class WorkerSlot:
                     self.counters, self._reported = WorkerCounters.unpack(counts), counts
             case messages.Logged(level, event, fields):
                 recent.add(level, event, fields)
+            case messages.BugReport():
+                for bug in message.bugs:
+                    bugs.add(bug._replace(last_at=time.monotonic()))
             case messages.Applied(serial):
                 self.seen = serial
             case messages.Done(fault):

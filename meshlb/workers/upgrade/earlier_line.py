@@ -21,6 +21,7 @@ From the earlier process:
     rooms      is_first, rows         a `RoomReport`; missing up to 0.5.1
     judge      admissions             [listener, packed `Admission`] …
     answer     number, is_busy        to `long` or `leave`
+    bug        part, error, frames, times    see `logs.bugs`; missing up to 0.6.0
 
 From the current process:
 
@@ -46,13 +47,14 @@ it even if it hangs.
 
 import os
 import socket
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-import structlog
 import trio
 
 from meshlb.errors import HandOverError
+from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.net.fd_passing import Parcel, ParcelService
 
 VERSION: Final = 1
@@ -61,7 +63,26 @@ VERSION: Final = 1
 UNSENT_MAX: Final = 1_024
 """The most messages that wait to be sent, which is minutes of them; then the line is closed."""
 
-log = structlog.get_logger()
+DISPENSABLE: Final = frozenset(
+    (
+        "answer",
+        "bug",
+        "close",
+        "close_rooms",
+        "counted",
+        "leave",
+        "long",
+        "pins",
+        "questions",
+        "rooms",
+        "sessions",
+        "surplus",
+    )
+)
+"""The messages whose failure leaves the line open. Others may decide about access, so their failure
+closes the line, which ends the earlier process."""
+
+PART: Final = "earlier processes"
 
 
 class EarlierLine:
@@ -101,7 +122,7 @@ class EarlierLine:
     async def run(
         self, handle: Callable[[Parcel], Awaitable[None]], *, until_exit: bool = False
     ) -> None:
-        """Pass each message to `handle`, until the line is closed or a message is malformed.
+        """Pass each message to `handle`, until the line is closed or an essential message fails.
 
         With `until_exit`, a cancellation leaves the line open for as long as this process lives.
         """
@@ -111,11 +132,11 @@ class EarlierLine:
                     nursery.start_soon(self._send_all)
                     try:
                         while True:
-                            await handle(await self._service.receive())
+                            await _receive(await self._service.receive(), handle)
                     except HandOverError:
                         pass
-                    except (ValueError, TypeError, LookupError, AttributeError):
-                        log.exception("malformed message between two processes of this node")
+                    except Exception:
+                        report_bug(PART, "malformed message between two processes of this node")
                     self.close()
         finally:
             if until_exit and not self._scope.cancel_called:
@@ -131,3 +152,17 @@ class EarlierLine:
             finally:
                 self._waiting -= 1
                 parcel.close()
+
+
+async def _receive(parcel: Parcel, handle: Callable[[Parcel], Awaitable[None]]) -> None:
+    try:
+        if parcel.what == "bug":
+            facts = parcel.facts
+            part, error, frames = str(facts["part"]), str(facts["error"]), map(str, facts["frames"])
+            bugs.add(Bug(part, error, tuple(frames), int(facts["times"]), time.monotonic()))
+        else:
+            await handle(parcel)
+    except Exception:
+        if parcel.what not in DISPENSABLE:
+            raise
+        report_bug(PART)

@@ -11,6 +11,7 @@ Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 import math
 import os
 import socket
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -21,6 +22,8 @@ import trio
 from meshlb import __version__
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import WorkerCounters, growth
+from meshlb.logs.bugs import bugs
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.fd_passing import Parcel
 from meshlb.net.memory import give_back
 from meshlb.proxy.admission.client_guards import Admission
@@ -31,7 +34,7 @@ from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import BackendPlace, LoginTerms, StayingConnections
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
 from meshlb.tunnel.room_register import RoomPlace
-from meshlb.workers.upgrade.earlier_line import EarlierLine
+from meshlb.workers.upgrade.earlier_line import PART, EarlierLine
 from meshlb.workers.upgrade.pin_questions import note_answers, pack_questions
 
 REPORT_EVERY_S: Final = 0.25
@@ -94,7 +97,7 @@ class EarlierProcess:
         self._line = EarlierLine(line)
         self._next: socket.socket | None = None
         self._is_replaced, self._has_ended = trio.Event(), trio.Event()
-        self._since = math.inf
+        self._since, self._paused_at = math.inf, time.monotonic()
         self._counts: dict[str, Any] | None = None
         self._holding: dict[str, Any] | None = None
         self._is_reviewed = False
@@ -127,7 +130,7 @@ class EarlierProcess:
         with self._scope:
             async with trio.open_nursery() as self._nursery:
                 self._nursery.start_soon(self._listen)
-                self._nursery.start_soon(self._pass_questions)
+                self._nursery.start_soon(keep_running, PART, self._pass_questions)
                 await self._report_handover()
                 if handover.is_empty(self._plane):
                     await self._report_last()
@@ -144,7 +147,8 @@ class EarlierProcess:
         self._report_counters()
         while not self._is_replaced.is_set():
             if self._line.is_flushed or self._holding is None:
-                self._report_holding(logins=[])
+                with Contained(PART):
+                    self._report_holding(logins=[])
             with trio.move_on_after(handover.SWEEP_S):
                 await self._is_replaced.wait()
 
@@ -159,9 +163,10 @@ class EarlierProcess:
         self._lingering.forget_verdicts()
         self._greet()
         self._nursery.start_soon(self._drain_when_told)
-        self._nursery.start_soon(_give_memory_back)
+        self._nursery.start_soon(run_once, PART, _give_memory_back)
         while not handover.is_empty(self._plane):
-            self._lingering.send_off()
+            with Contained(PART):
+                self._lingering.send_off()
             self._report()
             with trio.move_on_after(REPORT_EVERY_S):
                 await self._plane.clients.wait_empty()
@@ -216,11 +221,19 @@ class EarlierProcess:
 
     def _report(self) -> None:
         if self._line.is_flushed or self._holding is None:  # A node that hangs gets no queue.
+            # Access depends on this and on `_ask`, so their failure ends the process.
             self._report_holding(logins=list(self._lingering.logins()))
             self._report_counters()
-            if trio.current_time() >= self._renew_at:
-                self._report_sessions()
+            with Contained(PART):
+                if trio.current_time() >= self._renew_at:
+                    self._report_sessions()
+            self._report_bugs()
             self._ask()
+
+    def _report_bugs(self) -> None:
+        for part, error, frames, times, last_at in bugs.take():
+            if last_at >= self._paused_at:  # The upgrade has ended the older ones.
+                self._line.put("bug", part=part, error=error, frames=frames, times=times)
 
     def _report_holding(self, *, logins: list[LoginTerms]) -> None:
         listeners, backends = self._lingering.connections(), self._lingering.backends()
@@ -236,9 +249,10 @@ class EarlierProcess:
             self._line.put("rooms", is_first=report.is_first, rows=report.rows)
 
     def _report_counters(self) -> None:
-        before, self._counts = self._counts, self._counters().pack()
-        if before != self._counts:
-            self._line.put("counted", counts=growth(before, self._counts))
+        with Contained(PART):
+            before, self._counts = self._counts, self._counters().pack()
+            if before != self._counts:
+                self._line.put("counted", counts=growth(before, self._counts))
 
     def _report_sessions(self) -> None:
         keys = list(self._lingering.sessions().items())
@@ -285,7 +299,7 @@ class EarlierProcess:
                 self._line.put("answer", number=facts["number"], is_busy=is_busy)
             case "leave":
                 self._nursery.start_soon(
-                    self._leave, facts["number"], facts["hosts"], facts["within_s"]
+                    run_once, PART, self._leave, facts["number"], facts["hosts"], facts["within_s"]
                 )
             case "surplus":
                 places = (BackendPlace(*place) for place in facts["backends"])

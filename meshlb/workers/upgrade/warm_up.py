@@ -10,6 +10,7 @@ import trio
 
 from meshlb.config.schema import Settings
 from meshlb.core.affinity.table import ClosedTable
+from meshlb.net.containment import run_once
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -28,7 +29,11 @@ SETTINGS = {
 
 
 async def warm_up() -> None:
-    """Build everything that serves clients, and discard it."""
+    """Build everything that serves clients, and discard it; a failure only costs time later."""
+    await run_once("warm-up", _build_and_discard)
+
+
+async def _build_and_discard() -> None:
     reactor = Reactor()
     try:
         plane = DataPlane(

@@ -7,13 +7,16 @@ import socket
 from collections import Counter
 from pathlib import Path
 
+import httpx
 import pytest
 import trio
 from structlog.testing import capture_logs
 
+from meshlb.logs.bugs import bugs
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.reached_limits import uses
 from meshlb.workers import health as orders
+from meshlb.workers import messages
 from meshlb.workers import scoreboard as scoreboard_module
 from meshlb.workers import supervisor as supervisor_module
 from meshlb.workers import worker_slot as slot_module
@@ -462,3 +465,60 @@ async def test_a_limit_is_reported_with_the_value_of_the_last_reload(tmp_path) -
         await team.parts.config.reloader.reload()
         found = uses(team.view.own.limits._parts)
         assert [each.most for each in found if each.limit == "max_connections"] == [7]
+
+
+@pytest.mark.plants_bug
+async def test_a_failed_message_ends_a_worker_only_if_its_rules_would_be_outdated(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with working(tmp_path) as team:
+        await answer(team, nursery)
+        clients, pids, before = await clients_at_every_worker(team), team.pids, bugs.total
+        supervisor = team.serving._workers
+        with monkeypatch.context() as planted:
+            planted.setattr(orders.HealthFeed, "_send_changes", None)
+            await team.order("s1", BackendState.MAINTENANCE)
+        seen = supervisor.slots[0].seen
+        await eventually(lambda: all(slot.seen > seen for slot in supervisor.slots))
+        assert (await (await team.exchange()).message()).status == 503, "the state was sent again"
+        await team.order("s1", BackendState.UP)
+
+        supervisor.send(messages.CloseSurplus(1, "no such kind"))
+        await eventually(lambda: any(bug.error == "ValueError" for bug in bugs.all()))
+        status = team.view.status()
+        assert "internal_error" in {each.kind for each in status.findings}
+        assert "meshlb.workers.control:" in str(status.internal_errors)
+        assert counted(team, "meshlb_internal_errors_total") > before
+        assert ({await ask(client) for client in clients}, team.pids) == ({"s1"}, pids)
+
+        supervisor.slots[0].send(messages.Reload(0, b"", {}, (), ()))
+        await eventually(lambda: team.pids[0] != pids[0] and team.workers[0].accepting)
+        assert "EOFError" in {bug.error for bug in bugs.all()}
+
+        with monkeypatch.context() as planted:
+            planted.setattr(supervisor, "_send_settings", None)
+            supervisor.reload()
+        await eventually(lambda: team.pids[1] != pids[1] and team.workers[1].accepting)
+    bugs.take()
+
+
+@pytest.mark.plants_bug
+async def test_probes_are_answered_until_the_monitoring_can_start(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transport, before = httpx.AsyncHTTPTransport(uds=str(tmp_path / "admin")), bugs.total
+    monkeypatch.setattr("meshlb.lifecycle.monitoring_wiring.Monitor", None)
+
+    async def statuses() -> list[int]:
+        return [(await client.get(path)).status_code for path in ("/healthz", "/v1/status")]
+
+    async def probe_and_repair() -> None:
+        await eventually(lambda: bugs.total > before)
+        assert await statuses() == [200, 500]
+        monkeypatch.undo()
+
+    nursery.start_soon(probe_and_repair)
+    client = httpx.AsyncClient(transport=transport, base_url="http://localhost", timeout=PATIENCE_S)
+    async with client, working(tmp_path, workers=0):
+        assert await statuses() == [200, 200]
+    bugs.take()

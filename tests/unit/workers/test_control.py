@@ -12,6 +12,7 @@ import trio
 from meshlb.config.schema import Settings
 from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.load.rate_limits import Limits
+from meshlb.errors import WorkerError
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -91,6 +92,6 @@ async def test_a_malformed_report_is_not_relayed_to_other_workers() -> None:
     told: list[Message] = []
     workers.slots = [SimpleNamespace(send=told.append)]
     workers.on_admitted = lambda payload: Limits().receive(payload, 0.0)
-    with pytest.raises(ValueError, match="has an unexpected type"):
+    with pytest.raises(WorkerError, match="has an unexpected type"):
         workers._relay_admitted(SimpleNamespace(), Admitted(b"\x05"))
     assert told == []
