@@ -507,6 +507,20 @@ class SplitView(KeepsJson):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class InternalErrorView(KeepsJson):
+    """All occurrences of one unexpected exception. Its message is only in the log."""
+
+    part: str
+    """The work that it has interrupted."""
+    error: str
+    """The class of the exception."""
+    frames: tuple[str, ...]
+    """The end of the latest traceback, innermost last."""
+    times: int
+    last_at: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StatusView(KeepsJson):
     """The state of this node at a glance."""
 
@@ -521,6 +535,8 @@ class StatusView(KeepsJson):
     muted: tuple[FindingView, ...] = ()
     unreported: tuple[str, ...] = ()
     """Live members whose findings this node lacks."""
+    internal_errors: tuple[InternalErrorView, ...] = ()
+    """The bugs that this node has survived since its start or upgrade, the latest last."""
     members: Mapping[str, int]
     """The number of members, by state."""
     backends: Mapping[str, int] = field(default_factory=dict)

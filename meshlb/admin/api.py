@@ -16,7 +16,7 @@ import structlog
 import trio
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
@@ -43,6 +43,7 @@ from meshlb.admin.routes import (
     upgrades,
 )
 from meshlb.errors import AdminError
+from meshlb.logs.bugs import report_bug
 from meshlb.model import BackendState
 
 SUBJECTS: Final = (
@@ -226,7 +227,8 @@ async def _on_http_error(request: Request, error: Exception) -> Response:
 
 
 async def _on_our_error(request: Request, error: Exception) -> Response:
-    log.error(
-        "internal error while handling an admin API request", path=request.url.path, exc_info=error
-    )
+    if isinstance(error, ClientDisconnect):
+        return Response(status_code=CLIENT_GONE)
+    path = request.scope["path"]
+    report_bug("admin API", "internal error while handling an admin API request", path=path)
     return error_response(500, "internal", "internal error; see the node's log")

@@ -18,7 +18,6 @@ from hypercorn.config import Config
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
-from starlette.applications import Starlette
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshlb.admin.callers import CONNECTION
@@ -26,10 +25,12 @@ from meshlb.admin.earlier_witness import replace_api_if_needed
 from meshlb.admin.guard import OPEN_HERE, OPEN_PATHS, Guard, error_response
 from meshlb.config import AdminSettings
 from meshlb.config.admin_tokens import AdminToken
+from meshlb.logs.bugs import first_failure, frames_of, report_bug
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net import own_time
 from meshlb.net.admin_port.listening import AdminSocket, open_own
 from meshlb.net.admin_port.local_users import is_owners
+from meshlb.net.containment import run_once
 from meshlb.net.sockets.strangers import Strangers
 
 if TYPE_CHECKING:
@@ -132,9 +133,29 @@ class _AdminConnection:
         (self._secure or self._stream.socket).close()
 
 
+def _is_bug(error: Exception) -> bool:
+    """Return whether our code is at fault; any client can make Hypercorn raise, or hang up."""
+    cause = first_failure(error)
+    if isinstance(cause, OSError | trio.BrokenResourceError | trio.ClosedResourceError):
+        return False
+    frames = [each for each in frames_of(cause) if each.startswith(("meshlb.", "hypercorn."))]
+    return bool(frames) and frames[-1].startswith("meshlb.")
+
+
+async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Call `app`. Hypercorn answers its exceptions with status 500, but tells nobody."""
+    try:
+        await app(scope, receive, send)
+    except Exception as error:
+        has_reached_routes = "app" in scope  # Starlette sets this, and has reported the error.
+        if _is_bug(error) and not has_reached_routes:
+            report_bug("admin API")
+        raise
+
+
 async def serve(
     settings: AdminSettings,
-    app: Starlette,
+    app: ASGIApp,
     *,
     tls: "Callable[[], AdminTls | None]" = lambda: None,
     door: AdminSocket,
@@ -157,15 +178,18 @@ async def serve(
             named_tokens=named_tokens,
             is_owners=partial(is_owners, stream.socket),
         )
-        wrapped = ASGIWrapper(cast("ASGIFramework", connection.behind(tls, guarded)))
+        reporting = partial(_report_bugs, connection.behind(tls, guarded))
+        wrapped = ASGIWrapper(cast("ASGIFramework", reporting))
         try:
             with connection.scope:
                 if (opened := await connection.open(tls())) is not None:
                     # In spite of its annotation, Hypercorn takes any stream that has a socket.
                     http = cast("trio.SSLStream[trio.SocketStream]", opened)
                     await TCPServer(wrapped, config, context, ConnectionState({}), http)
-        except Exception:  # Hypercorn raises on some malformed requests.
-            if throttle.due(trio.current_time(), "admin"):
+        except Exception as error:
+            if _is_bug(error):
+                report_bug("admin API", "internal error on a connection; closing it", kind="admin")
+            elif throttle.due(trio.current_time(), "admin"):
                 log.exception("internal error on a connection; closing it", kind="admin")
         finally:
             connection.close()
@@ -179,5 +203,7 @@ async def serve(
             trio.SocketListener(trio.socket.from_stdlib_socket(each.sock.dup())) for each in doors
         ]
         async with trio.open_nursery() as nursery:
-            await nursery.start(trio.serve_listeners, converse, listeners)
+            await nursery.start(
+                trio.serve_listeners, partial(run_once, "admin API", converse), listeners
+            )
             task_status.started()

@@ -35,7 +35,6 @@ def build_monitor(
     own, has_cluster = _status_sources(node), node.settings.cluster is not None
     traffic = Traffic(serving.counters, ClusterResponseStatistics(mesh, serving.counters))
     webhook = Webhook(mesh, node.reloader, verdict, file, notices)
-    verdict.subscribe(FindingEvents().observe)
     outages = OutageWatch(
         mesh,
         serving,
@@ -50,7 +49,7 @@ def build_monitor(
     left_behind = LeftBehind(mesh.overrides, lambda: serving.plane.pools)
     rule_checks = RuleChecks(state.rule_faults)
     sources = LiveSources(member, serving, outlook, left_behind, rule_checks, webhook)
-    return Monitor(
+    monitor = Monitor(
         own=own,
         state=state,
         serves=node.serves,
@@ -78,6 +77,8 @@ def build_monitor(
         ),
         metrics=partial(current_metrics, own, verdict, node.rebalancer, node.lost_clients),
     )
+    verdict.subscribe(FindingEvents().observe)  # This comes last, as a failed build is repeated.
+    return monitor
 
 
 def _status_sources(node: Node) -> StatusSources:

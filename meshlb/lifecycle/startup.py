@@ -19,10 +19,13 @@ from meshlb.files import kept_program
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.lifecycle.wiring import Node
 from meshlb.monitoring.history_files import WEBHOOK_FILE, HistoryFile
+from meshlb.net.containment import Contained, keep_running, run_once
 from meshlb.net.sockets.tcp import describe
 from meshlb.node.upkeep import freeze_gc
 
 if TYPE_CHECKING:
+    from starlette.types import Receive, Scope, Send
+
     from meshlb.admin.parts import AdminParts
     from meshlb.monitoring.facts.member_parts import MemberParts
     from meshlb.monitoring.monitor import Monitor
@@ -56,17 +59,71 @@ async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | Non
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
     with trio.move_on_after(WAIT_S):
         await node.serves.wait()
-    await in_own_thread(partial(keep_program, kept_program.complete))
+    with Contained("copy of the program"):
+        await in_own_thread(partial(keep_program, kept_program.complete))
     if is_witness:
-        await _wait_until_needed(node)
+        await run_once("findings", _wait_until_needed, node)
     async with trio.open_nursery() as nursery:
-        monitor = await _start_monitoring(node, nursery)
-        if is_witness:
-            await trio.lowlevel.wait_readable(node.parts.listening.admin.sock)
-        parts = await _start_admin_api(node, monitor, nursery)
+        api = _AdminApi(node, nursery, waits_for_request=is_witness)
+        await nursery.start(keep_running, "start of monitoring", api.build)
+        if not api.is_built.is_set():
+            with Contained("findings"):
+                node.verdict.report_failure()
+        await nursery.start(keep_running, "admin API", api.serve)
         if ready is not None:
+            await api.is_built.wait()
             await node.serves.wait()
-            ready(parts)
+            ready(api.parts)
+
+
+class _AdminApi:
+    """The admin API of a node, which answers only probes until `build` has succeeded."""
+
+    def __init__(self, node: Node, nursery: trio.Nursery, *, waits_for_request: bool) -> None:
+        self._node, self._nursery, self._waits_for_request = node, nursery, waits_for_request
+        self._monitor: Monitor | None = None
+        self.is_built = trio.Event()
+
+    async def build(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Start the monitoring unless it runs, and build the routes."""
+        node = self._node
+        if self._monitor is None:
+            self._monitor = await _start_monitoring(node, self._nursery)
+        if self._waits_for_request:
+            await trio.lowlevel.wait_readable(node.parts.listening.admin.sock)
+        await _load_while_serving(ADMIN_API)
+        freeze_gc()
+        from meshlb.admin.api import build_app
+
+        self.parts = _admin_parts(node, self._monitor)
+        self._app = build_app(self.parts)
+        self._nursery.start_soon(keep_running, "confirmations", self.parts.confirmations.run)
+        self.is_built.set()
+        task_status.started()
+
+    async def serve(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Accept requests until cancelled."""
+        from meshlb.admin.serve import serve
+
+        node, self._waits_for_request = self._node, False
+        await serve(
+            node.settings.admin,
+            self._answer,
+            tls=lambda: node.reloader.credentials.admin_tls,
+            door=node.parts.listening.admin,
+            token=lambda: node.reloader.credentials.admin_token,
+            named_tokens=lambda: node.reloader.credentials.named_tokens,
+            task_status=task_status,
+        )
+
+    async def _answer(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+        if self.is_built.is_set():
+            await self._app(scope, receive, send)
+        else:
+            from meshlb.admin.probes_only import probe_response
+
+            why_not_ready = self._node.readiness.explain() or self._node.readiness.why_unfit()
+            await probe_response(scope["path"], why_not_ready)(scope, receive, send)
 
 
 async def _wait_until_needed(witness: Node) -> None:
@@ -104,19 +161,15 @@ async def _start_monitoring(node: Node, nursery: trio.Nursery) -> "Monitor":
 
     file = HistoryFile(node.parts.directory.path / WEBHOOK_FILE)
     monitor = build_monitor(node, _member_parts(node), file, await in_own_thread(file.load))
-    nursery.start_soon(monitor.run)
+    nursery.start_soon(keep_running, "monitoring", monitor.run)
     return monitor
 
 
-async def _start_admin_api(node: Node, monitor: "Monitor", nursery: trio.Nursery) -> "AdminParts":
-    await _load_while_serving(ADMIN_API)
-    freeze_gc()
-    from meshlb.admin.api import build_app
+def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
     from meshlb.admin.commands.backup import SessionStores
     from meshlb.admin.parts import AdminParts
-    from meshlb.admin.serve import serve
 
-    parts = AdminParts(
+    return AdminParts(
         monitor,
         SessionStores(node.mesh, node.store, node.ports, node.voting, node.hash_key),
         wall_clocks=node.wall_clocks,
@@ -126,19 +179,6 @@ async def _start_admin_api(node: Node, monitor: "Monitor", nursery: trio.Nursery
         upgrade=node.upgrade,
         leave=node.leave,
     )
-    nursery.start_soon(parts.confirmations.run)
-    await nursery.start(
-        partial(
-            serve,
-            node.settings.admin,
-            build_app(parts),
-            tls=lambda: node.reloader.credentials.admin_tls,
-            door=node.parts.listening.admin,
-            token=lambda: node.reloader.credentials.admin_token,
-            named_tokens=lambda: node.reloader.credentials.named_tokens,
-        )
-    )
-    return parts
 
 
 async def _load_while_serving(modules: Sequence[str]) -> None:

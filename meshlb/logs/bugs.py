@@ -2,6 +2,9 @@
 
 `net.containment` decides what such an exception ends. A *part* is the work that it has interrupted,
 named as an operator would name it, such as "health checks".
+
+Workers and earlier processes pass their bugs on to the node's main process. An upgrade begins with
+an empty register, as the new program may have fixed them.
 """
 
 import contextlib
@@ -74,13 +77,23 @@ def report_bug(
 ) -> None:
     """Count the exception that is being handled, and log it as `event`. This never raises."""
     with contextlib.suppress(Exception):
-        error = sys.exception()
-        while isinstance(error, BaseExceptionGroup):
-            error = (error.subgroup(Exception) or error).exceptions[0]
-        frames = [
-            f"{frame.f_globals.get('__name__')}:{line} in {frame.f_code.co_qualname}"
-            for frame, line in traceback.walk_tb(error.__traceback__ if error else None)
-        ]
-        bugs.add(Bug(part, type(error).__name__, (*frames[-FRAMES_MAX:],), 1, time.monotonic()))
+        error = first_failure(sys.exception())
+        frames = frames_of(error)[-FRAMES_MAX:]
+        bugs.add(Bug(part, type(error).__name__, frames, 1, time.monotonic()))
     with contextlib.suppress(Exception):
         log.exception(event, part=part, **fields)
+
+
+def first_failure(error: BaseException | None) -> BaseException | None:
+    """Return `error`, or the first exception in that group which is not a cancellation."""
+    while isinstance(error, BaseExceptionGroup):
+        error = (error.subgroup(Exception) or error).exceptions[0]
+    return error
+
+
+def frames_of(error: BaseException | None) -> tuple[str, ...]:
+    """Return the module, line and function of each frame of the traceback, innermost last."""
+    return tuple(
+        f"{frame.f_globals.get('__name__')}:{line} in {frame.f_code.co_qualname}"
+        for frame, line in traceback.walk_tb(error.__traceback__ if error else None)
+    )

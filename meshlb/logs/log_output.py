@@ -15,13 +15,14 @@ import select
 import sys
 import threading
 import time
-import traceback
+from collections.abc import Mapping
 from queue import SimpleQueue
-from typing import Final, TextIO
+from typing import Any, Final, TextIO
 
 import structlog
 
 from meshlb.logs import journald
+from meshlb.logs.bugs import first_failure, frames_of, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.logs.throttle import LogThrottle
 from meshlb.text.terminal import legible, legible_lines
@@ -31,6 +32,9 @@ LINES_MAX: Final = 4_096
 
 EXIT_S_MAX, EXIT_STILL_S_MAX = 5.0, 1.0
 """How long an exiting process waits to flush its log: in total, and without any progress."""
+
+WRITE_AGAIN_S: Final = 0.25
+"""The pause of the writing thread after an internal error."""
 
 STDERR: Final = 2
 
@@ -107,6 +111,14 @@ class StderrOutlet(io.TextIOBase):
         return self._thread_runs
 
     def _run(self) -> None:
+        while True:
+            try:
+                self._write_all()
+            except Exception:
+                report_bug("logging")
+                time.sleep(WRITE_AGAIN_S)
+
+    def _write_all(self) -> None:
         while True:
             lines = self._lines.get()
             if isinstance(lines, threading.Event):
@@ -209,12 +221,36 @@ def configure(*, level: str, form: str) -> None:
     shared.append(_for_the_journal(render) if journald.is_stderr() else render)
     structlog.configure(
         processors=shared,
-        wrapper_class=structlog.make_filtering_bound_logger(min(least, logging.INFO)),
+        wrapper_class=_logger_class(min(least, logging.INFO)),
         logger_factory=structlog.WriteLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
     accepting = logging.getLogger("trio.serve_listeners")
     accepting.handlers, accepting.propagate = [_AcceptFailures()], False
+
+
+def _logger_class(least: int) -> type[structlog.typing.FilteringBoundLogger]:
+    """Return a class of loggers that never raise, so that a bug in logging costs only its line."""
+
+    def write(
+        logger: structlog.BoundLoggerBase, method: str, event: str | None = None, /, **fields: Any
+    ) -> None:
+        try:
+            structlog.BoundLoggerBase._proxy_to_logger(logger, method, event, **fields)
+        except OSError:
+            pass  # The output is full or closed.
+        except Exception:
+            _report_failure_to_log(fields)
+
+    # In spite of its underscore, structlog documents this method for subclasses.
+    base = structlog.make_filtering_bound_logger(least)
+    return type("ContainedLogger", (base,), {"_proxy_to_logger": write})
+
+
+def _report_failure_to_log(fields: Mapping[str, Any]) -> None:
+    """Report the exception that a line with `fields` has caused, unless it is such a report."""
+    if fields.get("part") != "logging":
+        report_bug("logging")
 
 
 def _keep_and_filter(least: int) -> structlog.typing.Processor:
@@ -226,7 +262,10 @@ def _keep_and_filter(least: int) -> structlog.typing.Processor:
     def process(
         logger: object, method: str, fields: structlog.typing.EventDict
     ) -> structlog.typing.EventDict:
-        recent.add(fields["level"], fields["event"], fields)
+        try:
+            recent.add(fields["level"], fields["event"], fields)
+        except Exception:
+            _report_failure_to_log(fields)
         if logging.getLevelName(fields["level"].upper()) < least:
             raise structlog.DropEvent
         return fields
@@ -235,22 +274,22 @@ def _keep_and_filter(least: int) -> structlog.typing.Processor:
 
 
 ERROR_LOG_EVERY_S: Final = 10.0
-"""How often the log repeats an internal error."""
+ERROR_LOG_EVERY_S_MAX: Final = 6 * 3_600.0
+"""The time before the log repeats an internal error doubles between these limits."""
 
 
 class _RepeatedErrors:
     """Leaves out a traceback that was logged just before, as each client may hit the same bug."""
 
     def __init__(self) -> None:
-        self._throttle = LogThrottle(ERROR_LOG_EVERY_S)
+        self._throttle = LogThrottle(ERROR_LOG_EVERY_S, interval_s_max=ERROR_LOG_EVERY_S_MAX)
 
     def __call__(
         self, logger: object, method: str, fields: structlog.typing.EventDict
     ) -> structlog.typing.EventDict:
-        if fields.get("exc_info") is True and (error := sys.exception()) is not None:
-            calls = tuple((at.f_code, line) for at, line in traceback.walk_tb(error.__traceback__))
-            kind: type = type(error)
-            times = self._throttle.due(time.monotonic(), (fields["event"], kind, calls))
+        if fields.get("exc_info") is True and (error := first_failure(sys.exception())) is not None:
+            kind = fields["event"], fields.get("part"), type(error).__name__, frames_of(error)
+            times = self._throttle.due(time.monotonic(), kind)
             if not times:
                 raise structlog.DropEvent
             fields["times"] = times

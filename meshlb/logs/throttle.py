@@ -17,18 +17,22 @@ logged longest ago, whose next occurrence is logged at once."""
 class LogThrottle:
     """Decides which occurrences are logged, for each kind of event separately."""
 
-    __slots__ = ("_interval_s", "_kinds")
+    __slots__ = ("_interval_s", "_interval_s_max", "_kinds")
 
-    def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
-        self._kinds: dict[Hashable, tuple[float, int]] = {}
-        """When each kind may be logged again, and how often it has occurred since its last line."""
+    def __init__(self, interval_s: float, *, interval_s_max: float = 0.0) -> None:
+        """With `interval_s_max`, the interval doubles up to that while an event keeps occurring."""
+        self._interval_s, self._interval_s_max = interval_s, max(interval_s, interval_s_max)
+        self._kinds: dict[Hashable, tuple[float, int, float]] = {}
+        """When each kind may be logged again, its count since its last line, and its interval."""
 
     def due(self, now: float, kind: Hashable = None, times: int = 1) -> int:
         """Count `times` occurrences. Return all those not logged yet, or 0 if it is too early."""
-        due_at, unlogged = self._kinds.get(kind, (-math.inf, 0))
+        due_at, unlogged, interval_s = self._kinds.get(kind, (-math.inf, 0, 0.0))
         if now < due_at:
-            self._kinds[kind] = due_at, unlogged + times
+            self._kinds[kind] = due_at, unlogged + times, interval_s
             return 0
-        keep_newest(self._kinds, kind, (now + self._interval_s, 0), KINDS_MAX)
+        keeps_occurring = now - due_at < self._interval_s_max
+        longer_s = min(2 * interval_s, self._interval_s_max)
+        interval_s = longer_s if keeps_occurring else self._interval_s
+        keep_newest(self._kinds, kind, (now + interval_s, 0, interval_s), KINDS_MAX)
         return unlogged + times

@@ -5,12 +5,14 @@ Findings are updated every few seconds, even without an admin API, and for each 
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 import trio
 from prometheus_client.core import Metric
 
 from meshlb.core.clock.ticks import TICK_S, next_tick
+from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.monitoring.events import event_views
 from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
@@ -30,9 +32,10 @@ from meshlb.monitoring.status import (
     status_view,
     unserved_at,
 )
+from meshlb.net.containment import Contained, keep_running
 from meshlb.node.sensors.pools import portions
 from meshlb.records import dataclass
-from meshlb.views import EventView, FindingView, MemberView, StatusView
+from meshlb.views import EventView, FindingView, InternalErrorView, MemberView, StatusView, iso_time
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,33 +61,43 @@ class Monitor:
     async def run(self) -> None:
         """Collect statistics and states that are observed over time, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.own.address_watch.run)
-            nursery.start_soon(self.traffic.run)
-            nursery.start_soon(self.cluster_traffic.run)
-            nursery.start_soon(self.rooms.run)
-            nursery.start_soon(self.own.limits.run)
-            nursery.start_soon(self.outages.run)
-            nursery.start_soon(self._watch_health)
-            nursery.start_soon(self.webhook.run)
+            nursery.start_soon(
+                keep_running, "checks of floating addresses", self.own.address_watch.run
+            )
+            nursery.start_soon(keep_running, "traffic statistics", self.traffic.run)
+            nursery.start_soon(keep_running, "traffic statistics", self.cluster_traffic.run)
+            nursery.start_soon(keep_running, "room statistics", self.rooms.run)
+            nursery.start_soon(keep_running, "checks of limits", self.own.limits.run)
+            nursery.start_soon(keep_running, "outage detection", self.outages.run)
+            nursery.start_soon(keep_running, "findings", self._watch_health)
+            nursery.start_soon(keep_running, "notifications", self.webhook.run)
 
     async def _watch_health(self) -> None:
         """Update the findings periodically, for other members, the metric and the subscribers."""
         with trio.move_on_after(EVALUATE_EVERY_S):
             await self.serves.wait()
         while True:
-            try:
+            with self._keeping_findings():
                 states = PoolStates()
                 for pools in portions(self.own.serving.plane.pools.values()):
                     self.pools.scan(pools, states)
                     await trio.lowlevel.checkpoint()
                 states.keep_only(self.own.serving.plane.pools)
-                self._check_stickiness()
+                with Contained("checks of stickiness"):
+                    self._check_stickiness()
                 self._evaluate(states)
-            except Exception as error:  # A fault in a rule must not stop a node that serves.
-                self.verdict.report_failure(error)
             self.verdict.publish()
             with trio.move_on_at(next_tick(trio.current_time() + EVALUATE_EVERY_S - TICK_S)):
-                await self.webhook.wait_for_news()
+                await keep_running("notifications", self.webhook.wait_for_news)
+
+    @contextmanager
+    def _keeping_findings(self) -> Iterator[None]:
+        """Contain a failure of the block, and mark the findings as outdated."""
+        try:
+            yield
+        except Exception:
+            report_bug("findings", "internal error while looking for findings")
+            self.verdict.report_failure()
 
     def _check_stickiness(self) -> None:
         plane, now = self.own.serving.plane, time.monotonic()
@@ -99,11 +112,9 @@ class Monitor:
             self.pools.scan(self.own.serving.plane.pools.values(), states := PoolStates())
         unserved = unserved_at(self.own, self.traffic)
         facts = status_view(self.own, states, unserved)
-        self.verdict.report(
-            self.health.findings(
-                facts, self.members(), [*unserved, *states.unserved.values()], states.ailing
-            )
-        )
+        with self._keeping_findings():
+            every = [*unserved, *states.unserved.values()]
+            self.verdict.report(self.health.findings(facts, self.members(), every, states.ailing))
         return facts
 
     def status(self) -> StatusView:
@@ -114,13 +125,22 @@ class Monitor:
             findings=tuple(it.view() for it in limited(f for f in found if not f.muted_until)),
             muted=tuple(it.view() for it in limited(f for f in found if f.muted_until)),
             unreported=self.verdict.unreported(),
+            internal_errors=tuple(map(_bug_view, bugs.all())),
         )
 
     def findings(self) -> list[FindingView]:
         """Return all findings of the cluster, also the muted ones."""
-        self._evaluate()
+        with self._keeping_findings():
+            self._evaluate()
         return [each.view() for each in self.verdict.current()]
 
     def events(self, match: str, limit: int) -> list[EventView]:
         """Return the latest `limit` events that contain `match`, oldest first."""
         return event_views(recent.all(), match, limit)
+
+
+def _bug_view(bug: Bug) -> InternalErrorView:
+    last_at = iso_time(time.time() - (time.monotonic() - bug.last_at))
+    return InternalErrorView(
+        part=bug.part, error=bug.error, frames=bug.frames, times=bug.times, last_at=last_at
+    )

@@ -29,6 +29,7 @@ from meshlb.monitoring.history_files import HistoryFile
 from meshlb.monitoring.rules.blame import WITHOUT_BACKEND
 from meshlb.monitoring.rules.evidence import RecentChange
 from meshlb.net import alarms
+from meshlb.net.containment import Contained, keep_running
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, ClientSample, Reason, Remark
@@ -83,20 +84,24 @@ class OutageWatch:
     async def run(self) -> None:
         """Take a step every `STEP_S` until cancelled, and keep the past for the next start."""
         file = HistoryFile(self._folder / PAST_FILE)
-        with suppress(TypeError, ValueError):  # There is none, or it has another form.
+        # The file may be missing, or have another form.
+        with Contained("outage detection"), suppress(TypeError, ValueError):
             pages, habits, checksum = await in_own_thread(file.load)
             self._past.restore(pages)
             is_same = 0 != checksum == self._checksum()
             self._detector.resume(habits, time.monotonic(), has_same_settings=is_same)
         try:
-            self._step()
-            while True:
-                await alarms.until(self._step, STEP_S)
-                self._saved_busy_s = self._busy_s
-                await file.save(self._packed())
+            await keep_running("outage detection", self._take_steps, file)
         finally:
             if self._busy_s > self._saved_busy_s:
                 file.write(self._packed())
+
+    async def _take_steps(self, file: HistoryFile) -> None:
+        self._step()
+        while True:
+            await alarms.until(self._step, STEP_S)
+            self._saved_busy_s = self._busy_s
+            await file.save(self._packed())
 
     def _packed(self) -> list[object]:
         detector = self._detector

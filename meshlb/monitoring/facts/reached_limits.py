@@ -27,6 +27,7 @@ from meshlb.monitoring.facts.machine_limits import local_ports, measure
 from meshlb.monitoring.rules.outlook import Fill
 from meshlb.monitoring.rules.symptoms import PINS_AT_BOUND, PINS_CROWDED
 from meshlb.net import alarms
+from meshlb.net.containment import Contained, keep_running
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
 from meshlb.proxy.buffers.memory_and_disk_limits import NODE_LIMIT, default_directory
@@ -98,8 +99,8 @@ class ReachedLimits:
     async def run(self) -> None:
         """Check the limits every few seconds until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._measure)
-            await alarms.repeat(self._tick)
+            nursery.start_soon(keep_running, "checks of limits", self._measure)
+            await keep_running("checks of limits", alarms.repeat, self._tick)
 
     def _tick(self) -> float:
         self.look(trio.current_time(), uses(self._parts))
@@ -107,13 +108,21 @@ class ReachedLimits:
 
     async def _measure(self) -> None:
         parts = self._parts
+
+        def measure_or_report(has_buffered: bool, pids: list[int]) -> Iterable[Fill] | None:
+            with Contained("checks of limits"):
+                return _measure_files(parts, has_buffered, pids)
+            return None
+
         while True:
             pids = [os.getpid(), *(each.pid for each in parts.serving.workers if each.pid)]
+            has_buffered = bool(parts.serving.counters().proxy.buffers.written_bytes)
+            of_machine = None
             with suppress(RuntimeError):  # No thread can be started right now.
-                has_buffered = bool(parts.serving.counters().proxy.buffers.written_bytes)
                 of_machine = await trio.to_thread.run_sync(
-                    _measure_files, parts, has_buffered, pids, abandon_on_cancel=True
+                    measure_or_report, has_buffered, pids, abandon_on_cancel=True
                 )
+            if of_machine is not None:
                 self.look_ahead([*of_machine, *fills(parts)])
             await trio.sleep(MEASURE_EVERY_S)
 

@@ -11,7 +11,7 @@ from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.finding_events import open_in_events
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import by_severity
-from meshlb.monitoring.rules.all_rules import LiveSources, findings_of
+from meshlb.monitoring.rules.all_rules import LiveSources, RuleResults, findings_of
 from meshlb.monitoring.rules.backends import with_grace
 from meshlb.monitoring.rules.evidence import BackendFacts, Evidence
 from meshlb.upstream.health.panic import panic_reason
@@ -24,6 +24,7 @@ class Health:
     def __init__(self, sources: LiveSources, watch: OutageWatch, onsets: dict[str, str]) -> None:
         self._sources, self._member, self._serving = sources, sources.member, sources.serving
         self._watch, self._incidents = watch, Incidents(onsets, open_in_events())
+        self._results = RuleResults()
 
     def findings(
         self,
@@ -67,7 +68,7 @@ class Health:
             unusable_stores=[str(each) for each in self._member.directory.unusable],
             diagnoses=[self._as_applied(each) for each in self._member.mesh.fitness.diagnoses()],
         )
-        found = findings_of(evidence, self._sources)
+        found = findings_of(evidence, self._sources, self._results)
         silent = {it.name for it in evidence.members if it.state in ("suspect", "dead")}
         found = self._incidents.update(found, now=now, uptime_s=status.uptime_s, silent=silent)
         return by_severity(with_grace(found, evidence))

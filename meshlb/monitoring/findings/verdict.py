@@ -7,15 +7,16 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-import structlog
-
 from meshlb.cluster.mesh import Mesh
+from meshlb.logs.bugs import bugs
 from meshlb.model import Address, MemberState
 from meshlb.monitoring.findings.earlier_releases import as_muted
 from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 from meshlb.monitoring.findings.finding_reports import FindingReports, age_s
 from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited, merged
 from meshlb.monitoring.findings.mutes import mutes_in_force, with_mutes
+from meshlb.monitoring.rules.internal_errors import of_bugs
+from meshlb.net.containment import Contained
 from meshlb.views import iso_time
 
 EVALUATE_EVERY_S: Final = 5.0
@@ -40,8 +41,6 @@ OUTDATED: Final = Trouble(
     "unknown", WARNING, "The findings of this node are outdated", detail="see its log"
 )
 
-log = structlog.get_logger()
-
 
 class ClusterVerdict:
     """Merges this node's findings with those of the other members, and applies mutes."""
@@ -64,11 +63,11 @@ class ClusterVerdict:
             shared = as_muted(shared, {mute.target for mute in mutes})
         self._reports.send(limited(shared, max(OF_A_KIND_MAX, share)))
 
-    def report_failure(self, error: Exception) -> None:
-        """Keep this node's findings, and add that they could not be brought up to date."""
-        if all(each.kind != "unknown" for each in self._own):
-            log.error("internal error while looking for findings", exc_info=error)
-            self.report([*self._own, OUTDATED(since=iso_time(time.time()))])
+    def report_failure(self) -> None:
+        """Keep this node's findings, and add that a bug keeps them from being updated."""
+        known, now = {each.id for each in self._own}, iso_time(time.time())
+        added = (each for each in (OUTDATED(), *of_bugs(bugs.all())) if each.id not in known)
+        self.report([*self._own, *(each._replace(since=now) for each in added)])
 
     def current(self, *, names_this_node: bool = False) -> list[Finding]:
         """Return the findings of all nodes, errors first; muted ones have `muted_until`.
@@ -135,7 +134,8 @@ class ClusterVerdict:
     def publish(self) -> None:
         """Call the subscribers."""
         for subscriber in self._subscribers:
-            subscriber(self.current(names_this_node=True))
+            with Contained("notifications"):
+                subscriber(self.current(names_this_node=True))
 
 
 def _is_shared(finding: Finding) -> bool:

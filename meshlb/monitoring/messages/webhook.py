@@ -24,6 +24,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema.webhook import WebhookSettings
 from meshlb.core.monitoring.webhook_outbox import Notice, Outbox, PostFailure, Schedule, SenderState
 from meshlb.errors import AdminError
+from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
 from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
@@ -172,6 +173,14 @@ class Webhook:
 
     async def run(self) -> None:
         """Post what is due, until cancelled."""
+        try:
+            await self._post_when_due()
+        except Exception:
+            self._outbox.pass_turn()  # The other nodes must not wait for this one.
+            self._announce()
+            raise
+
+    async def _post_when_due(self) -> None:
         while True:
             poll_at = trio.current_time() + POLL_S if self._outbox.queue else math.inf
             repeat_at = min(self._heartbeat_at(), self._renewal_at(), self._deferred_at())
@@ -404,10 +413,20 @@ class Webhook:
 async def _in_thread(
     send: Callable[[], PostFailure | None], threads: trio.CapacityLimiter, limit: trio.CancelScope
 ) -> PostFailure | None:
+    def send_or_report() -> PostFailure | None:
+        try:
+            return send()
+        except Exception as error:
+            if not isinstance(error, OSError):  # Descriptors may have run out.
+                report_bug("notifications")
+            raise
+
     with limit:
         try:
-            return await trio.to_thread.run_sync(send, abandon_on_cancel=True, limiter=threads)
-        except Exception as error:  # Threads or descriptors may have run out.
+            return await trio.to_thread.run_sync(
+                send_or_report, abandon_on_cancel=True, limiter=threads
+            )
+        except Exception as error:  # It may also be that no thread can be started.
             return PostFailure(f"this node cannot make the request ({type(error).__name__})")
     return PostFailure("timed out")
 

@@ -17,6 +17,7 @@ from meshlb.core.configuration.acme_schedule import SECOND_MS, next_order_ms
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import ProxyCounters, WorkerCounters
 from meshlb.logs import log_output
+from meshlb.logs.bugs import bugs
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.client_outcomes import client_outcomes
 from meshlb.monitoring.findings.verdict import ClusterVerdict
@@ -39,6 +40,8 @@ LIST: Final = """
 gauge meshlb_build_info{version}: Always 1; the label is the version of meshlb.
 gauge meshlb_finding{kind, severity, id, text, muted}: 1 for each finding of `meshlb status`. Every
   node has those of the whole cluster. `muted` is `true` or `false`.
+counter meshlb_internal_errors: Bugs of meshlb that the node or its workers have hit since its start
+  or upgrade. The finding `internal_error` names the part.
 counter meshlb_reloads{outcome}: Configuration reloads, by outcome: `done` or `failed`.
 gauge meshlb_config_reload_successful: 0 if the last reload failed, so that the previous
   configuration is still in force; otherwise 1.
@@ -430,6 +433,7 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
         },
         "meshlb_access_log_lines_lost": proxy.access_lines_lost,
         "meshlb_spans_lost": proxy.spans_lost,
+        "meshlb_internal_errors": bugs.total,
         "meshlb_log_lines_dropped": proxy.log_lines_dropped + log_output.dropped(),
     }
 

@@ -7,9 +7,11 @@ members notice if it stops answering, so it wakes only for faults of its own mac
 webhook, it also wakes when it loses the majority.
 """
 
+import operator
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from meshlb.logs.bugs import bugs
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import by_severity
 from meshlb.monitoring.rules import (
@@ -24,10 +26,12 @@ from meshlb.monitoring.rules import (
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.fitness import with_sick_members
+from meshlb.monitoring.rules.internal_errors import of_bugs
 from meshlb.monitoring.rules.outages import of_outages
 from meshlb.monitoring.rules.stickiness import of_split_rooms, of_stickiness
 from meshlb.monitoring.rules.tracing import of_tracing
 from meshlb.monitoring.rules.unserved import of_absent_addresses
+from meshlb.net.containment import Contained
 
 if TYPE_CHECKING:
     from meshlb.monitoring.facts.headroom import Outlook
@@ -91,17 +95,42 @@ RULES: Final = (
     Rule(live=lambda it, _: of_stickiness(it.rule_checks.failing())),
     Rule(live=lambda it, _: of_split_rooms(it.serving.rooms.apart())),
     Rule(live=lambda it, _: it.webhook.findings()),
+    Rule(live=lambda it, _: of_bugs(bugs.all()), wakes_witness=lambda it: bugs.total),
 )
 
 
-def findings_of(evidence: Evidence, sources: LiveSources | None = None) -> list[Finding]:
-    """Return the findings, the most severe first.
+class RuleResults:
+    """The latest findings of each rule. A rule that fails keeps them, so none seems resolved."""
+
+    def __init__(self) -> None:
+        self._latest: dict[object, list[Finding]] = {}
+
+    def of(self, rule: Callable[..., Iterable[Finding]], *arguments: object) -> list[Finding]:
+        """Return the findings of `rule`, or its previous ones if it fails."""
+        with Contained("monitoring rules"):
+            self._latest[rule] = list(rule(*arguments))
+        return self._latest.get(rule, [])
+
+    def with_sick_members(self, evidence: Evidence, found: list[Finding]) -> list[Finding]:
+        """Apply the rule of that name, which also rewrites the findings of other rules."""
+        with Contained("monitoring rules"):
+            linked = with_sick_members(evidence, found)
+            self._latest[with_sick_members] = [each for each in linked if each.kind == "sick"]
+            return linked
+        return [*found, *self._latest.get(with_sick_members, [])]
+
+
+def findings_of(
+    evidence: Evidence, sources: LiveSources | None = None, results: RuleResults | None = None
+) -> list[Finding]:
+    """Return the findings, the most severe first. Without `results`, a rule's exception is raised.
 
     Sick members and outages are judged last, because they are linked to the other findings.
     """
-    found = [each for rule in RULES for each in rule.judge(evidence)]
+    apply: Callable[..., Iterable[Finding]] = results.of if results else operator.call
+    found = [each for rule in RULES for each in apply(rule.judge, evidence)]
     if sources is not None:
-        found += [each for rule in RULES for each in rule.live(sources, evidence)]
-    found = with_sick_members(evidence, found)
+        found += [each for rule in RULES for each in apply(rule.live, sources, evidence)]
+    found = (results.with_sick_members if results else with_sick_members)(evidence, found)
     causes = [each for each in found if not each.after_s]
-    return by_severity([*of_outages(evidence, causes), *found])
+    return by_severity([*apply(of_outages, evidence, causes), *found])

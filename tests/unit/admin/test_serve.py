@@ -13,6 +13,7 @@ from meshlb.admin.api import build_app
 from meshlb.admin.call import BODY_BYTES_MAX
 from meshlb.admin.serve import STRANGER_S, STRANGERS_MAX, serve
 from meshlb.config import AdminSettings
+from meshlb.logs.bugs import bugs
 from meshlb.model import Address
 from meshlb.net import own_time
 from meshlb.net.admin_port.listening import AdminSocket
@@ -184,3 +185,16 @@ async def test_without_a_token_the_default_address_is_also_served_at_a_unix_sock
     transport = httpx.AsyncHTTPTransport(uds=path)
     async with served(FakeNode()), httpx.AsyncClient(transport=transport, timeout=60) as client:
         assert (await client.get("http://localhost/v1/status")).json()["node"] == "lb-1"
+
+
+@pytest.mark.plants_bug
+@pytest.mark.parametrize("name", ["guard.Guard._refusal", "api._json", "serve.ASGIWrapper"])
+async def test_a_bug_fails_one_request_and_is_counted_once(name: str, monkeypatch) -> None:
+    async with served(FakeNode()) as bound, client_of(bound) as client:
+        before = bugs.total
+        with monkeypatch.context() as planted, suppress(httpx.TransportError):
+            planted.setattr(f"meshlb.admin.{name}", None)
+            assert (await client.get("/v1/status")).status_code == 500
+        async with client_of(bound) as other:
+            assert (await other.get("/v1/status")).status_code == 200
+        assert (bugs.total - before, bugs.all()[-1].error) == (1, "TypeError")

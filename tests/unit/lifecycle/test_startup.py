@@ -10,7 +10,7 @@ from meshlb.lifecycle.startup import serve_operators
 
 
 async def test_a_witness_first_waits_for_somebody_to_ask() -> None:
-    class WaitsError(Exception):
+    class WaitsError(BaseException):
         pass
 
     class Door(socket.socket):

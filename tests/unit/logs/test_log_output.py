@@ -57,6 +57,18 @@ def test_a_bug_that_many_clients_hit_is_logged_once_and_hides_no_other(
     assert [line["exception"].split()[-1] for line in lines] == ["KeyError", "TypeError"]
 
 
+@pytest.mark.plants_bug
+def test_a_failure_to_log_is_reported_and_not_raised(capsys: pytest.CaptureFixture[str]) -> None:
+    class Unprintable:
+        def __repr__(self) -> str:
+            raise KeyError
+
+    log_output.configure(level="info", form="json")
+    structlog.get_logger().info("backend down", reason=Unprintable())
+    lines = map(json.loads, capsys.readouterr().err.splitlines())
+    assert {line["part"] for line in lines} == {"logging"}
+
+
 def test_nothing_but_text_reaches_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     log_output.configure(level="info", form="text")
     evil = "\x1b]0;evil\x07"

@@ -10,3 +10,9 @@ def test_one_kind_too_many_makes_the_oldest_due_again() -> None:
     throttle = LogThrottle(10.0)
     assert [throttle.due(0, kind) for kind in range(KINDS_MAX + 1)] == [1] * (KINDS_MAX + 1)
     assert [throttle.due(1, kind) for kind in (1, 0)] == [0, 1]
+
+
+def test_a_growing_interval_has_a_limit_and_is_short_again_after_a_quiet_time() -> None:
+    throttle = LogThrottle(10.0, interval_s_max=40.0)
+    logged = [now for now in (*range(120), *range(500, 520)) if throttle.due(now)]
+    assert logged == [0, 10, 30, 70, 110, 500, 510]

@@ -132,7 +132,7 @@ async def test_in_a_large_cluster_each_node_reports_fewer_findings() -> None:
 async def test_a_failed_evaluation_keeps_the_findings_and_adds_one() -> None:
     verdict = verdict_with(Echo())
     verdict.report([FULL])
-    verdict.report_failure(KeyError("a bug"))
+    verdict.report_failure()
     assert [each.kind for each in verdict.current()] == ["disk", "unknown"]
 
 

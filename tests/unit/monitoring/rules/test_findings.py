@@ -1,15 +1,18 @@
 """What counts as wrong, how severe it is, and since when."""
 
+import time
 from dataclasses import asdict
 from typing import Any
 
 import pytest
 
+from meshlb.logs.bugs import Bug
 from meshlb.monitoring.findings.earlier_releases import of_sentences
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import OF_A_KIND_MAX, limited
-from meshlb.monitoring.rules.all_rules import findings_of
+from meshlb.monitoring.rules.all_rules import RuleResults, findings_of
 from meshlb.monitoring.rules.evidence import BackendFacts
+from meshlb.monitoring.rules.internal_errors import SHOWN_S, of_bugs
 from meshlb.monitoring.rules.members import of_clocks
 from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
@@ -92,3 +95,20 @@ def test_a_clock_is_named_beyond_ten_seconds(ahead_s: int, is_named: bool) -> No
     members = [{"name": n, "state": "alive", "clock_ahead_s": s} for n, s in clocks.items()]
     evidence = evidence_from({}, members)
     assert ("clock of lb-2" in str([*of_clocks(evidence)])) == is_named
+
+
+@pytest.mark.plants_bug
+def test_a_rule_that_fails_keeps_its_findings_while_the_others_go_on() -> None:
+    results, well = RuleResults(), evidence_from(WELL, members=(), now=NOW)
+    findings_of(well._replace(unusable_stores=["pins"]), results=results)
+    limited = evidence_from(WELL | {"limits": [LIMIT]}, members=(), now=NOW)
+    kept = findings_of(limited._replace(unusable_stores=1), results=results)
+    assert {each.kind for each in kept} >= {"disk", "limits_reached"}
+    assert "disk" not in {each.kind for each in findings_of(well, results=results)}
+
+
+def test_recent_bugs_make_one_finding_for_each_part() -> None:
+    bug = Bug("health checks", "KeyError", (), 2, time.monotonic())
+    old = bug._replace(part="workers", last_at=bug.last_at - SHOWN_S)
+    (finding,) = of_bugs([old, bug, bug._replace(error="TypeError")])
+    assert "health checks: TypeError, 4 so far" in finding.sentence

@@ -1,0 +1,30 @@
+"""The rule for findings about bugs that the node has survived; see `logs.bugs`."""
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from meshlb.logs.bugs import Bug
+from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+
+SHOWN_S: Final = 24 * 3_600.0
+"""How long a finding outlasts its latest error, so that one of the night is seen in the morning."""
+
+INTERNAL_ERROR: Final = Trouble(
+    "internal_error",
+    WARNING,
+    "{part}",
+    text="This node had an internal error in: {part}",
+    detail="{error}, {times:,} so far; this is a bug in meshlb, so please run `meshlb report` on"
+    " this node, and attach the archive to a bug report",
+)
+
+
+def of_bugs(bugs: Iterable[Bug]) -> Iterator[Finding]:
+    """Yield a finding for each part that has failed recently; `bugs` has the latest last."""
+    by_part: dict[str, list[Bug]] = {}
+    for bug in bugs:
+        if time.monotonic() - bug.last_at < SHOWN_S:
+            by_part.setdefault(bug.part, []).append(bug)
+    for part, its in by_part.items():
+        yield INTERNAL_ERROR(part=part, error=its[-1].error, times=sum(it.times for it in its))
