@@ -34,8 +34,8 @@ from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.serving import workers_wanted
-from meshlb.node.supervision import sd_notify
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
+from meshlb.node.supervision.watchdog import feed_watchdog
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.node.upgrade.upgrading import NodeHandoff, Successor, Upgrader, directory_in, parcel_of
 from meshlb.node.upkeep import freeze_gc, watch_unusable
@@ -152,7 +152,7 @@ async def _run(
                     redis_clients=() if inheritance is None else inheritance.redis_clients,
                 )
                 async with trio.open_nursery() as as_node:
-                    as_node.start_soon(keep_running, "watchdog", sd_notify.feed_watchdog)
+                    as_node.start_soon(keep_running, "watchdog", feed_watchdog)
                     as_node.start_soon(keep_running, "Kubernetes", kubernetes.run)
                     heir, lingers = await _live(kept_if_needed(settings), parts)
                     as_node.cancel_scope.cancel()

@@ -86,6 +86,11 @@ def end_extending() -> None:
     _has_ended.set()
 
 
+def has_start_ended() -> bool:
+    """Return whether `end_extending` has been called."""
+    return _has_ended.is_set()
+
+
 def _extend() -> None:
     progress = StartProgress(os.getpid())
     while not _has_ended.wait(LOOK_EVERY_S):

@@ -146,6 +146,24 @@ def test_the_unit_has_all_rights_that_a_node_needs(network: Network, machine: Ma
     assert machine.says("systemctl", "is-failed", "meshlb", status=1).strip() == "inactive"
 
 
+def test_a_frozen_node_is_restarted_also_after_an_upgrade(
+    network: Network, machine: Machine
+) -> None:
+    assert "=40s" in machine.says("systemctl", "show", "--property=WatchdogUSec", "meshlb")
+    first = main_process(machine)
+    machine.meshlb("upgrade")
+    wait_until(lambda: main_process(machine) != first, "systemd knows the new process")
+    frozen = main_process(machine)
+    machine.says("systemctl", "kill", "--signal=STOP", "meshlb")
+    wait_until(lambda: main_process(machine) not in (0, frozen), "systemd starts it again")
+    wait_until(lambda: machine.tries("systemctl", "is-active", "meshlb"), "it is ready")
+    with network.host().entered():
+        assert asyncio.run(fetch((machine.host.address, 80))).status == 200
+    log = machine.output()
+    assert "(most recent call first)" in log, "the journal has the stacks"
+    assert "code=killed, status=14/ALRM" in log, "no core was dumped"
+
+
 def test_what_is_installed_again_is_as_its_operator_left_it(
     network: Network, machine: Machine
 ) -> None:

@@ -1,4 +1,4 @@
-"""Messages to a supervisor such as systemd: the node waits, serves, reloads, is alive, or stops.
+"""Messages to a supervisor such as systemd: the node waits, serves, reloads, or stops.
 
 Each is an sd_notify(3) datagram to the socket that the environment names. Without a supervisor,
 nothing is sent. If the supervisor is busy and its socket is full, messages are queued in order, and
@@ -61,6 +61,8 @@ def tell_stopping() -> None:
     """Report that the node is stopping."""
     end_extending()
     _tell("STOPPING=1")
+    if watchdog_timeout_s():
+        _tell(f"{WATCHDOG}=0")  # A stop has its own time limit, which may be longer.
 
 
 async def tell_main_process(pid: int) -> None:
@@ -69,19 +71,13 @@ async def tell_main_process(pid: int) -> None:
     A supervisor that notices the end of this process first would end the service.
     """
     with contextlib.suppress(OSError), connect_to_supervisor() as sock:
-        await _send_when_possible(sock, b"MAINPID=%d" % pid)
+        await send_when_possible(sock, b"MAINPID=%d" % pid)
 
 
-async def feed_watchdog() -> None:
-    """Send watchdog messages at half the interval that the supervisor asks for, until cancelled."""
-    try:
-        every_s = int(os.environ.get(WATCHDOG, "0")) / 1_000_000 / 2
-    except ValueError:
-        return
-    while every_s > 0:
-        if not _waiting:
-            _tell("WATCHDOG=1")
-        await trio.sleep(every_s)
+def watchdog_timeout_s() -> float:
+    """Return how long the supervisor waits for a sign of life; 0 if it expects none."""
+    timeout = os.environ.get(WATCHDOG, "")
+    return int(timeout) / 1_000_000 if timeout.isdecimal() and has_supervisor() else 0.0
 
 
 def _tell(words: str) -> None:
@@ -98,7 +94,8 @@ def _tell(words: str) -> None:
             trio.lowlevel.spawn_system_task(keep_running, _PART, _tell_late)
 
 
-async def _send_when_possible(sock: socket.socket, words: bytes) -> None:
+async def send_when_possible(sock: socket.socket, words: bytes) -> None:
+    """Send a message as soon as the supervisor's socket has room."""
     while True:
         with contextlib.suppress(BlockingIOError):
             sock.send(words)
@@ -111,7 +108,7 @@ async def _tell_late() -> None:
     try:
         with contextlib.suppress(OSError), connect_to_supervisor() as sock:
             while _waiting:
-                await _send_when_possible(sock, _waiting[0])
+                await send_when_possible(sock, _waiting[0])
                 _waiting.popleft()
     finally:
         _waiting.clear()  # The supervisor is gone, or this process is ending.

@@ -12,8 +12,6 @@ import trio
 from meshlb.net.start_progress import NOTIFY_SOCKET
 from meshlb.node.supervision.sd_notify import (
     WAITING_MAX,
-    WATCHDOG,
-    feed_watchdog,
     tell_ready,
     tell_reloading,
     tell_stopping,
@@ -81,22 +79,6 @@ async def test_notifications_to_a_full_socket_arrive_later_in_order(
         assert [await hear() for _ in range(count)] == [b"of another unit"] * count
         words = [(await hear()).partition(b"\n")[0] for _ in range(4)]
         assert words == [b"READY=1", b"RELOADING=1", b"READY=1", b"STOPPING=1"]
-
-
-async def test_the_watchdog_is_fed_twice_per_interval(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
-) -> None:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(str(tmp_path / "n"))
-        monkeypatch.setenv(NOTIFY_SOCKET, str(tmp_path / "n"))
-        await feed_watchdog()  # Nobody asks for it.
-        monkeypatch.setenv(WATCHDOG, "30000000")
-        with trio.move_on_after(44):
-            await feed_watchdog()
-        heard.setblocking(False)
-        assert [heard.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
-        with pytest.raises(BlockingIOError):
-            heard.recv(100)
 
 
 async def test_only_the_latest_messages_wait_for_a_supervisor_that_does_not_read(

@@ -1,0 +1,95 @@
+"""When a node feeds systemd's watchdog, and what the watchdog's signal does to it."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+ALIVE, MARK = b"WATCHDOG=1", b"STATUS=mark"
+
+PROGRAM = """
+import resource, time, trio
+from meshlb.node.supervision import watchdog
+from meshlb.node.supervision.sd_notify import tell_ready, tell_status, tell_stopping
+
+def compute(cpu_s):
+    until = time.thread_time() + cpu_s
+    while time.thread_time() < until:
+        pass
+
+async def node():
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watchdog.feed_watchdog)
+        await trio.sleep(0.05)
+        tell_ready()
+        for _ in range(3):
+            await trio.sleep(0.02)
+        {then}
+
+trio.run(node)
+"""
+
+
+@contextmanager
+def supervised(then: str, folder: Path) -> Iterator[tuple[socket.socket, subprocess.Popen]]:
+    """Run a process with a watchdog of 0.2 s, which does `then` once it is ready."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
+        heard.bind(str(folder / "n"))
+        heard.settimeout(60)
+        env = os.environ | {"NOTIFY_SOCKET": str(folder / "n"), "WATCHDOG_USEC": "200000"}
+        argv = [sys.executable, "-c", PROGRAM.format(then=then)]
+        with subprocess.Popen(argv, env=env, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                yield heard, process
+            finally:
+                process.kill()
+
+
+def until(last: bytes, heard: socket.socket) -> list[bytes]:
+    return list(iter(lambda: heard.recv(100), last))
+
+
+def test_the_watchdog_runs_only_between_the_start_and_the_stop(tmp_path: Path) -> None:
+    with supervised("tell_stopping()", tmp_path) as (heard, _):
+        assert until(b"READY=1", heard) == []
+        assert ALIVE in until(b"STOPPING=1", heard)
+        assert b"WATCHDOG_USEC=0" in (heard.recv(100) for _ in range(100))
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        "resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))",
+        "watchdog.STEP_FRACTION_MAX = 1e6; compute(600)",
+    ],
+    ids=["no descriptors", "one long step"],
+)
+def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> None:
+    if not Path("/proc/self/schedstat").exists():
+        pytest.skip("this kernel has no statistics of its scheduler")
+    with supervised(f"tell_status('mark'); {trouble}", tmp_path) as (heard, _):
+        until(MARK, heard)
+        assert [heard.recv(100) for _ in range(4)] == [ALIVE] * 4
+
+
+@pytest.mark.parametrize(
+    ("hang", "number"), [("compute", signal.SIGALRM), ("time.sleep", signal.SIGABRT)]
+)
+def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stacks(
+    hang: str, number: int, tmp_path: Path
+) -> None:
+    with supervised(f"{hang}(600)", tmp_path) as (heard, process):
+        until(ALIVE, heard)
+        heard.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            [heard.recv(100) for _ in range(200)]
+        process.send_signal(number)
+        assert "(most recent call first)" in process.communicate()[1]
+        assert process.returncode == -number
