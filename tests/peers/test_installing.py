@@ -13,8 +13,9 @@ import pytest
 
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartBackends
+from tests.peers.harness.c_part import can_compile
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
-from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
+from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled, extract
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgraded
@@ -106,6 +107,22 @@ def test_this_release_is_installed_over_an_earlier_one_and_back(
     with mesh.redis(node) as redis:
         assert redis.get("session") == "cart"
     assert "Traceback" not in node.output()
+
+
+@pytest.mark.skipif(not can_compile(), reason="there is no C compiler, or no Python.h")
+def test_the_latest_release_runs_with_its_c_part(tmp_path: Path) -> None:
+    mesh = Mesh(
+        tmp_path, Plan(tables=lambda _: "", secret=new_secret(), redis_port=free_port()), size=2
+    )
+    commit = RELEASES[LATEST_RELEASE]
+    programs = compiled(commit), extract(commit, tmp_path / "site", "meshlb")
+    for node, program in zip(mesh.nodes, programs, strict=True):
+        node.cwd = program
+        node.set_environment(MESHLB_NATIVE="1")
+    mesh.start()
+    for node in mesh.nodes:
+        status = node.status()
+        assert (status["version"], status["compiled"]) == (LATEST_RELEASE, True)
 
 
 def test_a_node_needs_none_of_its_files_once_it_is_ready(

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.peers.harness.c_part import add_module
 from tests.peers.harness.child import HISTORY, REPOSITORY
 
 RELEASED = "eaee650df22d4ede8992503892b715a143c6fee4"
@@ -53,7 +54,16 @@ def compiled(commit: str) -> Path:
 
     Else each of its nodes would compile it anew, which takes longer than many a test. Nodes
     that run in this folder are forked. A test that changes or upgrades the program uses `extract`.
+
+    The latest release also has its C part, as its users do; building that takes a minute.
     """
+    program = _with_bytecode(commit)
+    if commit == RELEASES[LATEST_RELEASE]:
+        add_module(LATEST_RELEASE, program, program)
+    return program
+
+
+def _with_bytecode(commit: str) -> Path:
     made, half = HISTORY / commit, HISTORY / "half"
     HISTORY.mkdir(parents=True, exist_ok=True)
     with (HISTORY / "lock").open("w") as one_at_a_time:

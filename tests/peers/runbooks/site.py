@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness import backends, history
+from tests.peers.harness.c_part import add_module
 from tests.peers.harness.child import REPOSITORY, Child, wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.machine import Machine
@@ -53,6 +54,7 @@ def packages(folder: Path) -> Iterator[dict[str, Path]]:
         compileall.compile_dir(source / "meshlb", quiet=2)
         shutil.rmtree(program)
         shutil.copytree(source / "meshlb", program)
+        add_module(release, source, program.parent)
         subprocess.run(["chmod", "-R", "a+rX", program.parent], check=True)
         version = program / "version.py"
         version.write_text(f'{version.read_text()}\nNEXT_RELEASE = "{release}"\n')
