@@ -508,7 +508,7 @@ class ClusterMember:
         """Take part until cancelled; `started` once the dispatcher accepts calls."""
         self.dispatcher.begin(self.links, self._loop)
         async with trio.open_nursery() as nursery:
-            await nursery.start(self.links.run, [self._listener])
+            await nursery.start(self.links.run, self._listener)
             nursery.start_soon(self.port.run, self._reactor, self.dispatcher.receive_datagram)
             self.dispatcher.upkeep()
             nursery.start_soon(
@@ -563,7 +563,7 @@ class ClusterMember:
     def close(self) -> None:
         """Close the cluster port."""
         self._bound.close()
-        self._listener.socket.close()
+        self._listener.close()
 
 
 def _keys(

@@ -49,7 +49,7 @@ from meshlb.monitoring.findings.verdict import ClusterVerdict
 from meshlb.monitoring.history_files import keep_events, restore_events
 from meshlb.monitoring.state import MonitoringState
 from meshlb.native import is_compiled
-from meshlb.net.containment import Contained, keep_running, run_once
+from meshlb.net.containment import Contained, call_each, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.node.acme.certificates import NodeCertificates
 from meshlb.node.addresses.delegated_names import DelegatedNames
@@ -176,8 +176,7 @@ class Node:
         """Build everything; `run` starts to serve."""
         self.settings, self.parts, self.store = settings, parts, store
         cluster = settings.cluster
-        with Contained("start"):
-            advise(settings)
+        call_each("start", [advise], settings)
         last_contact = store.last_contact()  # Before `start_at` shifts it, to match pin stamps.
         store.start_at(time.time())
         self.mesh = Mesh(

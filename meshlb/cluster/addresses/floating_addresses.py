@@ -198,7 +198,7 @@ class FloatingAddresses:
         self._places: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
         self._interfaces_at = -INTERFACES_POLL_S
-        self._fails_since = math.inf
+        self._saved_grants, self._fails_since = self._lender.granted, math.inf
         self._refusal, self._refused_until = "", 0.0
         """The kernel's latest error when interfaces were read or changed."""
         self._given = self._find_interfaces(self._now())
@@ -317,10 +317,10 @@ class FloatingAddresses:
 
     def _lease(self, question: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
         """Grant the leases that are possible; save each new one before it is used."""
-        granted = self._lender.granted
         leased = self._lender.answer(question, voters, now)
-        if self._lender.granted > granted:
+        if self._lender.granted > self._saved_grants:
             self._prepare_cleanup()
+            self._saved_grants = self._lender.granted
         return leased
 
     def receive_answer(self, voter: NodeName, leased: LeaseReply) -> None:

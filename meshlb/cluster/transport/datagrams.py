@@ -221,7 +221,7 @@ another one is tried."""
 
 def open_ports(
     bind: Address, bound: Sequence[socket.socket] = ()
-) -> tuple[socket.socket, trio.SocketListener, Address]:
+) -> tuple[socket.socket, socket.socket, Address]:
     """Return a UDP socket and a TCP listener, both bound to `bind`, and their address.
 
     Args:
@@ -232,8 +232,7 @@ def open_ports(
         ListenError: the address cannot be bound; nothing is left open.
     """
     datagrams, stream = bound or bind_ports(bind)
-    listener = trio.SocketListener(trio.socket.from_stdlib_socket(stream))
-    return datagrams, listener, Address(bind.host, stream.getsockname()[1])
+    return datagrams, stream, Address(bind.host, stream.getsockname()[1])
 
 
 def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:

@@ -17,7 +17,8 @@ Spec: protocol/spec/handshake.md; protocol/spec/sealing.md, K5 and K6.
 
 import enum
 import errno
-from collections.abc import Callable, Collection, Iterable, Iterator
+import socket
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -28,6 +29,7 @@ import trio
 
 from meshlb.bounded import keep_newest
 from meshlb.cluster.secrets import ClusterKeys
+from meshlb.cluster.transport.datagrams import BACKLOG
 from meshlb.cluster.transport.link import CloseReason, Link
 from meshlb.cluster.transport.link_handshake import READ_BYTES, Greeted, HandshakeChannel, Judge
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
@@ -36,8 +38,9 @@ from meshlb.errors import WireError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import Address, NodeName
 from meshlb.net import own_time
-from meshlb.net.containment import end_failed, run_once
+from meshlb.net.containment import end_failed, keep_running, run_once
 from meshlb.net.reactor import Reactor
+from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
 from meshlb.net.sockets.tcp import NO_SUCH_ADDRESS, can_bind
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls
@@ -195,19 +198,15 @@ class Links:
 
     async def run(
         self,
-        listeners: Iterable[trio.SocketListener],
+        listener: socket.socket,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Accept and dial until cancelled; then close all links."""
         async with trio.open_nursery() as self._nursery:
-            serve = partial(
-                trio.serve_listeners,
-                partial(run_once, "cluster links", self._accepted),
-                list(listeners),
-                handler_nursery=self._nursery,
-            )
-            self._nursery.start_soon(serve)
+            serve = partial(run_once, "cluster links", self._accepted)
+            accept = partial(accept_streams, listener, serve, self._nursery, backlog=BACKLOG)
+            self._nursery.start_soon(keep_running, "cluster links", accept)
             task_status.started()
 
     def set_keyring(self, keyring: Keyring) -> None:

@@ -79,3 +79,14 @@ async def test_a_hung_disk_holds_back_only_the_report_of_a_keyring(
     assert reported == [replace(keys.state, in_file=())]
     assert NEW_ID in keys.state.held
     assert [line["log_level"] for line in lines if "disk" in line["event"]] == ["error", "info"]
+
+
+@pytest.mark.plants_bug
+async def test_a_job_that_raises_is_unconfirmed_until_the_next_batch_repeats_it(nursery) -> None:
+    disk, divisors, results = DiskQueue(), [1, 0], []
+    await nursery.start(disk.run)
+    disk.submit("a", lambda: 7 // divisors.pop(), results.append)
+    disk.submit("b", lambda: 8, results.append)
+    assert (await disk.wait(), results) == (False, [8])
+    disk.submit("b", lambda: 9, results.append)
+    assert (await disk.wait(), results) == (True, [8, 7, 9])

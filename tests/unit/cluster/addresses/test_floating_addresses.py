@@ -530,3 +530,37 @@ async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_
     rig.serves = True
     rig.mesh.lose("b")
     assert not rig.floating.is_held_unheard(X)
+
+
+@pytest.mark.plants_bug
+async def test_a_member_whose_renewals_keep_raising_leaves_the_address_to_others(
+    autojump_clock, nursery
+):
+    rig = Rig()
+    nursery.start_soon(rig.floating.run)
+    await trio.sleep(2 * LEASE_S)
+    rig.interfaces.add = None
+    await trio.sleep(VALID_S + 3 * ASK_S)
+    assert ("take", X, ETH) in rig.done
+    assert "internal error" in rig.floating.why_not(X)
+    del rig.interfaces.add
+    await trio.sleep(REFUSED_S + 2 * LEASE_S)
+    assert rig.floating.holders() == {X: "a"}
+
+
+@pytest.mark.plants_bug
+async def test_no_lease_is_used_or_granted_while_saving_it_raises(autojump_clock, nursery):
+    rig = Rig()
+    rig.serves = False
+    nursery.start_soon(rig.floating.run)
+    await trio.sleep(2 * LEASE_S)
+    rig.write = None
+    for number in (5, 6):
+        with pytest.raises(TypeError):
+            rig.floating.receive_question("b", LeaseRequest(number, (1, 7), 2, (), (X,), (X,)))
+    rig.serves = True
+    await trio.sleep(2 * LEASE_S)
+    assert not {LEASED, "give"} & {*rig.kinds()}
+    del rig.write
+    await trio.sleep(10 * LEASE_S)
+    assert rig.floating.holders() == {X: "a"}

@@ -1,0 +1,74 @@
+"""A bug outside the state machines costs a member one message, one answer or one link."""
+
+import errno
+
+import pytest
+import trio
+
+from meshlb.cluster.transport.link import Link
+from meshlb.logs.bugs import bugs
+from meshlb.wire.messages import Payload
+from meshlb.wire.topics import Topic
+from tests.runtime.cluster.kit import Node, cluster, key_of, proposal, until
+
+pytestmark = pytest.mark.plants_bug
+
+NEWS = Topic("news", Payload)
+
+
+def fail(*_):
+    raise ZeroDivisionError
+
+
+def plant_once(monkeypatch, owner, name, error=ZeroDivisionError):
+    def fail_once(*_):
+        monkeypatch.undo()
+        raise error
+
+    monkeypatch.setattr(owner, name, fail_once)
+
+
+async def expect_agreement(nodes: list[Node]) -> None:
+    await until(lambda: bool(bugs.all()))
+    await nodes[0].mesh.table.claim(proposal(key_of(2), "s1"))
+    await until(lambda: all(node.look_up(key_of(2)) for node in nodes))
+
+
+async def test_a_broadcast_whose_handler_raises_is_unconfirmed_and_the_link_stays(nodes):
+    a, b, _ = nodes
+    b.mesh.broadcasts.handle(NEWS, fail)
+    receipt = await a.mesh.broadcasts.broadcast(NEWS, Payload(b"x"), timeout_s=0.3)
+    assert "b" in receipt.waiting_for
+    await expect_agreement(nodes)
+    assert [bug.part for bug in bugs.all()] == ["messages between members"]
+
+
+async def test_the_callback_of_one_claim_does_not_end_the_member_loop(nodes):
+    nodes[0].mesh.table.claim_soon(proposal(key_of(1), "s1"), fail)
+    await expect_agreement(nodes)
+
+
+async def test_a_sensor_that_raises_does_not_end_the_member(nodes):
+    nodes[0].mesh.fitness.add_sensor(fail)
+    await expect_agreement(nodes)
+
+
+async def test_a_datagram_that_raises_does_not_close_the_port(nodes, monkeypatch):
+    counters = nodes[0].mesh.counters
+    plant_once(monkeypatch, nodes[0].mesh.fitness, "takes_datagram")
+    await expect_agreement(nodes)
+    before = counters.datagrams_received
+    await until(lambda: counters.datagrams_received > before)
+
+
+async def test_a_pin_whose_frame_cannot_be_sent_arrives_on_the_next_link(nodes, monkeypatch):
+    plant_once(monkeypatch, Link, "send_encoded")
+    await nodes[0].mesh.table.claim(proposal(key_of(1), "s1"))
+    await until(lambda: all(node.look_up(key_of(1)) for node in nodes))
+    assert bugs.all()
+
+
+async def test_the_cluster_port_accepts_again_after_an_unexpected_error(monkeypatch):
+    plant_once(monkeypatch, trio.SocketListener, "accept", OSError(errno.EIO, "planted"))
+    async with cluster("a", "b") as (nodes, _):
+        await expect_agreement(nodes)
