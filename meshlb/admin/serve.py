@@ -28,9 +28,10 @@ from meshlb.config.admin_tokens import AdminToken
 from meshlb.logs.bugs import first_failure, frames_of, report_bug
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net import own_time
-from meshlb.net.admin_port.listening import AdminSocket, open_own
+from meshlb.net.admin_port.listening import BACKLOG_CONNECTIONS, AdminSocket, open_own
 from meshlb.net.admin_port.local_users import is_owners
-from meshlb.net.containment import run_once
+from meshlb.net.containment import keep_running, run_once
+from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
 
 if TYPE_CHECKING:
@@ -199,11 +200,9 @@ async def serve(
         if settings.token_file is None and (own := open_own(settings.bind)) is not None:
             stack.callback(own.close)
             doors.append(own)
-        listeners = [
-            trio.SocketListener(trio.socket.from_stdlib_socket(each.sock.dup())) for each in doors
-        ]
+        accept = partial(accept_streams, backlog=BACKLOG_CONNECTIONS)
+        contained = partial(run_once, "admin API", converse)
         async with trio.open_nursery() as nursery:
-            await nursery.start(
-                trio.serve_listeners, partial(run_once, "admin API", converse), listeners
-            )
+            for each in doors:
+                nursery.start_soon(keep_running, "admin API", accept, each.sock, contained, nursery)
             task_status.started()

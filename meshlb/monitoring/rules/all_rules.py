@@ -95,7 +95,7 @@ RULES: Final = (
     Rule(live=lambda it, _: of_stickiness(it.rule_checks.failing())),
     Rule(live=lambda it, _: of_split_rooms(it.serving.rooms.apart())),
     Rule(live=lambda it, _: it.webhook.findings()),
-    Rule(live=lambda it, _: of_bugs(bugs.all()), wakes_witness=lambda it: bugs.total),
+    Rule(live=lambda it, _: of_bugs(bugs.all()), wakes_witness=lambda it: bugs.all()),
 )
 
 

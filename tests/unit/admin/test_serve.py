@@ -1,3 +1,4 @@
+import errno
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -198,3 +199,14 @@ async def test_a_bug_fails_one_request_and_is_counted_once(name: str, monkeypatc
         async with client_of(bound) as other:
             assert (await other.get("/v1/status")).status_code == 200
         assert (bugs.total - before, bugs.all()[-1].error) == (1, "TypeError")
+
+
+@pytest.mark.plants_bug
+async def test_the_port_is_served_again_after_accepting_has_failed(monkeypatch) -> None:
+    async def fail_once(listener: trio.SocketListener) -> None:
+        monkeypatch.undo()
+        raise OSError(errno.EACCES, "Permission denied")
+
+    monkeypatch.setattr(trio.SocketListener, "accept", fail_once)
+    async with served(FakeNode()) as bound, client_of(bound) as client:
+        assert (await client.get("/healthz")).status_code == 200
