@@ -82,6 +82,7 @@ async def test_a_network_that_floods_is_sent_to_tcp_and_told_of_once() -> None:
     assert [each["event"] for each in logs] == [server.TROUBLES[DnsOutcome.DROPPED][1]]
 
 
+@pytest.mark.plants_bug
 async def test_a_fault_of_ours_costs_one_answer_and_is_logged_once() -> None:
     async with served(bind_udp) as (names, port), client(port) as asking:
         with capture_logs() as logs:
