@@ -230,6 +230,7 @@ async def test_a_405_says_what_is_allowed(client: httpx.AsyncClient) -> None:
     assert set(response.headers["allow"].split(", ")) == {"GET", "HEAD", "DELETE"}
 
 
+@pytest.mark.plants_bug
 async def test_our_own_bug_is_a_well_formed_500_without_details(
     client: httpx.AsyncClient, node: FakeNode
 ) -> None:

@@ -64,6 +64,7 @@ def test_a_route_without_a_role_needs_everything_unless_the_guard_opens_it() -> 
         ("main", "none read steer everything", None),
     ],
 )
+@pytest.mark.plants_bug  # The fake node lacks the parts of some routes.
 async def test_each_route_admits_the_roles_of_its_row(
     secret: str, allowed: str, refusal: int | None
 ) -> None:
