@@ -50,6 +50,7 @@ def _of_merged_files(settings: Settings) -> Iterator[str]:
         yield from _other_families(settings.cluster)
     yield from _no_stickiness(settings)
     yield from _forbidden_tls_1_2(settings)
+    yield from _lowered_security_level(settings)
     yield from _splits_before_login(settings)
     yield from _partners_without_old_proxy(settings)
     yield from _unmatched_zones(settings)
@@ -117,6 +118,19 @@ def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
                     f"tls.min_version: this machine's policy leaves {owners} only TLS 1.3; change"
                     ' openssl.cnf, or set "1.3"'
                 )
+
+
+def _lowered_security_level(settings: Settings) -> Iterator[str]:
+    ports = (*settings.listeners, settings.admin, settings.redis_clients)
+    if any(each is not None and each.tls is not None for each in ports):
+        from meshlb.config.certificates.tls_policy import SAFE_SECURITY_LEVEL, security_level
+
+        if (level := security_level()) < SAFE_SECURITY_LEVEL:
+            yield (
+                f"tls: this machine's policy lowers OpenSSL's security level to {level}, so weak"
+                " keys and signatures are accepted; unless old clients need that, set"
+                f" @SECLEVEL={SAFE_SECURITY_LEVEL} in openssl.cnf"
+            )
 
 
 def _no_stickiness(settings: Settings) -> Iterator[str]:

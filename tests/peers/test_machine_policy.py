@@ -47,7 +47,7 @@ contexts = [
     client.ClientTls().context(),
 ]
 nodes = MutualTls.load(cert=tls.cert, key=tls.key, ca=tls.cert, verify_names=False)
-assert nodes.client.security_level >= 2
+assert min(nodes.client.security_level, nodes.server.security_level) >= 2
 older = lambda it: [each["name"] for each in it.get_ciphers() if each["protocol"] != "TLSv1.3"]
 print(json.dumps([(it.minimum_version, it.security_level, older(it)) for it in contexts]))
 """
@@ -107,10 +107,13 @@ def test_a_key_whose_ciphers_are_forbidden_is_not_chosen() -> None:
     assert min("secp256r1", "rsa", key=offer._replace(allowed=frozenset({0xC030})).rank) == "rsa"
 
 
-def test_a_lax_policy_weakens_no_default(config: Path) -> None:
+def test_a_lax_policy_lowers_only_the_security_level_with_a_warning(config: Path) -> None:
     found = contexts(config, "MinProtocol = TLSv1\nCipherString = ALL:eNULL:@SECLEVEL=0", "own")
     keeps_level = sysconfig.get_config_var("PY_SSL_DEFAULT_CIPHERS") == 2  # As in Debian's build.
-    assert [level for _, level, _ in found] == [2, *[0 if keeps_level else 2] * 5]
+    assert [level for _, level, _ in found] == [0 if keeps_level else 2] * 6
+    policy = POLICY + "CipherString = DEFAULT:@SECLEVEL=1"
+    done = python(config.parent, policy, "-m", "meshlb", "check", config)
+    assert (done.returncode, "security level to 1" in done.stderr) == (0, keeps_level)
     for version, _, ciphers in found:
         assert version == ssl.TLSVersion.TLSv1_2
         assert not [name for name in ciphers if "NULL" in name or "ADH" in name]

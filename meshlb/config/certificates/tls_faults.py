@@ -262,7 +262,7 @@ def _pair(
         shown = paths.show(place, "key")
         yield f'{shown} = "{table["key"]}": is not the key of the certificate in {table["cert"]}'
         return chain
-    trial = trial_context()
+    trial = trial_context(to_node=place[:1] == ("cluster",))
     try:
         return load_certificate(trial, directory / table["cert"], directory / table["key"])
     except ValueError as error:

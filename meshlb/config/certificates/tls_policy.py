@@ -23,7 +23,7 @@ SERVER_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 CLIENT_CIPHERS: Final = "HIGH:!aNULL:!eNULL:!AESCCM8"
 """The most that meshlb offers to servers, which may be old, if Python and the machine do too."""
 
-SECURITY_LEVEL_MIN: Final = 2
+SAFE_SECURITY_LEVEL: Final = 2
 """OpenSSL's level that refuses RSA keys below 2,048 bits, and signatures with SHA-1."""
 
 _GET_MIN_VERSION: Final = 130
@@ -48,19 +48,19 @@ class TlsTerms(NamedTuple):
 def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = False) -> Context:
     """Apply `allowed_terms` to a new context and return it; `ValueError` if nothing is allowed.
 
-    Set `to_node` for a client of a meshlb node: it then gets the stricter terms of a server.
+    Set `to_node` for a link between nodes: both ends get a server's terms, at a safe level.
     """
     is_server = to_node or context.protocol == ssl.PROTOCOL_TLS_SERVER
     terms = allowed_terms(min_version, is_server=is_server)
-    context.set_ciphers(terms.ciphers)
+    context.set_ciphers(_with_level(terms.ciphers, to_node=to_node))
     context.minimum_version, context.maximum_version = terms.versions[0], terms.versions[-1]
     return context
 
 
-def trial_context() -> ssl.SSLContext:
+def trial_context(*, to_node: bool = False) -> ssl.SSLContext:
     """Return a throwaway context for testing whether a certificate is strong enough."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_ciphers(_with_level(CLIENT_CIPHERS))
+    context.set_ciphers(_with_level(CLIENT_CIPHERS, to_node=to_node))
     return context
 
 
@@ -93,14 +93,23 @@ def allowed_terms(min_version: str = "1.2", *, is_server: bool) -> TlsTerms:
             f"expected a cipher of TLS 1.3{older}, but this machine's policy allows none; change"
             " that in openssl.cnf, or with `update-crypto-policies`"
         )
-    # Clients respect a lowered security level, which may be the only way to reach an old backend.
-    level = SECURITY_LEVEL_MIN if is_server else context.security_level
     # OpenSSL refuses an empty list, even if TLS 1.2 is off.
-    return TlsTerms(_with_level(ciphers or own, level), versions)
+    return TlsTerms(_with_level(ciphers or own), versions)
 
 
-def _with_level(ciphers: str, lowest: int = SECURITY_LEVEL_MIN) -> str:
-    return f"{ciphers}:@SECLEVEL={max(lowest, _machine_policy().security_level)}"
+@functools.cache
+def security_level() -> int:
+    """Return the machine's level; lowering it may be the only way to talk to an old device.
+
+    A Python that sets its own level overrides a lower one, which may just be OpenSSL's default.
+    """
+    of_python = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).security_level
+    return max(of_python, _machine_policy().security_level)
+
+
+def _with_level(ciphers: str, *, to_node: bool = False) -> str:
+    """Append the security level to a cipher string, in which the last level applies."""
+    return f"{ciphers}:@SECLEVEL={max(security_level(), SAFE_SECURITY_LEVEL if to_node else 0)}"
 
 
 @functools.cache
