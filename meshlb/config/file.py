@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.config.drafts import JOURNAL, DraftPath, NewFile, drafts, recover, write_new
-from meshlb.config.includes import document_of, read_shared, shared_patterns
+from meshlb.config.includes import document_of, find, read_shared, shared_patterns
 from meshlb.config.loader import load, read_content
 from meshlb.config.schema import Settings
 from meshlb.config.table_digests import table_digests
+from meshlb.config.values.include_patterns import is_shared
 from meshlb.core.configuration.common_file import digest_of
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import is_trusted, open_to_read
@@ -31,7 +32,8 @@ class ConfigFile:
         path: the path of the file, which may be a symbolic link.
         digest: the digest of the content in force, with the included files that a push carries;
             the files may have changed since.
-        own: the content of the `own_file` in force; None if there is none.
+        texts: for backups of a cluster, the content in force of this file, its included files and
+            the `own_file`, by their paths; empty if one could not be read.
         tables: the digests of the tables in that content; empty if the node compares none.
     """
 
@@ -40,8 +42,7 @@ class ConfigFile:
         self.path = path
         self.digest = self._read = b""
         self.tables = self._tables_read = dict[str, bytes]()
-        self.own: bytes | None = None
-        self._own_read: bytes | None = None
+        self.texts = self._texts_read = dict[Path, bytes]()
         self._pending = path.absolute().parent / f".{path.name}.next{JOURNAL}"
 
     def recover(self) -> None:
@@ -88,17 +89,15 @@ class ConfigFile:
         digest, included = _digest(content, path)  # First, so an edit meanwhile is a change.
         settings = load(path, content)
         tables = table_digests(content, included) if _is_compared(settings) else {}
-        own = None
-        with suppress(ValueError):
-            own = read_content(settings.node.own_file) if settings.node.own_file else None
+        texts = _texts(path.absolute(), content, included, settings) if settings.cluster else {}
         if self.digest and os.path.exists(self._pending) and self.has(content):
             self._drop_spare()  # The file was repaired, and the next start must not undo that.
-        self._read, self._tables_read, self._own_read = digest, tables, own
+        self._read, self._tables_read, self._texts_read = digest, tables, texts
         return settings
 
     def came_into_force(self) -> None:
         """Record that the node now uses the settings that were loaded last."""
-        self.digest, self.tables, self.own = self._read, self._tables_read, self._own_read
+        self.digest, self.tables, self.texts = self._read, self._tables_read, self._texts_read
 
     def has(self, content: bytes) -> bool:
         """Return whether the file has this content now."""
@@ -197,6 +196,20 @@ def _digest(content: bytes, path: Path) -> tuple[bytes, dict[str, bytes]]:
         included = read_shared(content, path.absolute().parent, read_content)
         return digest_of(content, included), included
     return b"", {}
+
+
+def _texts(
+    path: Path, content: bytes, shared: dict[str, bytes], settings: Settings
+) -> dict[Path, bytes]:
+    """Return `ConfigFile.texts`; the main file and the `shared` includes are already read."""
+    folder, own = path.parent, settings.node.own_file
+    with suppress(ValueError):
+        names = find([each for each in settings.include if not is_shared(each)], folder)
+        names += [] if own is None else [str(own)]
+        unshared = {name: read_content(folder / name) for name in names}
+        texts = {path.name: content, **shared, **unshared}
+        return {Path(str(folder / name)): text for name, text in texts.items()}
+    return {}
 
 
 def _is_compared(settings: Settings) -> bool:

@@ -5,6 +5,7 @@ credential. By then other files may be gone, or be staged for the next reload. S
 certificates and credentials become `KeptPath`s, which are read from memory.
 """
 
+import hmac
 import io
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -88,6 +89,11 @@ def with_contents(settings: Settings, contents: Mapping[Path, bytes]) -> Setting
         for name in (OF_NODE if kept else ())
     }
     return settings.model_copy(update=sections)
+
+
+def proof_of_reading(content: bytes) -> bytes:
+    """Return a digest that only a reader of `content` knows, as no status or message has it."""
+    return hmac.digest(b"meshlb proof of reading", content, "sha256")
 
 
 def kept_if_needed(settings: Settings) -> Settings:

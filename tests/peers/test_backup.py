@@ -5,6 +5,7 @@ import base64
 import json
 import os
 import pty
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -19,7 +20,7 @@ import httpx
 import pytest
 from redis import Redis
 
-from meshlb.cli.backup.archive import Section, read_frames
+from meshlb.cli.backup.archive import Section, read_frames, saved_files
 from meshlb.cli.backup.redis_store import RedisStore
 from meshlb.cli.client import ClientTls
 from meshlb.wire.backup import PINS, VALUES, SavedValue, ValueWrite, pack_content, unpack_content
@@ -458,3 +459,42 @@ def test_a_new_cluster_opens_the_cookies_from_before_and_after_a_rotation(
     assert (tmp_path / "new.key").stat().st_mode & 0o777 == 0o600
     run(new, "restore", *file)
     assert {cookie: visit(new, cookie)[1] for cookie in reversed(homes)} == homes
+
+
+def test_a_backup_after_edits_has_the_files_that_are_in_force(
+    start_backends: StartBackends, tmp_path: Path, file: tuple[str, ...]
+) -> None:
+    (node,) = new_cluster(tmp_path / "mesh", start_backends("plain", 1), 1).nodes
+    backend_of(node, 1)
+    main = node.config.read_text().replace("[node]", '[node]\nown_file = "own.toml"')
+    in_force = {
+        "node.toml": f'include = ["sites/*.toml"]\n{main}',
+        "own.toml": '[redis]\npassword_file = "password"',
+        "sites/a.toml": "# A site.",
+        "password": new_secret(),
+    }
+    (node.folder / "sites").mkdir()
+    for name, text in in_force.items():
+        (node.folder / name).write_text(text)
+    run(node, "upgrade")
+
+    def saved() -> dict[str, str]:
+        with open(file[0], "rb") as archive:
+            files = saved_files(archive, base64.b64decode(Path(file[2]).read_text()))
+        return {name: content.decode() for name, (_, content) in files.content.items()}
+
+    for edited in ["node.toml"], [*in_force, "sites/b.toml"]:
+        for name in edited:
+            (node.folder / name).write_text("[a typing error")
+        summary = run(node, "backup", *file, f"--folder={node.folder}")
+        assert (saved(), summary["lacks_edits"], summary["pins"]["copied"]) == (in_force, True, 1)
+
+    (other := tmp_path / "other").mkdir()
+    shutil.copy(node.config, other)
+    (other / "password").write_text("a guess")
+    assert "another content of password" in run(
+        node, "backup", *file, f"--folder={other}", status=1
+    )
+    (node.folder / "password").unlink()
+    assert "no backup was made" in run(node, "backup", *file, f"--folder={node.folder}", status=1)
+    assert saved() == in_force

@@ -141,6 +141,7 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
 
     api.ask("post", "/v1/restore", api.ask("post", "/v1/backup"))
     api.ask("post", "/v1/backup/files", b"\x90")
+    api.ask("post", "/v1/backup/contents", b"\x90")
     api.ask("post", "/v1/restore/pins", api.ask("post", "/v1/backup/pins"))
     api.ask("post", "/v1/backup/values", api.ask("post", "/v1/backup/keys"))
     api.ask("post", "/v1/backup/range")

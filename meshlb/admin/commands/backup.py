@@ -1,15 +1,20 @@
 """Lists pins for a backup, and recreates them from a backup or from HAProxy's stick table."""
 
+import hmac
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from meshlb.admin.commands.invitations import InvitationFiles
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.credential_files import digest_of
-from meshlb.config.kept_files import OF_NODE, contents_of
+from meshlb.config.kept_files import OF_NODE, contents_of, proof_of_reading
+from meshlb.config.loader import read_content
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, StoreError
@@ -96,12 +101,41 @@ def saved_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...
 
 def files_not_in_force(parts: ConfigParts, digests: Mapping[str, bytes]) -> list[str]:
     """Return the files whose content in force does not match `digests`. May read the disk."""
-    config, settings = parts.file, parts.reloader.settings
-    contents, folder = contents_of(settings, OF_NODE), config.path.absolute().parent
-    if settings.node.own_file is not None and config.own is not None:
-        contents[settings.node.own_file] = config.own
-    used = {os.path.relpath(str(path), folder): digest_of(it) for path, it in contents.items()}
-    return [name for name, digest in digests.items() if used.get(name, digest) != digest]
+    used = _contents_in_force(parts)
+    return [name for name, it in digests.items() if name in used and digest_of(used[name]) != it]
+
+
+def files_before_edits(parts: ConfigParts, proofs: Mapping[str, bytes]) -> InvitationFiles:
+    """Return the content in force of each file that the caller has read on this node's disk.
+
+    So an admin token alone gets no private key. The main file brings its included files and the
+    `own_file` along, since an edit may have removed them. This reads the disk.
+    """
+    config, used = parts.file.path.absolute(), _contents_in_force(parts)
+    content: dict[str, tuple[int, bytes]] = {}
+    for name in proofs.keys() & used.keys():
+        path = config.parent / name
+        with suppress(OSError, ValueError):
+            if hmac.compare_digest(proofs[name], proof_of_reading(read_content(path))):
+                content[name] = path.stat().st_mode & 0o777, used[name]
+    if config.name in content:
+        for name, text in _by_name(parts.file.texts, config.parent).items():
+            path = config.parent / name
+            content[name] = (path if path.exists() else config).stat().st_mode & 0o777, text
+    cluster = parts.reloader.settings.cluster
+    host = "" if cluster is None else (cluster.advertise or cluster.bind).host
+    return InvitationFiles(host, config.name, content)
+
+
+def _contents_in_force(parts: ConfigParts) -> dict[str, bytes]:
+    contents = contents_of(parts.reloader.settings, OF_NODE) | parts.file.texts
+    return _by_name(contents, parts.file.path.absolute().parent)
+
+
+def _by_name(contents: Mapping[Path, bytes], folder: Path) -> dict[str, bytes]:
+    """Return the contents of the files within `folder`, by their relative paths."""
+    named = {os.path.relpath(str(path), folder): it for path, it in contents.items()}
+    return {name: it for name, it in named.items() if not name.startswith("../")}
 
 
 def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) -> str:

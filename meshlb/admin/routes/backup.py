@@ -22,11 +22,13 @@ from meshlb.admin.call import BODY_BYTES_MAX, Call
 from meshlb.admin.commands.backup import (
     adopt_hash_key,
     fetch_missed_pins,
+    files_before_edits,
     files_not_in_force,
     load_pins,
     restore_pins,
     saved_pins,
 )
+from meshlb.admin.commands.invitations import pack_files
 from meshlb.admin.confirming import Change
 from meshlb.admin.refusals import backend_named, bad_request, pool_named
 from meshlb.admin.route import EVERYTHING, Parameter, route
@@ -100,6 +102,14 @@ async def _compare_files(call: Call) -> dict[Literal["not_in_force"], Sequence[s
     digests = await _body(call, backup.FILE_DIGESTS)
     _check_node(call)
     return {"not_in_force": await in_own_thread(files_not_in_force, call.config, dict(digests))}
+
+
+@_route("/v1/backup/contents", confirm=READS)
+async def _read_files(call: Call) -> Records:
+    """Return the content in force of the files whose content on disk the body proves to know."""
+    proofs = await _body(call, backup.FILE_DIGESTS)
+    _check_node(call)
+    return _binary(pack_files(await in_own_thread(files_before_edits, call.config, dict(proofs))))
 
 
 @_route("/v1/backup/pins", confirm=READS, is_step=True, body="application/octet-stream")

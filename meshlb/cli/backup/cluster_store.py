@@ -60,6 +60,16 @@ class ClusterStore:
                 raise
             return []
 
+    def files_before_edits(self, proofs: Mapping[str, bytes]) -> bytes | None:
+        """Return these files as they are in force, packed; None from releases up to 0.6.0."""
+        body = backup.FILE_DIGESTS.pack(tuple(proofs.items()))
+        try:
+            return self._post(self._client.fetch, "/v1/backup/contents", body)
+        except NodeRefusedError as error:
+            if error.code != "not_found":
+                raise
+            return None
+
     def begin_restore(self, saved: SavedCluster) -> Any:
         """Send the hash key and the overrides; return the response; all nodes log the request."""
         send = partial(self._client.send, new=str(self._is_new).lower())

@@ -104,8 +104,8 @@ def backup(
     FILE gets the Redis data, the pins and the overrides, encrypted; - is stdout. A URL,
     redis://[USER@]HOST[:PORT][/DATABASE] or rediss://, gets the values. No node has to stop.
 
-    On the node's own machine, FILE also gets its configuration and shared credentials. If these
-    were edited and are not in force, no backup is made. The summary names what FILE lacks.
+    On the node's own machine, FILE also gets its configuration and shared credentials, as they
+    are in force, without later edits. The summary names what FILE lacks.
 
     FILE replaces an earlier backup once it is complete, unless the cluster has no sessions left.
     The command encrypts it, so use TLS to ask another machine. It needs the role `everything`.
@@ -208,7 +208,7 @@ def _save_file(
     if folder and cluster.status["cluster"]:
         from meshlb.cli.backup import configuration  # It is slow to import.
 
-        files = configuration.files_in_force(folder, cluster)
+        files = configuration.files_in_force(folder, cluster, tally)
         frames = configuration.file_frames(files, tally)
         lacks = configuration.lacking_files(files, folder.absolute())
     elif place != "-":

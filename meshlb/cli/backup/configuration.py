@@ -12,7 +12,13 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from meshlb.admin.commands.invitations import InvitationFiles, files_beside, pack_files
+from meshlb.admin.commands.invitations import (
+    InvitationFiles,
+    _copies_of_own_keys,
+    files_beside,
+    pack_files,
+    unpack_files,
+)
 from meshlb.cli import own_node
 from meshlb.cli.backup.archive import ArchiveError, Section
 from meshlb.cli.backup.cluster_store import ClusterStore
@@ -25,36 +31,96 @@ from meshlb.cli.setup.new_node import has_node, is_service
 from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
 from meshlb.cli.setup.own_lines import Renumbering
 from meshlb.config import Settings, includes, load, paths
-from meshlb.config.common_files import all_named, place_of
-from meshlb.config.credential_files import digest_of
+from meshlb.config.common_files import all_named, needed_by, place_of
+from meshlb.config.credential_files import digest_of, history_path
 from meshlb.config.file import ConfigFile
+from meshlb.config.kept_files import proof_of_reading
+from meshlb.config.loader import read_secrets
 from meshlb.config.own_file import lay_over
 from meshlb.config.values.include_patterns import patterns_in
 from meshlb.errors import ConfigError
+from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
 from meshlb.net.sockets.tcp import can_bind
 from meshlb.wire.backup import PAGE_BYTES, CopyOutcome
 
 
-def files_in_force(folder: Path, store: ClusterStore) -> InvitationFiles:
-    """Return the files in `folder`, or fail if the node does not run with exactly these."""
-    config = ConfigFile(folder / CONFIG)
+def files_in_force(folder: Path, store: ClusterStore, tally: Tally) -> InvitationFiles:
+    """Return the files in `folder` as the node runs with them, or raise `ArchiveError`."""
+    config = folder.absolute() / CONFIG
+    with suppress(ConfigError, OSError, ValueError):
+        if (files := _if_unedited(config, store)) is not None:
+            return files
     try:
-        cluster = load(config.path, guarded=True).cluster
-        if cluster is None:
-            raise ValueError(f"{config.path} has no [cluster]")
-        files = files_beside(config.path, (cluster.advertise or cluster.bind).host)
-        edited = store.files_not_in_force({n: digest_of(f[1]) for n, f in files.content.items()})
-        if config.digest_now().hex() != store.status["config"]["digest"]:
-            edited.append(f"{CONFIG} or a file that it includes")
-        if edited:
-            raise ValueError(f"the node uses another content of {', '.join(edited)}")
+        files = _before_edits(config, store)
     except (ConfigError, OSError, ValueError) as error:
         raise ArchiveError(
             f"no backup was made, as it would lack the configuration in force: {error}. Undo or"
             f" apply the change in {folder}; for only the sessions, use --admin without --folder"
         ) from None
+    line = f"the backup has the files that are in force, without the later edits in {folder}"
+    tally.remark(line, lacks_edits=True)
     return files
+
+
+def _if_unedited(config: Path, store: ClusterStore) -> InvitationFiles | None:
+    """Return the files on disk, if the node runs with exactly these."""
+    cluster = load(config, guarded=True).cluster
+    if cluster is None:
+        return None
+    files = files_beside(config, (cluster.advertise or cluster.bind).host)
+    is_same = ConfigFile(config).digest_now().hex() == store.status["config"]["digest"]
+    return files if is_same and not _edited(files, store) else None
+
+
+def _edited(files: InvitationFiles, store: ClusterStore) -> list[str]:
+    return store.files_not_in_force({name: digest_of(it[1]) for name, it in files.content.items()})
+
+
+def _before_edits(config: Path, store: ClusterStore) -> InvitationFiles:
+    """Fetch the configuration and the edited files from the node, and read the others."""
+    folder, on_disk = config.parent, files_beside(config, "")
+    texts = _fetch([CONFIG], on_disk, store)
+    # The files for commands do not depend on the configuration.
+    content = {name: on_disk.content[name] for name in on_disk.content.keys() - needed_by(config)}
+    files = texts._replace(content=content)
+    content |= texts.content
+    own_keys = files.own_keys(folder)
+    for path in map(Path, lacking_files(files, folder)):
+        is_shared = path.is_relative_to(folder) and os.path.relpath(path, folder) not in own_keys
+        if is_shared and not path.is_dir():
+            for each in path, *filter(Path.exists, [history_path(path)]):
+                with open_to_read(each) as file:
+                    mode = os.fstat(file.fileno()).st_mode & 0o777
+                    content[os.path.relpath(each, folder)] = mode, file.read()
+    for name in {*_copies_of_own_keys(files, folder)}:
+        del content[name]
+    if edited := _edited(files, store):
+        content |= _fetch(edited, files, store).content
+    _check_from_disk(files, config)
+    return files
+
+
+def _fetch(names: list[str], on_disk: InvitationFiles, store: ClusterStore) -> InvitationFiles:
+    proofs = {name: proof_of_reading(on_disk.content[name][1]) for name in names}
+    if (packed := store.files_before_edits(proofs)) is None:
+        raise ValueError("a file was edited, and the node's release keeps no earlier content")
+    files = unpack_files(packed)
+    if unknown := sorted(proofs.keys() - files.content.keys()):
+        raise ValueError(f"the node uses another content of {', '.join(unknown)}")
+    return files
+
+
+def _check_from_disk(files: InvitationFiles, config: Path) -> None:
+    """Check the files of which the node has no copy, as far as the edits allow."""
+    folder, stated = config.parent, _stated(files, config.parent)
+    for _, name in paths.find(stated, "cluster.secrets_file"):
+        read_secrets(folder / str(name))
+    others = {name: it[1] for name, it in files.content.items() if name != CONFIG}
+    patterns = includes.shared_patterns(files.content[CONFIG][1])
+    has_new_include = {*includes.find(patterns, folder)} - {*others}
+    if not has_new_include and all(ConfigFile(folder / n).has(it) for n, it in others.items()):
+        load(config, files.content[CONFIG][1], guarded=True)
 
 
 def file_frames(files: InvitationFiles, tally: Tally) -> Iterator[tuple[Section, bytes]]:

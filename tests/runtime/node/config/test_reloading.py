@@ -325,7 +325,7 @@ async def test_a_node_that_starts_with_stolen_credentials_refuses_them_and_can_r
 
 
 @pytest.mark.plants_bug
-@pytest.mark.parametrize("step", ["prepare", "use_secrets", "review_clients"])
+@pytest.mark.parametrize("step", ["prepare", "use_secrets", "_set_up_listener"])
 async def test_a_bug_fails_a_reload_and_keeps_the_rules(tmp_path: Path, step: str) -> None:
     async with running(tmp_path) as scene:
         scene.reloader.begin()
