@@ -213,7 +213,7 @@ runbooks: $(STAMP) ## type the manual's runbooks on three machines under traffic
 guest: $(STAMP) ## boot Debian under QEMU, then install, upgrade and reset it, as root: ONLY='boot transfers'
 	@tests/guest/run $(ONLY)
 
-bugs: $(STAMP) ## make functions of a busy node raise, and show what that costs; as root: FUNCTIONS=300, SEED=0, ONLY=name, WORKERS=2, SITES=6
+bugs: $(STAMP) ## make functions of a busy node raise, and show what that costs; as root: FUNCTIONS=300, SEED=0, ONLY=name, WORKERS=2, SITES=5
 	$(BIN)/python -m tests.peers.planted_bugs $(if $(FUNCTIONS),--functions $(FUNCTIONS)) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)') $(if $(WORKERS),--workers $(WORKERS)) $(if $(SITES),--sites $(SITES))
 
 soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and check every byte; as root on bad links: MINUTES=60, SEED=0, RELEASE=0.5.0

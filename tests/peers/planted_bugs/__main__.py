@@ -116,7 +116,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--only", help="a regular expression for names such as net.pipe:Pipe.abort")
     parser.add_argument("--workers", type=int, default=0, help="worker processes of the node")
-    parser.add_argument("--sites", type=int, default=6, help="clusters that run at the same time")
+    parser.add_argument("--sites", type=int, default=5, help="clusters that run at the same time")
     chosen = parser.parse_args()
     allow_descriptors()
     RESULTS.parent.mkdir(exist_ok=True)

@@ -46,6 +46,9 @@ FAILURES = (
 )
 ADMIN = {"Authorization": f"Bearer {TOKEN}"}
 ADMIN_PAGES = ("/metrics", "/v1/status", "/v1/findings", "/v1/pools", "/v1/members", "/readyz")
+COSTLY = {"reload", "changed Ingress", "peer's Redis", *ADMIN_PAGES} - {"/readyz"}
+"""The users that take most of the CPU time of a round. The others reach every port too."""
+
 UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: shop.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
@@ -67,6 +70,7 @@ class Clients:
         self._bystanders: list[socket.socket] = []
         self._open = stack.enter_context(ExitStack())
         self.users, self._intruders = self._list_users(), self._list_intruders()
+        self.light_users = [name for name in self.users if name not in COSTLY]
         self.let_in: set[str] = set()
         self._misses = 0
 
@@ -193,7 +197,7 @@ class Clients:
 
     def _reload(self) -> bool:
         self._site.edit_config()
-        if next(self._reloads) % 3 == 2 and self._site.node.is_running:
+        if next(self._reloads) % 6 == 2 and self._site.node.is_running:
             self._site.node.signal(signal.SIGHUP)
         json = {"Content-Type": "application/json"}
         return self._request(7900, "/v1/reload", body=b"", **ADMIN, **json)

@@ -12,7 +12,8 @@ FATAL = {
     "reactor": rf"net/reactor\.py:run( {_IN_LOOP})*$|net/alarms\.py:run( {_IN_LOOP})*$",
     "member loop": r"cluster/member_loop\.py:(run|run_round|run_woken|run_due|flushed)\b",
     "commit of a store": r"store/\S+:(_|begin_|end_)?commit\b",
-    "FatalError": r"^FatalError",
+    # A node prints only the cause, whose traceback begins in the wrapper of `@fatal`.
+    "FatalError": r"^FatalError|net/containment\.py:call\b",
 }
 """Patterns for a traceback that is written as `FILE:FUNCTION FILE:FUNCTION`, innermost last."""
 

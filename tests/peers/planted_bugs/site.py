@@ -49,7 +49,7 @@ bind = "0.0.0.0:81"
 pool = "app"
 [pool.app]
 sticky = [{{ by = "header", name = "X-Session" }}, {{ by = "cookie" }}]
-health = {{ path = "/health" }}
+health = {{ path = "/health", interval = "5s", rise = 1 }}
 backend = [{{ name = "s1", address = "{origin}" }}, {{ name = "s2", address = "{other}" }}]
 """
 

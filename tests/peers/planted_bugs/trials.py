@@ -17,7 +17,7 @@ from tests.peers.planted_bugs.site import Site
 from tests.peers.planted_bugs.switches import HAS_RAISED, OFF, RAISE_ALWAYS, RAISE_ONCE, WATCHED
 
 ROUND_S = 2.5
-"""The pause between two rounds of all clients."""
+"""The pause between two rounds of the clients."""
 
 RECORD_S = 15.0
 """How long the functions are recorded, and how long a trial waits for its function to run."""
@@ -95,6 +95,8 @@ class Trials:
                 break
             result.raised.append(phase)
             self._judge(result, phase)
+        if result.raised == ["once"] and not self._needs_restart:
+            self._judge(result, "later")  # Its part may not have started again.
         return result
 
     def _raise(self, number: int, state: int) -> bool:
@@ -102,14 +104,22 @@ class Trials:
         switches = self._switches
         switches[-1], switches[self._program.numbers[COUNTER]] = OFF, WATCHED
         switches[number] = state
+        if state == RAISE_ONCE:
+            self.clients.round(self.clients.light_users)
+        else:
+            self.clients.round(self.clients.users)
         self._keep_busy(RECORD_S, until=lambda: switches[-1] == HAS_RAISED)
         if state == RAISE_ALWAYS and switches[-1] == HAS_RAISED:
-            self._keep_busy(RAISE_S)
+            ends_at = time.monotonic() + RAISE_S
+            self._pause(RAISE_S / 2)
+            self.clients.round(self.clients.light_users)
+            self._pause(ends_at - time.monotonic())
         switches[number] = OFF
         return switches[-1] == HAS_RAISED or not self._node.is_running
 
     def _judge(self, result: Result, phase: str) -> None:
-        unserved = self._unserved_after(self.recovery_s)
+        users = self.clients.light_users if phase == "once" else self.clients.users
+        unserved = self._unserved_after(self.recovery_s, users)
         cut = self.clients.count_cut_bystanders()
         if cut:  # The node may be about to exit.
             self._pause(ROUND_S)
@@ -139,7 +149,7 @@ class Trials:
         if result.fatal:
             return {}
         harm = "worker exit" if self._node.is_running else "exit"
-        return {harm: f"task {frames[0]}" if frames else repr(self._log()[-300:])}
+        return {harm: f"task {frames[0]}" if frames and mark in text else repr(self._log()[-300:])}
 
     def _judge_report(self, result: Result, mark: str) -> dict[str, str]:
         def missing() -> dict[str, str]:
@@ -173,9 +183,9 @@ class Trials:
             self.clients.round(self.clients.users)
             self._pause(min(ROUND_S, deadline - time.monotonic()), until)
 
-    def _unserved_after(self, for_s: float) -> list[str]:
+    def _unserved_after(self, for_s: float, users: Iterable[str]) -> list[str]:
         """Let each user try until it is served; return those that never were."""
-        began_at, waiting = time.monotonic(), list(self.clients.users)
+        began_at, waiting = time.monotonic(), list(users)
         while self._node.is_running and (waiting := self.clients.round(waiting)):
             if (waited_s := time.monotonic() - began_at) > for_s:
                 break
@@ -184,7 +194,7 @@ class Trials:
 
     def _wait_until_all_work(self) -> None:
         wait_until(lambda: "node started" in self._log() or not self._node.is_running, self._log)
-        unserved = self._unserved_after(PATIENCE_S)
+        unserved = self._unserved_after(PATIENCE_S, self.clients.users)
         assert not unserved, f"not served without a bug: {unserved}\n{self._log()[-4000:]}"
         wait_until(self.clients.seat_bystanders, "the silent WebSockets are open")
 
