@@ -222,10 +222,14 @@ class FakeNode:
             metrics=make_registry(self.metrics),
             orders=SimpleNamespace(note=lambda request, body, by: None),
             pins=SimpleNamespace(search=self.pins, explain=self.explain, unpin=self.unpin),
+            rollouts=SimpleNamespace(record=self._refuse_rollouts),
             splits=SimpleNamespace(
                 all=lambda: self.splits(), set=self.set_split, reset=self.reset_split
             ),
         )
+
+    def _refuse_rollouts(self, *arguments: object) -> None:
+        raise AdminError(404, "not_found", "the fake node has no rollouts")
 
     def _node(self) -> SimpleNamespace:
         pools = {

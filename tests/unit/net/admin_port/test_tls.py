@@ -11,6 +11,7 @@ import httpx
 import pytest
 import trio
 from click.testing import CliRunner, Result
+from trio.testing import wait_all_tasks_blocked
 
 from meshlb.admin.api import build_app
 from meshlb.admin.serve import STRANGERS_MAX, serve
@@ -35,6 +36,7 @@ async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_p
         server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
         async with trio.open_nursery() as nursery:
             await nursery.start(server, settings.admin, build_app(FakeNode().parts()))
+            await wait_all_tasks_blocked()  # The listener has its descriptor by then.
             before = len(os.listdir("/proc/self/fd"))
             for _ in range(limit):
                 client = stalled.enter_context(trio.socket.socket(socket.AF_INET))
