@@ -313,21 +313,7 @@ class DataPlane:
         if self._is_half_changed:
             only = None
         among = None if only is None else only.pools
-        tls, forward = self._tls, self._forward
-        if only is None:
-            # A thousand certificates take a second or two. The thread keeps clients served.
-            make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
-            tls = await in_own_thread(make_tls)
-            if any(each.tracing for each in settings.listeners):
-                await in_own_thread(self._factory.tracers.prepare, settings.listeners)
-            make_forward = partial(self._factory.forward, settings, before=forward)
-            forward = await in_own_thread(make_forward)
-            if tries_writing:
-                await in_own_thread(partial(self._try_files, settings, creates=False))
-        elif only.listeners:
-            added = filter(None, only.listeners.values())
-            tls = {name: each for name, each in tls.items() if name not in only.listeners}
-            tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
+        tls, forward = await self._prepare_listeners(settings, only, tries_writing=tries_writing)
         users = await in_own_thread(self._users_of, settings, only)
         pools = await self._factory.pools(settings, before=self.pools, among=among)
         sockets = find_sockets(
@@ -360,6 +346,27 @@ class DataPlane:
             change.close()
             raise
         return change
+
+    async def _prepare_listeners(
+        self, settings: Settings, only: SitesChange | None, *, tries_writing: bool
+    ) -> tuple[Mapping[str, ServerTls], Mapping[str, ForwardRoutes]]:
+        """Load and try the listeners' files; return their TLS and their forward proxies' routes."""
+        tls, forward = self._tls, self._forward
+        if only is None:
+            # A thousand certificates take a second or two. The thread keeps clients served.
+            make_tls = partial(self._factory.tls, settings.listeners, tls, settings.sites)
+            tls = await in_own_thread(make_tls)
+            if any(each.tracing for each in settings.listeners):
+                await in_own_thread(self._factory.tracers.prepare, settings.listeners)
+            make_forward = partial(self._factory.forward, settings, before=forward)
+            forward = await in_own_thread(make_forward)
+            if tries_writing:
+                await in_own_thread(partial(self._try_files, settings, creates=False))
+        elif only.listeners:
+            added = filter(None, only.listeners.values())
+            tls = {name: each for name, each in tls.items() if name not in only.listeners}
+            tls |= await in_own_thread(self._factory.tls, added, {}, settings.sites)
+        return tls, forward
 
     def _bind(self, settings: Settings, listener: ListenerSettings, shares: bool) -> socket.socket:
         """Return a socket for a new listener. A Gateway's may be inherited from an upgrade."""
