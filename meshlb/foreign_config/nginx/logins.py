@@ -8,6 +8,8 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
+import re2
+
 from meshlb.config.loader import read_users
 from meshlb.foreign_config.draft import Options, fits, refusal
 from meshlb.foreign_config.nginx.access import refuses
@@ -131,7 +133,7 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
         http.note_refusal(scope.blocks[0], asking, _NO_SERVICE)
         return {}
     location = there.blocks[0]
-    if any(location.all("rewrite", "return")) or any(map(refuses, location.all("if"))):
+    if _is_diverted(location, asking.words[0], path):
         http.note_refusal(scope.blocks[0], asking, _REWRITTEN)
     auth: Options = {"pool": pool.name, "path": path}
     if match[2] not in http.upstreams and not there.group("proxy_set_header"):
@@ -140,6 +142,30 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
     if fields:
         auth["fields"] = fields
     return {"auth": auth}
+
+
+def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
+    """Return whether `location` may do anything but pass the path `asked` on as `sent`."""
+    if any(map(refuses, location.all("if"))):
+        return True
+    path, mark, query = asked.partition("?")
+    quiet = re2.Options()
+    quiet.log_errors = False
+    for each in location.all("rewrite", "return"):
+        if each.name == "return" or len(each.words) < 2:
+            return True
+        try:
+            match = re2.search(each.words[0], path, quiet)
+        except re2.error:
+            return True
+        if match is not None:
+            target = each.words[1]
+            for number, group in enumerate(match.groups()[:9], 1):
+                target = target.replace(f"${number}", group or "")
+            target = target[:-1] if target.endswith("?") else target + mark + query
+            # After `break`, nginx sends the new path, whichever one `proxy_pass` names.
+            return each.words[2:] != ("break",) or target != sent
+    return False
 
 
 def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:

@@ -125,6 +125,12 @@ def _routes_for(
     for option in sorted(unused) + ["listen"] * len(others):
         asked.add(Finding(name, f"a snippet cannot change `{option}` of a listener or a pool"))
     for route in routes:
+        if _leads_to_pods(route.get("auth", {})):
+            advice = (
+                "expected the `location` of its `auth_request` in the same snippet; put both into"
+                f" `{SERVER}`, or use `auth-url`"
+            )
+            raise RejectedError(name, advice)
         for options in (route, route.get("auth", {})):
             if options.get("pool", _PODS) != _PODS:
                 options["pool"] = surroundings.listed_pool(ingress, pools[options["pool"]])

@@ -258,3 +258,29 @@ def test_an_object_is_rejected_if_a_part_of_its_login_is_left_out(line: str) -> 
     snippet = f"auth_request /a; location = /a {{ internal; {line} proxy_pass http://b.example; }}"
     made = translated(ingress("app", "/", {"server-snippet": snippet}), allows_snippets=True)
     assert answers(made, "/") == ["503" if line else "app"]
+
+
+@pytest.mark.parametrize(
+    ("line", "answer"),
+    [
+        ("rewrite ^ /check/a break;", "app"),
+        ("rewrite ^/(.*) /check/$1? break;", "app"),
+        ("rewrite ^/old/(.*) /$1 last;", "app"),
+        ("rewrite ^/old /new; rewrite ^ /other break;", "503"),
+        ("rewrite ^/old /new; return 401;", "503"),
+        ("return 401; rewrite ^ /check/a break;", "503"),
+        ("rewrite ^ /check/a last;", "503"),
+        ("rewrite ^ /check/a?role=admin break;", "503"),
+        ("rewrite ^/(?!b) /other break;", "503"),
+    ],
+)
+def test_a_login_is_served_if_its_rewrites_change_nothing(line: str, answer: str) -> None:
+    location = f"location = /a {{ internal; {line} proxy_pass http://b.example/check/a; }}"
+    says = {"server-snippet": f"auth_request /a; {location}"}
+    assert answers(translated(ingress("app", "/", says), allows_snippets=True), "/") == [answer]
+
+
+@pytest.mark.parametrize("name", ["configuration-snippet", "server-snippet"])
+def test_an_object_is_rejected_if_its_snippet_lacks_the_location_of_its_login(name: str) -> None:
+    made = translated(ingress("app", "/", {name: "auth_request /a;"}), allows_snippets=True)
+    assert answers(made, "/") == ["503"]
