@@ -227,7 +227,7 @@ def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], rule: str
     """Return the configuration of the listener and of the pool."""
     listener, pool = [], ['health = { interval = "1s", rise = 1 }']
     if rule == ROOM_RULE:
-        pool.append('balance = "least-sessions"')
+        pool.append('balance = "rendezvous"')
     if origins[0].scheme == "https":
         # Certificates for this machine are self-signed, and loopback cannot be intercepted.
         is_here = all(each.is_here for each in origins)

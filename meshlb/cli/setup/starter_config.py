@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 
 COOKIE_RULE = '{ by = "cookie" }'
-ROOM_RULE = '{ by = "url-path", shared = true, ttl = "30s" }'
+ROOM_RULE = '{ by = "url-path", shared = true, ttl = "1d" }'
 
 
 def listener_and_pool(

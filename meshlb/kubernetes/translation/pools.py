@@ -17,7 +17,7 @@ from meshlb.kubernetes.translation.objects import (
     fault_of,
     kind_of,
 )
-from meshlb.kubernetes.translation.shared_key import shared_rule
+from meshlb.kubernetes.translation.shared_key import shared_pool
 
 PAUSE_S: Final = 60.0
 """How long a body may pause by default, in ingress-nginx and at a listener."""
@@ -106,10 +106,10 @@ def _unverified_name(asked: Annotations) -> Options:
 
 def _balance(asked: Annotations, *, is_reviewed: bool) -> Options:
     """Return how pods are chosen: by a shared key, or else a cookie, a hash or the method."""
-    if rule := shared_rule(asked):
+    if shared := shared_pool(asked):
         for name in filter(asked.has, ("affinity", "upstream-hash-by", "load-balance")):
             asked.note(name, f"has no effect next to `{SHARED_KEY}`")
-        return {"sticky": [rule], "balance": "least-sessions"}
+        return shared
     pool: Options = {}
     if asked.text("affinity") == "cookie":
         pool["sticky"] = [_cookie(asked)]

@@ -1,6 +1,8 @@
 """Reads `meshlb.io/shared-key`, which sends all clients with one key (a chat room) to one pod.
 
 Its value is a sticky rule as an inline TOML table without braces: `by = "query", name = "room"`.
+It may also have the pool's `balance`. The default is a hash with a long `ttl`, because pods keep
+closed documents in memory, so that a reopened one must return to its pod.
 """
 
 import tomllib
@@ -17,22 +19,28 @@ CHARACTERS_MAX: Final = 256
 _OPTIONS: Final = ("name", "regex", "ignore_case", "ttl")
 _EXPECTED: Final = (
     f'expected up to {CHARACTERS_MAX} characters such as `by = "query", name = "room"`: `by` is '
-    f"url-path, query or header, and the other options are {', '.join(_OPTIONS)}"
+    f"url-path, query or header, and the other options are {', '.join(_OPTIONS)}, balance"
 )
 
 
-def shared_rule(asked: Annotations) -> Options | None:
-    """Return the rule that an object asks for; None if it has no valid one."""
+def shared_pool(asked: Annotations) -> Options | None:
+    """Return the options of the pool that an object asks for; None if it has no valid rule."""
     if not (text := asked.text(SHARED_KEY)):
         return None
     try:
         rule = tomllib.loads(f"rule = {{{text}}}")["rule"] if len(text) <= CHARACTERS_MAX else {}
     except tomllib.TOMLDecodeError:
         rule = {}
+    balance = rule.pop("balance", "rendezvous")
     if fault := _fault_in(rule):
         asked.note(SHARED_KEY, f"{fault}; ignored")
         return None
-    return {**rule, "shared": True}
+    if balance not in ("rendezvous", "least-sessions"):
+        asked.note(SHARED_KEY, "`balance`: expected rendezvous or least-sessions; using rendezvous")
+        balance = "rendezvous"
+    if balance == "rendezvous":
+        rule.setdefault("ttl", "1d")
+    return {"sticky": [{**rule, "shared": True}], "balance": balance}
 
 
 def _fault_in(rule: Options) -> str:

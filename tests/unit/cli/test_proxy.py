@@ -105,5 +105,5 @@ def test_certificates_are_verified_unless_the_server_is_on_this_machine(invoke: 
 
 def test_with_rooms_the_path_is_a_shared_key(invoke: Invoke) -> None:
     pool = printed(invoke, "1234", "1235", "--rooms")["pool"]["app"]
-    assert pool["sticky"] == [{"by": "url-path", "shared": True, "ttl": "30s"}]
-    assert pool["balance"] == "least-sessions"
+    assert pool["sticky"] == [{"by": "url-path", "shared": True, "ttl": "1d"}]
+    assert pool["balance"] == "rendezvous"

@@ -52,3 +52,19 @@ def test_an_invalid_rule_is_noted_and_the_object_is_served_without_it(rule: str)
     made = translated(sharing(rule))
     assert answers(made, "/") == ["app"]
     assert SHARED_KEY in told(made)["app"]
+
+
+@pytest.mark.parametrize(
+    ("more", "balance", "ttl_s"),
+    [
+        ("", "rendezvous", 86_400),
+        (', ttl = "2m"', "rendezvous", 120),
+        (', balance = "least-sessions"', "least-sessions", 1_200),
+        (", balance = []", "rendezvous", 86_400),
+    ],
+)
+def test_rooms_are_hashed_and_kept_for_a_day_unless_stated_otherwise(
+    more: str, balance: str, ttl_s: int
+) -> None:
+    pool = translated(sharing(f'by = "url-path"{more}')).pools["shop_app_80_url-path"]
+    assert (pool.balance, pool.sticky[0].ttl_s) == (balance, ttl_s)
