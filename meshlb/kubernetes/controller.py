@@ -2,10 +2,16 @@
 
 Each round translates the changed objects and applies the routes. Changes that arrive meanwhile are
 batched for the next round, up to a limit. Certificates are checked when nothing else is due.
+
+A bug costs one object, or else one site; see `failures`. If the data plane fails on the new routes,
+the changed sites are applied in halves until the faulty ones are found. Whatever has failed is
+tried again after a growing pause, and other changes do not wait for that.
 """
 
 import math
+import random
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,12 +21,14 @@ import trio
 from meshlb.config.schema import KubernetesSettings, Settings
 from meshlb.config.schema.sites import differing
 from meshlb.errors import ConfigError
+from meshlb.files.disk_threads import in_own_thread
 from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.failures import PART
 from meshlb.kubernetes.gateway.backend_tls import unlisted_in
 from meshlb.kubernetes.gateway.objects import ObjectId
 from meshlb.kubernetes.gateway.summary import GatewaySummary
 from meshlb.kubernetes.hosts import HostTranslator
-from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
+from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator, hosts_in
 from meshlb.kubernetes.kinds import (
     BACKEND_TLS_POLICIES,
     GATEWAY_KINDS,
@@ -35,21 +43,26 @@ from meshlb.kubernetes.kinds import (
     gateway_places,
     without_status,
 )
-from meshlb.kubernetes.mirror import Mirror, WatchScope
+from meshlb.kubernetes.mirror import Mirror, WatchScope, summarize
 from meshlb.kubernetes.reports import IngressReports
 from meshlb.kubernetes.secret_files import SecretFiles
+from meshlb.kubernetes.served import IngressRoutes
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.model import Address
+from meshlb.net.containment import PAUSE_S_MAX, PAUSE_S_MIN, Contained, keep_running
 from meshlb.net.long_steps import pause_after_step
 
 RETRY_S: Final = 2.0
-"""The pause after routes could not be applied."""
+"""The pause after the file for a Secret could not be written."""
 
 ROUND_ROUTES_MAX: Final = 200
 """About how many routes are applied in one step. Clients wait for a step, so more take several."""
 
 ROUND_CERTIFICATES_MAX: Final = 50
 """How many certificates are checked before the next change of objects gets its turn."""
+
+SEARCH_STEPS_MAX: Final = 32
+"""The most attempts in one round to apply held-back sites; that finds one faulty site in 30,000."""
 
 log = structlog.get_logger()
 
@@ -76,14 +89,14 @@ def _without_addresses(kept: Object | None) -> Object | None:
 
 
 def _is_served(kind: Kind, kept: Object, classes: Collection[str | None]) -> bool:
-    return kind is not INGRESSES or kept["class"] in classes
+    return kind is not INGRESSES or kept.get("class") in classes
 
 
 class IngressController:
     """Serves the Ingress objects of one class, and the Gateways of one controller name.
 
     Attributes:
-        routes: the latest translation.
+        routes: the routes that are in force, or are being applied.
         findings: which objects are rejected or only partly applied, and why.
         gateway_summary: the same in short, for the objects of the Gateway API.
         certificates: what is known about the certificates in it.
@@ -119,7 +132,12 @@ class IngressController:
         self.routes, self.findings = self._translator.routes, self._translator.findings
         self.gateway_summary = GatewaySummary()
         self.applied, self._changed = trio.Event(), trio.Event()
-        self._fault = self._default_fault = ""
+        self._fault = self._default_fault = self._refusal = ""
+        self._in_force: IngressRoutes | None = None
+        self._held: set[str] = set()
+        """The sites that are held back because of their translation."""
+        self._unappliable: set[str] = set()
+        """The sites that are held back because the data plane has failed on them."""
         mirror.listeners.append(self._note_change)
         mirror.on_unlisted = self._note_unlisted
         places = _places(self._settings)
@@ -197,7 +215,7 @@ class IngressController:
 
     def _take_changes(self) -> None:
         """Give the translator the objects that have changed; its thread is not running."""
-        noted, self._noted, self._changed = self._noted, ChangedObjects(), trio.Event()
+        noted, self._changed = self._noted, trio.Event()
         objects, changed, settings = (
             self._translator.objects,
             self._translator.changed,
@@ -220,9 +238,13 @@ class IngressController:
             take(SERVICES, name, objects.services, changed.services)
         for name in noted.secrets:
             take(SECRETS, name, objects.secrets, changed.secrets)
-        while self._noted_for_gateways:
-            kind, name = self._noted_for_gateways.pop()
-            self._translator.gateway.put(ObjectId(kind.name, name), self._mirror.get(kind, name))
+        self._noted = ChangedObjects()
+        for kind, name in list(self._noted_for_gateways):
+            about = ObjectId(kind.name, name)
+            retry = partial(self._noted_for_gateways.add, (kind, name))
+            with self._translator.failed.contained(("take", about), retry):
+                self._translator.gateway.put(about, self._mirror.get(kind, name))
+        self._noted_for_gateways.clear()
 
     def _take_config(self) -> None:
         """Give the translator the controller's ConfigMap, and log what is not applied of it."""
@@ -246,9 +268,9 @@ class IngressController:
         self._take_unlisted()
         self._take_config()
         self._translator.use_file_pools(self._file_pools)
-        await trio.to_thread.run_sync(self._translator.translate, routes_max)
-        self.routes = self._translator.routes
-        self._take_findings()
+        await in_own_thread(self._translator.translate, routes_max)
+        with self._translator.failed.contained(("take", "the findings"), retry=lambda: None):
+            self._take_findings()
         if (secrets := self._translator.secrets) != self._secrets:
             self._secrets = secrets
             self._mirror.use_secrets(secrets)
@@ -277,34 +299,110 @@ class IngressController:
             is_writer: returns whether this node is the one that writes to the API server.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_reporting, is_writer)
-            in_force = None
+            nursery.start_soon(keep_running, "Kubernetes status", self._keep_reporting, is_writer)
+            self._in_force, pause_s, retry_at = None, PAUSE_S_MIN, math.inf
             while True:
-                began_at = trio.current_time()
+                if (began_at := trio.current_time()) >= retry_at:
+                    self._translator.failed.retry()
+                    pause_s, retry_at = min(2 * pause_s, PAUSE_S_MAX), math.inf
                 try:
-                    await self.translate(math.inf if in_force is None else ROUND_ROUTES_MAX)
-                    if self.routes is not in_force:
-                        await apply()
-                except (ConfigError, OSError) as error:
+                    is_complete = await self._round(apply)
+                except OSError as error:
                     self._fail(f"cannot apply the Ingress objects: {error}")
                     await trio.sleep(RETRY_S)
                     continue
-                in_force, self._fault = self.routes, ""
-                self._reports.in_force = self.findings.gateway
-                self.applied.set()
-                if self._translator.is_behind:
+                if self._fault:
+                    retry_at = min(retry_at, trio.current_time() + pause_s)
+                else:
+                    pause_s, retry_at = PAUSE_S_MIN, math.inf
+                if not is_complete:
+                    await trio.sleep_until(retry_at)
+                elif self._translator.is_behind:
                     await pause_after_step(began_at)
                 else:
-                    await self._tidy_up()
-                    await self._changed.wait()
+                    with Contained(PART):
+                        await self._tidy_up()
+                    with trio.move_on_at(retry_at):
+                        await self._changed.wait()
+
+    async def _round(self, apply: Callable[[], Awaitable[None]]) -> bool:
+        """Translate and apply the changes; return False if the whole round has failed."""
+        translator, failed = self._translator, self._translator.failed
+        # A site that is released must not be served from a half-done translation.
+        is_whole = self._in_force is None or bool(self._held)
+        step = "translate", "the latest changes"
+        with failed.contained(step, retry=lambda: None, sites=self._changed_hosts):
+            await self.translate(math.inf if is_whole else ROUND_ROUTES_MAX)
+        is_complete, self._held = not failed.has_failed(step), failed.held
+        if is_complete or self.applied.is_set():
+            is_complete &= await self._apply_usable(translator.routes, apply)
+        if is_complete:
+            self._reports.in_force = self.findings.gateway
+            self.applied.set()
+        if is_complete and not failed and not self._unappliable:
+            self._fault = self._refusal = ""
+        else:
+            names = summarize(sorted(failed.subjects | self._unappliable)) or "the latest changes"
+            self._fail(f"cannot apply {names}: {self._refusal or 'a bug in meshlb'}")
+        return is_complete
+
+    def _changed_hosts(self) -> set[str]:
+        """Return the hosts of the Ingress objects that have changed since the last good round."""
+        changed = differing(self.findings.objects, self._translator.objects.ingresses)
+        return {host for each in changed.values() for host in hosts_in(each)}
+
+    async def _apply_usable(
+        self, wanted: IngressRoutes, apply: Callable[[], Awaitable[None]]
+    ) -> bool:
+        """Apply `wanted` but for its faulty sites; return False if even that fails."""
+        good, guarded = self.routes, set[str]()
+
+        async def apply_without(keys: set[str]) -> bool:
+            return await self._try(wanted.holding_back(self._held | keys, good, guarded), apply)
+
+        suspects = {key for key in self._unappliable if key in wanted.sites.hosts}
+        if self._held or suspects:
+            guarded = await in_own_thread(self._translator.guarded_among, self._held | suspects)
+        if not await apply_without(suspects):
+            suspects |= wanted.changed_since(good)
+            guarded = await in_own_thread(self._translator.guarded_among, self._held | suspects)
+            if not await apply_without(suspects):
+                return False
+        self._unappliable = suspects
+        # In a fixed order, many faulty sites could use up the attempts of every round.
+        groups = [random.sample([*suspects], len(suspects))] if suspects else []
+        for _ in range(SEARCH_STEPS_MAX):
+            if not groups:
+                break
+            group = groups.pop()
+            if await apply_without(suspects.difference(group)):
+                suspects.difference_update(group)
+            elif len(group) > 1:
+                groups += group[::2], group[1::2]
+        return True
+
+    async def _try(self, routes: IngressRoutes, apply: Callable[[], Awaitable[None]]) -> bool:
+        """Put `routes` in force; if that fails, keep the good ones, which reloads use too."""
+        if routes is self._in_force:
+            return True
+        good, self.routes = self.routes, routes
+        with Contained(PART):
+            try:
+                await apply()
+            except ConfigError as error:
+                self._refusal = str(error)
+            else:
+                self._in_force = routes
+                return True
+        self.routes = good
+        return False
 
     async def _tidy_up(self) -> None:
         """Remove old files, and check at least some certificates, until objects change."""
-        await trio.to_thread.run_sync(self._translator.remove_leftovers)
+        if not self._unappliable:  # Their last good versions may need the old files.
+            await in_own_thread(self._translator.remove_leftovers)
         while self.certificates.is_behind:
-            await trio.to_thread.run_sync(
-                self._translator.check_certificates, ROUND_CERTIFICATES_MAX
-            )
+            await in_own_thread(self._translator.check_certificates, ROUND_CERTIFICATES_MAX)
             self._take_findings()
             if self._changed.is_set():
                 return

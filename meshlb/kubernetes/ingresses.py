@@ -25,17 +25,18 @@ a wider listener that allows other namespaces.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
-
-import structlog
 
 from meshlb.config.schema import KubernetesSettings, PoolSettings, RouteSettings
 from meshlb.config.schema.sites import Site, Sites, site_key, split_key
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.certificates import CertificateChecks, IngressCertificates, candidates
 from meshlb.kubernetes.challenges import is_solver, with_challenges
+from meshlb.kubernetes.failures import BUG_REASON, HOST_STEP, PART, FailedSteps
 from meshlb.kubernetes.gateway import sites as gateway_sites
 from meshlb.kubernetes.gateway.attachment import ANY_HOST, host_of, hostname_of, wider_hosts
 from meshlb.kubernetes.gateway.index import GatewayIndex
@@ -45,7 +46,6 @@ from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
     HostTranslator,
-    IngressEntry,
     add_pool,
     parts_of,
     unmet_wishes,
@@ -55,11 +55,12 @@ from meshlb.kubernetes.pods import fault_of_port
 from meshlb.kubernetes.relations import Relation, updated
 from meshlb.kubernetes.served import IngressRoutes, ServingListeners
 from meshlb.kubernetes.service_affinity import ServiceAffinities
-from meshlb.kubernetes.translation.annotations import FINDINGS_MAX
+from meshlb.kubernetes.translation.annotations import FINDINGS_MAX, PREFIXES
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.drafts import services_in
 from meshlb.kubernetes.turns import Turns
 from meshlb.model import PoolName
+from meshlb.net.containment import Contained
 from meshlb.records import dataclass
 
 NAMESPACE_PATHS_MAX: Final = 20_000
@@ -75,8 +76,6 @@ _INGRESS: Final = "Ingress"
 
 Age = tuple[str, Name]
 """When an object was created, and its name; the oldest object has the lowest value."""
-
-log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +151,8 @@ class _Host:
     has_only_solvers: bool
     guards: Sequence[Age]
     """The ages of its objects with access rules; empty unless it is a wildcard or has aliases."""
+    is_outdated: bool = False
+    """Whether settings for all hosts have changed since."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +174,7 @@ class IngressTranslator:
         objects: all objects; the caller must add the names of those it changes to `changed`.
         gateway: takes the objects of the Gateway API.
         checks: the certificates of the objects that are served.
+        failed: the steps that a bug has interrupted.
     """
 
     def __init__(
@@ -190,7 +192,7 @@ class IngressTranslator:
             IngressRoutes(ServingListeners(hosts.config)),
             IngressFindings(),
         )
-        self.checks = CertificateChecks()
+        self.checks, self.failed = CertificateChecks(), FailedSteps()
         self.gateway = GatewayIndex(settings)
         self._gateway_hosts: dict[str, _GatewayHost] = {}
         self._route_notes: dict[str, dict[ObjectId, list[str]]] = {}
@@ -256,7 +258,7 @@ class IngressTranslator:
 
     def _make_all_due(self) -> None:
         for host, known in self._hosts.items():
-            self._hosts[host] = replace(known, parts=())
+            self._hosts[host] = replace(known, is_outdated=True)
         for host in (*self._hosts, *self.gateway.sites_of.keys):
             self._make_due(host, "")
 
@@ -272,8 +274,22 @@ class IngressTranslator:
         while self._due and routes_max > 0:
             routes_max -= self._due.take()
         self._publish_routes()
-        self.checks.check_trust(self.routes.sites)
-        self._publish_findings()
+        with self.failed.contained(("check", "the CAs of clients"), retry=lambda: None):
+            self.checks.check_trust(self.routes.sites)
+        with self.failed.contained(("publish", "the findings"), retry=lambda: None):
+            self._publish_findings()
+
+    def guarded_among(self, keys: set[str]) -> set[str]:
+        """Return those of the sites whose objects may have access rules; if in doubt, all."""
+        with Contained(PART):
+            if not gateway_sites.bypassed_guard((), self._translator.config):
+                guarded = set(self.gateway.guarded_sites())
+                guarded.update([hostname_of(each) for each in guarded])
+                for name, kept in self.objects.ingresses.items():
+                    if (hosts := keys & hosts_in(kept)) and _may_restrict(name, kept):
+                        guarded |= hosts
+                return keys & guarded
+        return keys
 
     def check_certificates(self, count: int) -> None:
         """Check up to `count` certificates, and add the notes on them to `findings`."""
@@ -284,7 +300,7 @@ class IngressTranslator:
 
     def remove_leftovers(self) -> None:
         """Remove the files of Secrets that are no longer used; `routes` must be in force."""
-        if self._has_leftovers and not self._due:
+        if self._has_leftovers and not self._due and not self.failed:
             used = {path for each in self._ingresses.values() for path in each.certificates.files}
             used.update(*(site.guard_files for site in self.routes.sites.special.values()))
             used.update(self.gateway.files, filter(None, [self._default_file]))
@@ -297,8 +313,15 @@ class IngressTranslator:
     def _read_changed(self) -> None:
         changed = self.changed
         if self._default in changed.secrets:
-            self._read_default(self._default)
-        sticky = self._affinities.update(changed.ingresses, self.objects.ingresses)
+            retry = partial(changed.secrets.add, self._default)
+            with self.failed.contained(("read Secret", self._default), retry):
+                self._read_default(self._default)
+        for name in changed.ingresses:
+            with self.failed.contained(("survey", name), partial(changed.ingresses.add, name)):
+                kept = self.objects.ingresses.get(name)
+                self._count_paths(ObjectId(_INGRESS, name), _paths_in(kept))
+                self._affinities.read(name, kept)
+        sticky = self._affinities.update()
         changed.ingresses.update(self._services.keys_of(sticky))
         changed.ingresses.update(self._secrets.keys_of(changed.secrets))
         changed.ingresses.update(self._services.keys_of(changed.services))
@@ -309,12 +332,13 @@ class IngressTranslator:
         self._take_stale()
         changed.secrets.clear()
         changed.services.clear()
-        for name in changed.ingresses:
-            self._count_paths(ObjectId(_INGRESS, name), _paths_in(self.objects.ingresses.get(name)))
         for namespace in {name.namespace for name in changed.ingresses}:
             self._limit(namespace)
         for name in list(changed.ingresses):
-            self._read_ingress(name)
+            retry = partial(changed.ingresses.add, name)
+            sites = partial(hosts_in, self.objects.ingresses.get(name))
+            with self.failed.contained(("read", name), retry, sites):
+                self._read_ingress(name)
             changed.ingresses.remove(name)
 
     def _read_default(self, name: Name) -> None:
@@ -366,27 +390,35 @@ class IngressTranslator:
         """Split an Ingress into one part per host, and queue its old and new hosts."""
         kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
         services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
+        step = "split", name
         if kept is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
-            parts = {
-                host: self._affinities.added_to(host, part, kept["created"])
-                for host, part in parts_of(name, kept, ClusterObjects({}, services, secrets))
-            }
-            new = self._ingresses[name] = _Ingress(
-                (kept["created"], name),
-                parts,
-                IngressCertificates.of(name, kept, self._translator.files, secrets.get),
-                _missing(parts.values()),
-            )
-            for path, (secret, _) in new.certificates.files.items():
-                self.checks.add(path, secret)
+            with self.failed.contained(step, partial(self.changed.ingresses.add, name)):
+                new = self._split(name, kept, ClusterObjects({}, services, secrets))
+            if new is None:
+                services.asked.update(self._services.values.get(name, ()))
+                secrets.asked.update(self._secrets.values.get(name, ()))
+                new = _substitute(name, kept, old)
+            self._ingresses[name] = new
         else:
             self._ingresses.pop(name, None)
+            self.failed.forget(step)
         self._secrets.relate(name, secrets.asked)
         self._services.relate(name, services.asked)
         self._note_object(name)
         self._has_leftovers |= old is not None
         for host in self._hosts_of.relate(name, () if new is None else new.parts.keys()):
             self._note_new_objects(host, name.namespace)
+
+    def _split(self, name: Name, kept: Object, objects: ClusterObjects) -> _Ingress:
+        parts = {
+            host: self._affinities.added_to(host, part, kept["created"])
+            for host, part in parts_of(name, kept, objects)
+        }
+        files = self._translator.files
+        certificates = IngressCertificates.of(name, kept, files, objects.secrets.get)
+        for path, (secret, _) in certificates.files.items():
+            self.checks.add(path, secret)
+        return _Ingress((kept["created"], name), parts, certificates, _missing(parts.values()))
 
     def _make_due(self, host: str, namespace: str) -> None:
         self._due.add(namespace, self._translate_host, host)
@@ -438,7 +470,9 @@ class IngressTranslator:
             self._due.add(name.name.namespace, self._translate_route, name)
 
     def _read_gateways(self, namespace: str) -> int:
-        keys = self.gateway.read_gateways(namespace, self._translator.files, self.checks)
+        keys, retry = set[str](), partial(self._due.add, namespace, self._read_gateways, namespace)
+        with self.failed.contained(("read", f"the Gateways in {namespace}"), retry):
+            keys = self.gateway.read_gateways(namespace, self._translator.files, self.checks)
         for key in keys:
             self._make_due(key, namespace)
             self._note_wildcard(key, namespace)
@@ -447,12 +481,14 @@ class IngressTranslator:
         return 1 + len(keys)
 
     def _attach_route(self, name: ObjectId) -> int:
-        has_changed, namespace = self.gateway.attach(name), name.name.namespace
-        new = self.gateway.attachments.get(name)
-        if has_changed:
-            self._count_paths(name, new.paths_count if new else 0)
-            self._due.add(namespace, self._limit_routes, namespace)
-            self._due.add(namespace, self._translate_route, name)
+        namespace, new, step = name.name.namespace, None, ("attach", name)
+        retry = partial(self._due.add, namespace, self._attach_route, name)
+        with self.failed.contained(step, retry, partial(self.gateway.sites_asked_by, name)):
+            has_changed, new = self.gateway.attach(name), self.gateway.attachments.get(name)
+            if has_changed or self.failed.has_failed(step):
+                self._count_paths(name, new.paths_count if new else 0)
+                self._due.add(namespace, self._limit_routes, namespace)
+                self._due.add(namespace, self._translate_route, name)
         return max(1, len(new.parents), len(new.sites)) if new else 1
 
     def _limit_routes(self, namespace: str) -> int:
@@ -464,7 +500,14 @@ class IngressTranslator:
         fault, namespace = _LEFT_OUT if self._is_left_out(name) else None, name.name.namespace
         if (old := self.gateway.routes.get(name)) and old.findings.policies:
             self._has_leftovers = True
-        for key in self.gateway.translate(name, self._translator, fault):
+        keys, retry = set[str](), partial(self._due.add, namespace, self._translate_route, name)
+        with self.failed.contained(("translate", name), retry):
+            keys = self.gateway.translate(name, self._translator, fault)
+        sites = partial(self.gateway.sites_asked_by, name)
+        with self.failed.contained(("substitute", name), retry, sites):
+            if self.failed.has_failed(("translate", name)):
+                keys = self.gateway.substitute(name)
+        for key in keys:
             self._note_new_objects(key, namespace)
             if (
                 key.startswith("**.")
@@ -478,6 +521,20 @@ class IngressTranslator:
     # From hosts to sites and pools
 
     def _translate_host(self, key: str) -> int:
+        retry, sites = partial(self._make_due, key, ""), partial(self._sites_at, key)
+        with self.failed.contained(("make sites", host_of(key)), retry, sites):
+            return self._make_sites(key)
+        return 1
+
+    def _sites_at(self, key: str) -> set[str]:
+        """Return the sites that the objects of a host ask for, including aliases."""
+        host = hostname_of(key)
+        keys = {host_of(key)} & self.gateway.sites_of.keys.keys()
+        for name in self._hosts_of.keys.get(host, ()):
+            keys |= {host, *_aliases_in(self.objects.ingresses.get(name, {}))}
+        return keys
+
+    def _make_sites(self, key: str) -> int:
         """Make the sites of a host from objects of both kinds; return the number of its routes."""
         # A wildcard has two sites: `*.example.com` for Ingresses, `**.example.com` for routes.
         of_ingresses, of_routes = hostname_of(key), host_of(key)
@@ -635,7 +692,7 @@ class IngressTranslator:
         old, new = self._hosts.get(host), None
         if objects:
             parts = [each.parts[host] for each in objects]
-            made = old.made if old and old.parts == parts else self._routes_of(host, parts)
+            parts, made = self._routes_of(host, parts, old)
             sites = _sites(host, made, objects)
             wide = [e for e in parts if ("*" in host or len(sites) > 1) and not is_solver(host, e)]
             new = self._hosts[host] = _Host(
@@ -649,6 +706,7 @@ class IngressTranslator:
             rejected |= made.rejected
         else:
             self._hosts.pop(host, None)
+            self.failed.forget((HOST_STEP, host))
         self._host_faults.pop(host, None)
         if rejected or (new and new.made.notes):
             self._host_faults[host] = rejected, new.made.notes if new else {}
@@ -664,19 +722,26 @@ class IngressTranslator:
                     self._note_new_objects(alias, "")
         return 1 + (len(new.made.plain) + len(new.made.secure) if new else 0)
 
-    def _routes_of(self, host: str, parts: Sequence[HostIngress]) -> HostRoutes:
-        try:
-            return self._translator.translate(host, parts)
-        except OSError:
-            raise
-        except Exception as error:  # One tenant's Ingress must not crash every node.
-            log.exception("cannot translate the Ingress objects of a host", host=host)
-            closed = [RouteSettings.model_construct(host=host or None, refuse=503)]
-            reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
-            entries = [[IngressEntry(parts[0].name, closed[0], {})]] * 2
-            return HostRoutes(
-                closed, closed, entries, rejected={each.name: reason for each in parts}
-            )
+    def _routes_of(
+        self, host: str, parts: list[HostIngress], old: _Host | None
+    ) -> tuple[list[HostIngress], HostRoutes]:
+        """Return the parts, with substitutes for those that fail, and their translation."""
+        with self.failed.contained((HOST_STEP, host), partial(self._make_due, host, "")):
+            if old and old.parts == parts and not old.is_outdated:
+                return parts, old.made
+            return parts, self._translator.translate(host, parts)
+        before = {each.name: each for each in old.parts} if old else {}
+        parts = [self._usable(host, each, before.get(each.name)) for each in parts]
+        return parts, self._translator.translate(host, parts)
+
+    def _usable(self, host: str, part: HostIngress, before: HostIngress | None) -> HostIngress:
+        """Return `part` if it can be translated alone, or else its substitute."""
+        with Contained(PART):
+            self._translator.translate(host, [part])
+            return part
+        if before and not before.fault and not gateway_sites.has_guard(part):
+            return before
+        return replace(part, fault=BUG_REASON)
 
     def _owner_of(self, key: str) -> str:
         """Return the only namespace that may use a site; empty if any may."""
@@ -757,13 +822,22 @@ class IngressTranslator:
 
     def _publish_routes(self) -> None:
         old = self.routes
-        hosts = updated(old.sites.hosts, {h: self._site_of(h) for h in self._stale_sites})
-        pools = updated(old.pools, {name: self._pool_of(name) for name in self._stale_pools})
+        new_sites, new_pools = dict[str, Site | None](), dict[PoolName, PoolSettings | None]()
+        for key in self._stale_sites:
+            retry = partial(self._stale_sites.add, key)
+            with self.failed.contained(("publish site", key), retry, partial(self._sites_at, key)):
+                new_sites[key] = self._site_of(key)
         for name in self._stale_pools:
-            self._pool_notes.pop(name, None)
-            if name in pools:
-                self._note_pool(name, pools[name])
-        self._stale_sites, self._stale_pools = set(), set()
+            users = self._pools_of.keys.get(name, set()).copy
+            retry = partial(self._stale_pools.add, name)
+            with self.failed.contained(("publish pool", name), retry, users):
+                pool = new_pools[name] = self._pool_of(name)
+                self._pool_notes.pop(name, None)
+                if pool is not None:
+                    self._note_pool(name, pool)
+        hosts, pools = updated(old.sites.hosts, new_sites), updated(old.pools, new_pools)
+        self._stale_sites.clear()
+        self._stale_pools.clear()
         is_same = hosts is old.sites.hosts and pools is old.pools
         if not is_same or self._default_file != old.sites.default_certificate:
             sites = Sites(hosts, frozenset(pools), self._default_file)
@@ -795,6 +869,35 @@ class IngressTranslator:
         found.rejected = {n: why for n, why in found.rejected.items() if n in found.objects}
         found.notes = {n: list(notes) for n, notes in merged.items() if n in found.objects}
         self.findings = found
+
+
+def hosts_in(ingress: Object | None) -> set[str]:
+    """Return the hosts and aliases that an Ingress names, without translating it."""
+    hosts = set[str]()
+    if ingress is not None:
+        with suppress(AttributeError, LookupError, TypeError):  # A saved object may be damaged.
+            hosts.update(rule.get("host", "") for rule in ingress["spec"].get("rules") or [{}])
+            hosts.update(_aliases_in(ingress))
+    return hosts
+
+
+def _aliases_in(ingress: Object) -> list[str]:
+    texts = (ingress.get("annotations", {}).get(f"{each}server-alias", "") for each in PREFIXES)
+    return " ".join(texts).lower().replace(",", " ").split()
+
+
+def _may_restrict(name: Name, kept: Object) -> bool:
+    return gateway_sites.has_guard(HostIngress(name, kept["annotations"], kept["spec"], {}, {}))
+
+
+def _substitute(name: Name, kept: Object, old: _Ingress | None) -> _Ingress:
+    """Return the last good version of an Ingress if that is safe, or else a rejected version."""
+    if old is not None and not _may_restrict(name, kept):
+        return old
+    parts = parts_of(name, kept, ClusterObjects())
+    rejected = {host: replace(part, fault=BUG_REASON) for host, part in parts}
+    certificates = old.certificates if old else IngressCertificates()
+    return _Ingress((kept["created"], name), rejected, certificates, ())
 
 
 def _missing(parts: Iterable[HostIngress]) -> list[str]:

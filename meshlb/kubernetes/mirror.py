@@ -30,10 +30,13 @@ from meshlb.kubernetes.kinds import (
     INGRESS_CLASSES,
     INGRESSES,
     SECRETS,
+    SERVICES,
+    SLICES,
     Kind,
     Name,
 )
 from meshlb.kubernetes.saved_copy import SavedCopy
+from meshlb.net.containment import Contained, keep_running
 from meshlb.records import dataclass
 
 RETRY_S_MIN: Final = 0.25
@@ -69,6 +72,7 @@ WatchScope = tuple[Kind, str]
 Listener = Callable[[Kind, Name, Object | None, Object | None], None]
 """A callback for a changed object: (kind, name, old version, new version)."""
 
+_PART: Final = "Kubernetes watches"
 _DENIALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
 
 log = structlog.get_logger()
@@ -97,6 +101,8 @@ class MirroredCollection:
         group: the version of the API that has answered the latest list.
         absence: the 403 or 404 after which an optional kind is treated as having no objects.
         undefined_at: since when an API server that is otherwise working has not known the kind.
+        watching: ends the watch, so that a list brings an object that could not be read.
+        reread_s: the pause before that list.
     """
 
     kind: Kind
@@ -113,6 +119,8 @@ class MirroredCollection:
     group: str = ""
     absence: ApiError | None = None
     undefined_at: float | None = None
+    watching: trio.CancelScope = field(default_factory=trio.CancelScope)
+    reread_s: float = RETRY_S_MIN
 
     def __str__(self) -> str:
         return self.kind.plural + (f" in {self.namespace}" if self.namespace else "")
@@ -122,6 +130,18 @@ class MirroredCollection:
         """The name of its saved copy."""
         stem = "ca-configmaps" if self.kind is CA_CONFIG_MAPS else self.kind.plural
         return f"{stem}{'_' * bool(self.namespace)}{self.namespace}.json"
+
+    def reduce(self, whole: Object) -> Object | None:
+        """Return the part of an object to keep; after a bug, its last version until the next list.
+
+        Doing without an object of another kind could open a route, so there the watch fails.
+        """
+        if self.kind not in (SERVICES, SLICES, SECRETS):
+            return self.kind.reduce(whole)
+        with Contained(_PART):
+            return self.kind.reduce(whole)
+        self.watching.deadline = min(self.watching.deadline, trio.current_time() + self.reread_s)
+        return self.objects.get(Name.of(whole))
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +171,8 @@ class Mirror:
     """The collections that a node follows.
 
     Attributes:
-        listeners: called for each object that is added, changed or removed.
+        listeners: called for each object that is added, changed or removed, just before that. If
+            one fails, all are called again after the next list.
         on_unlisted: called when the result of `unlisted` may have changed.
         lasting: the collections that are followed for as long as the node runs.
         retained: the objects whose last version stays when they are deleted, also on the disk.
@@ -229,9 +250,10 @@ class Mirror:
                 collection = self._collections[kind, namespace] = MirroredCollection(
                     kind, namespace
                 )
-                self._load(collection)
+                with Contained(_PART):
+                    self._load(collection)
                 if self._nursery is not None:
-                    self._nursery.start_soon(self._keep_current, collection)
+                    self._nursery.start_soon(keep_running, _PART, self._keep_current, collection)
             found[id(collection)] = collection
         return list(found.values())
 
@@ -265,16 +287,14 @@ class Mirror:
         try:
             async with trio.open_nursery() as self._nursery:
                 for each in self._collections.values():
-                    self._nursery.start_soon(self._keep_current, each)
-                while True:
-                    await self._has_unsaved.wait()
-                    await trio.to_thread.run_sync(self._save, self._take_unsaved())
-                    await trio.sleep(SAVE_EVERY_S)
+                    self._nursery.start_soon(keep_running, _PART, self._keep_current, each)
+                await keep_running("saved Kubernetes objects", self._keep_saving)
         finally:
             self._nursery = None
             for each in self._collections.values():
                 self._note_split_copy(each)
-            with trio.CancelScope(shield=True):  # After an upgrade, some clients are still here.
+            # After an upgrade, some clients are still here.
+            with trio.CancelScope(shield=True), Contained("saved Kubernetes objects"):
                 await in_own_thread(self._save, self._take_unsaved())
             with trio.CancelScope(deadline=trio.current_time() + RETRY_S_MIN, shield=True):
                 await self.api.aclose()
@@ -282,6 +302,15 @@ class Mirror:
     # Listing and watching
 
     async def _keep_current(self, collection: MirroredCollection) -> None:
+        try:
+            await self._list_and_watch(collection)
+        except Exception:
+            self._set_fault(
+                collection, f"a bug in meshlb has interrupted the watch of {collection}"
+            )
+            raise
+
+    async def _list_and_watch(self, collection: MirroredCollection) -> None:
         if self._collections.get((collection.kind, collection.namespace)) is not collection:
             return
         pause_s, collection.version = RETRY_S_MIN, ""
@@ -291,10 +320,17 @@ class Mirror:
             while True:
                 began_at, asked_s, pause_s_max = trio.current_time(), 0.0, RETRY_S_MAX
                 try:
+                    collection.watching = trio.CancelScope(deadline=collection.watching.deadline)
                     if not collection.version:
+                        collection.watching.deadline = math.inf
                         await self._list(collection)
                         pause_s_max = RELIST_S_MAX
-                    await self._watch(collection)
+                    with collection.watching:
+                        await self._watch(collection)
+                    if collection.watching.cancelled_caught:
+                        collection.version = ""
+                        collection.reread_s = min(2 * collection.reread_s, RELIST_S_MAX)
+                        continue
                 except ApiError as error:
                     is_lasting = pause_s >= RETRY_S_MAX
                     asked_s = self._take_failure(collection, error, is_lasting=is_lasting)
@@ -329,9 +365,9 @@ class Mirror:
         """Replace the objects in one step, so that no route is made from half a list."""
         kind, asked_at = collection.kind, time.time()
 
-        def keep(whole: Object) -> tuple[Name, Object]:
+        def keep(whole: Object) -> tuple[Name, Object | None]:
             # Compare while the list streams in, so that the final replacement is quick.
-            name, now = Name.of(whole), kind.reduce(whole)
+            name, now = Name.of(whole), collection.reduce(whole)
             before = collection.objects.get(name)
             return name, before if before is not None and before == now else now
 
@@ -352,7 +388,10 @@ class Mirror:
             for each in self._collections.values() if kind is GATEWAY_CLASSES else ():
                 if each.absence is not None:  # It may have appeared too.
                     self._set_heard_at(each, None)
-        self._take_list(collection, dict(listed), asked_at)
+        if collection.watching.deadline == math.inf:
+            collection.reread_s = RETRY_S_MIN
+        objects = {name: kept for name, kept in listed if kept is not None}
+        self._take_list(collection, objects, asked_at)
 
     def _take_list(
         self, collection: MirroredCollection, listed: Mapping[Name, Object], asked_at: float
@@ -444,7 +483,7 @@ class Mirror:
     def _hear(self, collection: MirroredCollection, event: str, whole: Object) -> None:
         collection.heard_at, collection.version = time.time(), whole["metadata"]["resourceVersion"]
         if event != "BOOKMARK":
-            now = None if event == "DELETED" else collection.kind.reduce(whole)
+            now = None if event == "DELETED" else collection.reduce(whole)
             self._set(collection, Name.of(whole), now)
 
     def _replace(self, collection: MirroredCollection, objects: Mapping[Name, Object]) -> None:
@@ -462,6 +501,8 @@ class Mirror:
                 return
         if now is before or now == before:
             return
+        for listener in self.listeners:
+            listener(collection.kind, name, before, now)
         if now is None:
             del collection.objects[name]
         else:
@@ -470,8 +511,6 @@ class Mirror:
             self._has_tls_policies.set()
         if collection.kind is not SECRETS or name in (self._used_secrets or ()):
             self._note_unsaved(collection)
-        for listener in self.listeners:
-            listener(collection.kind, name, before, now)
 
     def _set_fault(self, collection: MirroredCollection, fault: str) -> None:
         """Log only the first collection that fails, and the last one that recovers."""
@@ -485,6 +524,18 @@ class Mirror:
             log.info("watching Kubernetes again")
 
     # Saved copies
+
+    async def _keep_saving(self) -> None:
+        while True:
+            await self._has_unsaved.wait()
+            unsaved = self._unsaved
+            try:
+                await in_own_thread(self._save, self._take_unsaved())
+            except Exception:
+                for each in unsaved.intersection(self._collections.values()):
+                    self._note_unsaved(each)
+                raise
+            await trio.sleep(SAVE_EVERY_S)
 
     def _note_unsaved(self, collection: MirroredCollection) -> None:
         if self._folder is not None:

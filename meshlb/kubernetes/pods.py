@@ -56,7 +56,7 @@ class ServicePods:
         elif kind is SLICES:
             if old is not None:
                 self._changed.add(service := Name(name.namespace, old["service"]))
-                del self._slices[service][name.name]
+                self._slices.setdefault(service, {}).pop(name.name, None)
                 if not self._slices[service]:
                     del self._slices[service]
             if new is not None:

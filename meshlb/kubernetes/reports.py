@@ -24,6 +24,7 @@ from meshlb.kubernetes.gateway.summary import GatewaySummary
 from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import GATEWAY_KINDS, INGRESSES, SERVICES, Name
 from meshlb.kubernetes.mirror import Mirror, summarize
+from meshlb.net.containment import Contained
 from meshlb.records import dataclass
 
 K = TypeVar("K")
@@ -167,15 +168,18 @@ class IngressReports:
     async def _attempt(self, write: Write) -> None:
         earlier, fault = self._attempts.get(write), ""
         pause_s = REPORT_EVERY_S if earlier is None else min(2 * earlier.pause_s, REPEAT_S_MAX)
-        try:
-            await self._send(write)
-        except ApiError as error:
-            if not _is_harmless(write, error):
-                part = "an Event" if write.event else "the status"
-                fault = f"cannot write {part} of the {write.about}: {error}"
-            if error.retry_after_s or error.status in _OF_THE_SERVER:
-                until = trio.current_time() + (error.retry_after_s or REPORT_EVERY_S)
-                self._paused_until = max(self._paused_until, until)
+        failure = f"cannot write {'an Event' if write.event else 'the status'} of the {write.about}"
+        with Contained("Kubernetes status") as sending:
+            try:
+                await self._send(write)
+            except ApiError as error:
+                if not _is_harmless(write, error):
+                    fault = f"{failure}: {error}"
+                if error.retry_after_s or error.status in _OF_THE_SERVER:
+                    until = trio.current_time() + (error.retry_after_s or REPORT_EVERY_S)
+                    self._paused_until = max(self._paused_until, until)
+        if sending.has_failed:
+            fault = f"{failure}: a bug in meshlb"
         if fault and not any(each.fault for each in self._attempts.values()):
             log.warning("cannot write the status or Events of Ingress objects", reason=fault)
         if not fault and write.event:

@@ -1,6 +1,6 @@
 """Adds the sites, pools and Gateway listeners from Kubernetes to the settings of a node's file."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -16,7 +16,7 @@ from meshlb.config.schema import (
 )
 from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.config.schema.listener import SCOPE_MARK
-from meshlb.config.schema.sites import NO_SITES, Site, Sites, patched
+from meshlb.config.schema.sites import NO_SITES, Site, Sites, differing, patched, split_key
 from meshlb.kubernetes.gateway.objects import Gateway
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
@@ -138,6 +138,16 @@ class ServingListeners:
         return replace(sites, hosts=patched(sites.hosts, closed)) if closed else sites
 
 
+def _closed(key: str, site: Site) -> Site:
+    """Return a site with the certificates of `site` that answers 503."""
+    host = split_key(key)[1]
+    routes = (RouteSettings.model_construct(host=host if host.strip("*") else None, refuse=503),)
+    closed = Site(
+        routes, routes, site.certificates, site.named_certificates, is_excluded=site.is_excluded
+    )
+    return site if site == closed else closed
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class IngressRoutes:
     """The translation of all objects."""
@@ -146,6 +156,37 @@ class IngressRoutes:
     sites: Sites = NO_SITES
     pools: Mapping[PoolName, PoolSettings] = field(default_factory=dict)
     gateways: Mapping[Name, Gateway] = field(default_factory=dict)
+
+    def changed_since(self, good: "IngressRoutes") -> set[str]:
+        """Return the keys of the sites that differ from those in `good`, or whose pools do."""
+        pools = differing(good.pools, self.pools).keys()
+        return {
+            key
+            for key, site in self.sites.hosts.items()
+            if site is not good.sites.hosts.get(key) or not pools.isdisjoint(site.pools)
+        }
+
+    def holding_back(
+        self, keys: Collection[str], good: "IngressRoutes", guarded: Collection[str]
+    ) -> "IngressRoutes":
+        """Return these routes, but with the sites `keys` as they were in `good`.
+
+        A site answers 503 instead if it is `guarded`, as it may have got a stricter access rule, or
+        if it is new, as a wildcard would otherwise get its requests.
+        """
+        if not keys:
+            return self
+        hosts = {key: site for key, site in self.sites.hosts.items() if key not in keys}
+        used = {name for site in hosts.values() for name in site.pools}
+        pools = {name: pool for name, pool in self.pools.items() if name in used}
+        for key in keys:
+            site = good.sites.hosts.get(key)
+            if site is None or key in guarded:
+                site = _closed(key, site or self.sites.hosts.get(key, Site()))
+            hosts[key] = site
+            pools |= {name: good.pools[name] for name in site.pools if name not in pools}
+        sites = replace(self.sites, hosts=hosts, pools=frozenset(pools))
+        return replace(self, sites=sites, pools=pools)
 
     def add_to(self, settings: Settings) -> Settings:
         """Return `settings` plus these sites and pools; the file's pool wins if names collide."""

@@ -5,7 +5,6 @@ and `upstream-hash-by` by all newer objects with the same Service and port. `mes
 applies to objects of any age. `translation.shared_affinity` applies the result.
 """
 
-from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -43,22 +42,25 @@ class ServiceAffinities:
         self._ports_of: dict[Name, set[tuple[Name, str]]] = {}
         self._all: dict[tuple[Name, str], dict[Name, _Affinity]] = {}
         self._oldest: dict[tuple[Name, str], _Affinity] = {}
+        self._touched: set[tuple[Name, str]] = set()
 
-    def update(self, changed: Iterable[Name], ingresses: Mapping[Name, Object]) -> set[Name]:
-        """Read the `changed` objects, and return the Services whose affinity is now different."""
-        touched: set[tuple[Name, str]] = set()
-        for name in changed:
-            for port in self._ports_of.pop(name, ()):
-                del self._all[port][name]
-                touched.add(port)
-            if (kept := ingresses.get(name)) is not None and (options := _asked_by(kept)):
-                ports = {(Name(name.namespace, s), p) for s, p in services_in(kept["spec"])}
-                self._ports_of[name] = ports
-                touched |= ports
-                for port in ports:
-                    self._all.setdefault(port, {})[name] = _Affinity(
-                        (kept["created"], name), options
-                    )
+    def read(self, name: Name, kept: Object | None) -> None:
+        """Read an object that has changed, for the next `update`; None if it was deleted."""
+        asked: dict[tuple[Name, str], _Affinity] = {}
+        if kept is not None and (options := _asked_by(kept)):
+            ports = ((Name(name.namespace, s), p) for s, p in services_in(kept["spec"]))
+            asked = dict.fromkeys(ports, _Affinity((kept["created"], name), options))
+        for port in self._ports_of.pop(name, ()):
+            del self._all[port][name]
+            self._touched.add(port)
+        for port, affinity in asked.items():
+            self._ports_of.setdefault(name, set()).add(port)
+            self._all.setdefault(port, {})[name] = affinity
+            self._touched.add(port)
+
+    def update(self) -> set[Name]:
+        """Return the Services whose affinity the objects that were read have changed."""
+        touched, self._touched = self._touched, set()
         before = {port: self._oldest.pop(port, None) for port in touched}
         for port in touched:
             if self._all[port]:

@@ -28,13 +28,13 @@ class Turns:
         self._due.setdefault(namespace, {}).setdefault(step, {})[subject] = None
 
     def take(self) -> float:
-        """Do the next step, and return its cost; if it raises `OSError`, it stays due."""
+        """Do the next step, and return its cost; if it raises, it stays due."""
         namespace, due = next(iter(self._due.items()))
         step = next(each for each in self._steps if each in due)
         subject, _ = due[step].popitem()
         try:
             cost = step(subject)
-        except OSError:
+        except Exception:
             due[step][subject] = None
             raise
         if not due[step]:

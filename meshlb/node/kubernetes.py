@@ -15,6 +15,7 @@ from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.schema import KubernetesSettings, Settings
 from meshlb.errors import ConfigError
+from meshlb.net.containment import Contained, keep_running
 from meshlb.net.garbage import keep_pauses_short
 from meshlb.proxy.listeners.listener_set import ListenerSet
 from meshlb.upstream.discovery.service_discovery import Discoverer
@@ -52,6 +53,7 @@ class NodeKubernetes:
         self._pods: ServicePods | None = None
         self._update_pods: Callable[[Collection[tuple[str, str]]], None] = lambda services: None
         self._services: GatewayServices | None = None
+        self._due_services: Collection[tuple[str, str]] = ()
         self._unbound = ""
         self._is_needed = trio.Event()
         if self._settings.ingress_class is not None:
@@ -85,15 +87,19 @@ class NodeKubernetes:
         await self._is_needed.wait()
         pods = self._open()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(pods.mirror.run)
-            while True:
-                services = await pods.changed()
-                self._update_pods(services)
+            nursery.start_soon(keep_running, "Kubernetes watches", pods.mirror.run)
+            await keep_running("Kubernetes pods", self._follow_pods, pods)
+
+    async def _follow_pods(self, pods: "ServicePods") -> None:
+        while True:
+            self._due_services = self._due_services or await pods.changed()
+            self._update_pods(self._due_services)
+            self._due_services = ()
 
     async def prepare(self) -> None:
         """Translate all Ingress objects in advance, so that an upgrade pauses only briefly."""
         if self.controller is not None:
-            with trio.move_on_after(PREPARE_S_MAX) as scope:
+            with Contained("Kubernetes objects"), trio.move_on_after(PREPARE_S_MAX) as scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.run)
                     with suppress(OSError):  # `serve` tries again, and logs the reason.
@@ -123,12 +129,16 @@ class NodeKubernetes:
             return
         keep_pauses_short()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(controller.run, apply, is_writer)
+            nursery.start_soon(keep_running, "Kubernetes objects", controller.run, apply, is_writer)
             if self._services is not None:
                 await controller.applied.wait()
-                nursery.start_soon(self._keep_binding, apply, listeners)
-                await self._services.run(
-                    lambda: controller.routes.gateways if is_writer() else None
+                nursery.start_soon(
+                    keep_running, "ports of Gateways", self._keep_binding, apply, listeners
+                )
+                await keep_running(
+                    "Services of Gateways",
+                    self._services.run,
+                    lambda: controller.routes.gateways if is_writer() else None,
                 )
 
     async def _keep_binding(

@@ -155,7 +155,7 @@ def attach(
             continue
         chosen = [each for each in gateways[name].listeners if _is_named(each, reference)]
         allowing = [each for each in chosen if _allows(each, name, route, lookup)]
-        matching = [each for each in allowing if any(_shared_hosts(each, hosts))]
+        matching = [each for each in allowing if any(shared_hosts(each, hosts))]
         refused = None if matching else _refusal(route, name, chosen, allowing)
         parents.append(RouteParent(reference, name, tuple(e.name for e in matching), refused))
         for each in matching:
@@ -199,7 +199,8 @@ def _selects(selector: Object, labels: Mapping[str, str]) -> bool:
     return all(labels.get(key) == text for key, text in (selector.get("matchLabels") or {}).items())
 
 
-def _shared_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[str]:
+def shared_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the hosts that both a listener and a route with `hosts` match."""
     own = host_of(listener.hostname)
     for host in hosts:
         if covers(own, host):
@@ -212,7 +213,7 @@ def _sites_at(
     listener: GatewayListener, hosts: Iterable[str], scopes: Mapping[str, Scope]
 ) -> Iterator[str]:
     if listener.scope is not None:
-        for host in _shared_hosts(listener, hosts):
+        for host in shared_hosts(listener, hosts):
             if scopes[listener.scope].listener_of(host, has_tls=listener.has_tls) is listener:
                 yield site_key(listener.scope, host)
 

@@ -6,15 +6,15 @@ When a Service changes, for example, only the translations that looked it up bec
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-
-import structlog
 
 from meshlb.config.schema import KubernetesSettings
 from meshlb.config.schema.sites import site_key, split_key
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.certificates import CertificateChecks
+from meshlb.kubernetes.failures import BUG_REASON
 from meshlb.kubernetes.gateway.attachment import (
     Attachment,
     Scope,
@@ -23,6 +23,7 @@ from meshlb.kubernetes.gateway.attachment import (
     covers,
     host_of,
     scopes_of,
+    shared_hosts,
     wider_hosts,
 )
 from meshlb.kubernetes.gateway.listeners import gateways_of
@@ -37,13 +38,17 @@ from meshlb.kubernetes.gateway.objects import (
     RouteFindings,
 )
 from meshlb.kubernetes.gateway.policies import POLICY_KINDS, services_of
-from meshlb.kubernetes.gateway.routes import GatewayRoute, refused, translate_route
+from meshlb.kubernetes.gateway.routes import (
+    GatewayRoute,
+    closed_route,
+    may_restrict,
+    refused,
+    translate_route,
+)
 from meshlb.kubernetes.hosts import HostTranslator
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.relations import Relation, updated
 from meshlb.kubernetes.secret_files import SecretFiles
-
-log = structlog.get_logger()
 
 
 class GatewayIndex:
@@ -134,65 +139,95 @@ class GatewayIndex:
     ) -> set[str]:
         """Read the Gateways of a namespace, and return the keys of the sites that this changes."""
         lookup, new = Lookup(self._objects), {}
-        try:
-            if self._settings is not None and ("Gateway", namespace) in self._objects:
-                new = gateways_of(namespace, lookup, files, self._settings)
-        except OSError:
-            raise
-        except Exception:  # One tenant's Gateway must not crash every node.
-            log.exception("cannot translate an object", object=f"the Gateways in {namespace}")
+        if self._settings is not None and ("Gateway", namespace) in self._objects:
+            new = gateways_of(namespace, lookup, files, self._settings)
         self._read_by_gateways.relate(namespace, lookup.asked)
         for path, secret in _certificates_of(new).items():
             checks.add(path, secret)
         old = {name: each for name, each in self.gateways.items() if name.namespace == namespace}
-        self.gateways = updated(self.gateways, dict.fromkeys(old) | new)
+        gateways = updated(self.gateways, dict.fromkeys(old) | new)
         for name in old.keys() | new.keys():
             if name not in old or name not in new or old[name].listeners != new[name].listeners:
                 asked = [ObjectId("Gateway", name)]
                 self._stale_parents.update(self._read_by_parents.keys_of(asked))
-        was, now = scopes_of(old), scopes_of({name: self.gateways[name] for name in new})
+        was, now = scopes_of(old), scopes_of({name: gateways[name] for name in new})
         others = (each for each in self.scopes.items() if each[1].gateway.namespace != namespace)
-        self.scopes = dict(others) | now
         changed = [
             (n, each) for n, each in (*was.items(), *now.items()) if was.get(n) != now.get(n)
         ]
         keys = {site_key(name, host) for name, scope in changed for _, host in scope.listeners}
         if names := dict(changed):
             keys.update(key for key in self.sites_of.keys if split_key(key)[0] in names)
+        self.gateways, self.scopes = gateways, dict(others) | now
         return keys
 
     def attach(self, name: ObjectId) -> bool:
         """Attach a route to its parents, and return whether it has to be translated."""
         kept = Lookup(self._objects).get(*name)
-        lookup, old = Lookup(self._objects), self.attachments.pop(name, None)
-        if kept is not None:
-            try:
-                self.attachments[name] = attach(name, kept, lookup, self.gateways, self.scopes)
-            except Exception:  # Other versions of the definitions may allow other forms.
-                log.exception("cannot translate an object", object=str(name))
+        lookup, old = Lookup(self._objects), self.attachments.get(name)
+        if kept is None:
+            self.attachments.pop(name, None)
+        else:
+            self.attachments[name] = attach(name, kept, lookup, self.gateways, self.scopes)
         self._read_by_parents.relate(name, lookup.asked)
         return self.attachments.get(name) != old
 
     def translate(self, name: ObjectId, hosts: HostTranslator, fault: Fault | None) -> set[str]:
         """Translate a route, or refuse it with `fault`; return the keys of its changed sites."""
-        lookup, old, new = Lookup(self._objects, home=self._home), self.routes.get(name), None
-        if (attachment := self.attachments.get(name)) is None:
+        lookup, new = Lookup(self._objects, home=self._home), None
+        if (attachment := self.attachments.get(name)) is not None:
+            if attachment.parents and fault is None:
+                new = translate_route(name, attachment, lookup, hosts)
+            else:
+                found = RouteFindings(attachment.kept, attachment.parents)
+                new = GatewayRoute(refused(found, fault) if fault else found)
+        self._read_by_rules.relate(name, lookup.asked)
+        return self._store(name, new)
+
+    def substitute(self, name: ObjectId) -> set[str]:
+        """Close a route that `translate` has failed on, unless its last translation is safe."""
+        old, attachment = self.routes.get(name), self.attachments[name]
+        kept = attachment.kept
+        if (
+            old
+            and old.sites == attachment.sites
+            and (old.findings.kept["spec"] == kept["spec"] or not may_restrict(kept))
+        ):
+            return set()
+        fault = Fault("UnsupportedValue", BUG_REASON)
+        return self._store(name, closed_route(name, attachment, fault))
+
+    def sites_asked_by(self, name: ObjectId) -> set[str]:
+        """Return the sites that a route has or may get, without relying on `attach`."""
+        keys, lookup = set(self.sites_of.values.get(name, ())), Lookup(self._objects)
+        spec = (lookup.get(*name) or {}).get("spec", {})
+        with suppress(AttributeError, TypeError):  # Its form is unknown, so it names no site.
+            parents = {
+                Name(each.get("namespace") or name.name.namespace, each.get("name"))
+                for each in spec.get("parentRefs") or ()
+            }
+            hosts = [host_of(each) for each in spec.get("hostnames") or [""]]
+            for scope, (gateway, listeners) in self.scopes.items():
+                for each in listeners.values() if gateway in parents else ():
+                    if admits(each, gateway, name.name.namespace, lookup):
+                        keys.update(site_key(scope, host) for host in shared_hosts(each, hosts))
+        return keys
+
+    def guarded_sites(self) -> Iterator[str]:
+        """Yield the sites of the routes that may keep clients out."""
+        for (kind, namespace), known in self._objects.items():
+            for name, kept in known.items() if kind in ROUTE_KINDS else ():
+                if may_restrict(kept):
+                    yield from self.sites_asked_by(ObjectId(kind, Name(namespace, name)))
+
+    def _store(self, name: ObjectId, new: GatewayRoute | None) -> set[str]:
+        old = self.routes.get(name)
+        keys = set() if new == old else self.sites_of.relate(name, new.sites.keys() if new else ())
+        if new is None:
             self.routes.pop(name, None)
         else:
-            try:
-                if attachment.parents and fault is None:
-                    new = translate_route(name, attachment, lookup, hosts)
-            except OSError:
-                raise
-            except Exception as error:  # One tenant's route must not crash every node.
-                log.exception("cannot translate an object", object=str(name))
-                reason = f"meshlb has failed to translate it, which is a bug: {error!r}"
-                fault = Fault("UnsupportedValue", reason)
-            found = RouteFindings(attachment.kept, attachment.parents)
-            new = self.routes[name] = new or GatewayRoute(refused(found, fault) if fault else found)
-        self._read_by_rules.relate(name, lookup.asked)
+            self.routes[name] = new
         self._stale_findings.add(name)
-        keys = set() if new == old else self.sites_of.relate(name, new.sites.keys() if new else ())
         for key in keys:
             self._oldest.pop(key, None)
         return keys
@@ -264,7 +299,7 @@ class GatewayIndex:
 
     def findings(self, notes: Mapping[ObjectId, list[str]]) -> GatewayFindings:
         """Return what became of all objects; `notes` are those about shared hosts and pools."""
-        old, stale, self._stale_findings = self._findings, self._stale_findings, set()
+        old, stale = self._findings, self._stale_findings
         stale.update(n for n in (*notes, *self._notes) if notes.get(n) != self._notes.get(n))
         self._notes = notes
         routes = updated(old.routes, {name: self._findings_of(name) for name in stale})
@@ -274,6 +309,7 @@ class GatewayIndex:
                 attached.subtract(_listeners_of(old.routes.get(name)))
                 attached.update(_listeners_of(routes.get(name)))
             self._findings = GatewayFindings(self.gateways, routes, +attached)
+        stale.clear()
         return self._findings
 
     def _findings_of(self, name: ObjectId) -> RouteFindings | None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from pydantic import ValidationError
 
 from meshlb.config.schema import PoolSettings, RouteSettings
+from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.challenges import is_challenge
 from meshlb.kubernetes.gateway.attachment import Attachment
 from meshlb.kubernetes.gateway.backends import backends_of
@@ -97,6 +98,36 @@ def translate_route(
     return GatewayRoute(
         findings, attachment.sites, routes, pools, attachment.matches_count, is_solver
     )
+
+
+def closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> GatewayRoute:
+    """Return a translation that reads only the matches of a route, and answers 503 to them."""
+    listed = attachment.kept["spec"].get("rules", [{}])
+    bare = [{"matches": each["matches"]} if "matches" in each else {} for each in listed]
+    routes = [
+        RankedRoute(precedence, RouteSettings.model_validate(options | {"refuse": 503}))
+        for rule in rules_of({"rules": bare}, is_grpc=name.kind == "GRPCRoute")
+        for precedence, options in replace(rule, fault=fault).routes({}, scheme="http", port=80)
+    ]
+    return GatewayRoute(
+        refused(RouteFindings(attachment.kept, attachment.parents), fault),
+        attachment.sites,
+        {side: routes for sides in attachment.sites.values() for side in sides.items()},
+        matches_count=attachment.matches_count,
+    )
+
+
+def may_restrict(kept: Object) -> bool:
+    """Return whether a route does more than send paths to backends, and so may keep clients out."""
+    try:
+        return any(
+            not rule.get("backendRefs")
+            or any(each.get("filters") for each in (rule, *rule["backendRefs"]))
+            or any(each.keys() - {"path"} for each in rule.get("matches") or ())
+            for rule in kept["spec"].get("rules") or [{}]
+        )
+    except (AttributeError, TypeError):  # Other versions of the definitions may allow other forms.
+        return True
 
 
 def _with_pause(pool: PoolSettings, pause_s: float | None) -> PoolSettings:

@@ -66,5 +66,5 @@ def test_an_invalid_rule_is_noted_and_the_object_is_served_without_it(rule: str)
 def test_rooms_are_hashed_and_kept_for_a_day_unless_stated_otherwise(
     more: str, balance: str, ttl_s: int
 ) -> None:
-    pool = translated(sharing(f'by = "url-path"{more}')).pools["shop_app_80_url-path"]
+    (pool,) = translated(sharing(f'by = "url-path"{more}')).pools.values()
     assert (pool.balance, pool.sticky[0].ttl_s) == (balance, ttl_s)

@@ -1,0 +1,215 @@
+"""A controller with a planted bug: what it costs, and that it heals without another change."""
+
+import itertools
+import pkgutil
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from meshlb.config.schema import KubernetesSettings
+from meshlb.errors import ConfigError
+from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.controller import SEARCH_STEPS_MAX, IngressController
+from meshlb.kubernetes.kinds import SLICES
+from meshlb.kubernetes.mirror import Mirror
+from meshlb.net.containment import PAUSE_S_MAX, keep_running
+from tests.peers.harness import gateways
+
+pytestmark = [pytest.mark.plants_bug, pytest.mark.usefixtures("no_threads")]
+
+GUARD = {"nginx.ingress.kubernetes.io/whitelist-source-range": "10.0.0.0/8"}
+
+
+class Cluster:
+    """An API server and a data plane for one controller; the latter fails on `refused` hosts."""
+
+    url = "https://api.test"
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._versions = folder, itertools.count(1)
+        self._events: list[tuple[str, Object]] = []
+        self._changed = trio.Event()
+        self.refused: set[str] = set()
+        self.put("gatewayclasses", gateways.gateway_class())
+        self.put("gateways", gateways.gateway("shop/own", gateways.listener()))
+        for name in ("old", "new"):
+            self.add("services", name, spec={"ports": [{"port": 80}]})
+
+    def put(self, plural: str, whole: Object) -> None:
+        version = str(next(self._versions))
+        made = {"uid": "1", "creationTimestamp": "1", "generation": 1, "resourceVersion": version}
+        self._events.append((plural, {**whole, "metadata": whole["metadata"] | made}))
+        self._changed.set()
+        self._changed = trio.Event()
+
+    def add(self, plural: str, name: str, says: Object | None = None, **parts: object) -> None:
+        metadata = {"namespace": "shop", "name": name, "annotations": says or {}}
+        self.put(plural, {"metadata": metadata, **parts})
+
+    def ingress(self, place: str, service: str, *, is_guarded: bool = False) -> None:
+        host, _, path = place.partition("/")
+        backend = {"service": {"name": service, "port": {"number": 80}}}
+        paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
+        spec = {"ingressClassName": "nginx", "rules": [{"host": host, "http": {"paths": paths}}]}
+        self.add("ingresses", host + path, GUARD if is_guarded else {}, spec=spec)
+
+    def route(self, place: str, service: str, *, is_guarded: bool = False) -> None:
+        host, _, path = place.partition("/")
+        more = {"method": "GET"} if is_guarded else {}
+        rule = gateways.to(service, gateways.prefix(f"/{path}") | more)
+        whole = gateways.route(f"shop/{host}{path}", "shop/own", rule, hostnames=[host])
+        self.put("httproutes", whole)
+
+    async def list(self, path, query, keep):
+        found = {e["metadata"]["name"]: e for kind, e in self._events if path.endswith(f"/{kind}")}
+        return [*map(keep, found.values())], str(len(self._events))
+
+    async def watch(self, path, query, version, take, accepted) -> None:
+        accepted()
+        while len(self._events) == int(version):
+            await self._changed.wait()
+        for kind, whole in self._events[int(version) :]:
+            take("MODIFIED" if path.endswith(f"/{kind}") else "BOOKMARK", whole)
+
+    async def aclose(self) -> None:
+        pass
+
+    async def _apply(self) -> None:
+        routes = self.controller.routes
+        for host, site in routes.sites.hosts.items():
+            if site.pools - routes.pools.keys() or (host in self.refused and "new" in str(site)):
+                raise ConfigError(["internal error"])
+        self._sites = routes.sites
+
+    def answers(self, *places: str):
+        """Return the Service or the status for each `HOST/PATH`, for a client that is allowed."""
+        found = []
+        for host, _, path in (each.partition("/") for each in places):
+            keys = self._sites.tried_for(host, has_tls=False)
+            routes = (e for key in keys for e in self._sites.hosts[key].plain if e.refuse != 403)
+            route = next(e for e in routes if f"/{path}".startswith((e.path or "").rstrip("*")))
+            found.append(route.refuse or route.pool.split("_")[1])
+        return found
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        own = KubernetesSettings(
+            ingress_class="nginx", gateway_controller=gateways.CONTROLLER, gateway="shop/own"
+        )
+        node = SimpleNamespace(name="node", bind=None)
+        settings = SimpleNamespace(
+            kubernetes=own, admin=node, node=node, redis_clients=None, pools={}
+        )
+        self.mirror = Mirror(self, None)
+        self.controller = IngressController(self.mirror, settings, self._folder)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.mirror.run)
+            nursery.start_soon(keep_running, "test", self.controller.run, self._apply, bool)
+            await trio.sleep(1)
+            yield
+            nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, autojump_clock) -> Cluster:
+    return Cluster(tmp_path)
+
+
+def plant(monkeypatch: pytest.MonkeyPatch, function: str) -> list[str]:
+    """Make a function fail on arguments that contain a word of the returned list."""
+    target, words = f"meshlb.kubernetes.{function}", ["bad"]
+    original = pkgutil.resolve_name(target)
+
+    def failing(*arguments, **keywords):
+        if any(word in re.sub(r"0x\w+", "", repr(arguments)) for word in words):
+            raise ZeroDivisionError
+        return original(*arguments, **keywords)
+
+    monkeypatch.setattr(target, failing)
+    return words
+
+
+@pytest.mark.parametrize(
+    ("kind", "function"),
+    [
+        ("ingress", "ingresses.parts_of"),
+        ("ingress", "ingresses._missing"),
+        ("ingress", "hosts.translate_host"),
+        ("ingress", "ingresses.IngressTranslator._site_of"),
+        ("ingress", ""),
+        ("route", "gateway.index.attach"),
+        ("route", "gateway.index.translate_route"),
+        ("route", "gateway.sites.tables_of"),
+    ],
+)
+async def test_a_failed_object_keeps_its_routes_unless_it_is_new_or_guarded(
+    cluster, monkeypatch, kind, function
+):
+    put = getattr(cluster, kind)
+    hosts = "good.test", "bad-open.test", "bad-guarded.test", "bad-added.test"
+    for host in ("*.test", *hosts[:3]):
+        put(host, "old")
+    async with cluster.running():
+        cluster.refused = set() if function else set(hosts[1:])
+        cause = plant(monkeypatch, function) if function else cluster.refused
+        for host in hosts:
+            put(host, "new", is_guarded="guarded" in host)
+        await trio.sleep(1)
+        assert cluster.answers(*hosts) == ["new", "old", 503, 503]
+        assert "bad-" in cluster.controller.fault
+        cause.clear()
+        await trio.sleep(PAUSE_S_MAX)
+        assert cluster.answers(*hosts) == ["new"] * 4
+        assert not cluster.controller.fault
+
+
+@pytest.mark.parametrize(
+    ("kind", "function"),
+    [("ingress", "translation.host.password_login"), ("route", "gateway.routes.backends_of")],
+)
+async def test_an_object_that_fails_at_the_start_closes_only_its_own_paths(
+    cluster, monkeypatch, kind, function
+):
+    plant(monkeypatch, function)
+    getattr(cluster, kind)("shop.test", "old")
+    getattr(cluster, kind)("shop.test/bad", "new", is_guarded=True)
+    async with cluster.running():
+        assert cluster.answers("shop.test", "shop.test/bad") == ["old", 503]
+
+
+async def test_a_good_site_is_found_among_more_faulty_ones_than_one_round_tries(cluster):
+    cluster.refused = {f"{number}.test" for number in range(SEARCH_STEPS_MAX // 2 + 1)}
+    for host in (*cluster.refused, "good.test"):
+        cluster.ingress(host, "new")
+    async with cluster.running():
+        await trio.sleep(PAUSE_S_MAX)
+        assert cluster.answers("good.test", "0.test") == ["new", 503]
+
+
+async def test_a_slice_that_cannot_be_read_holds_up_no_other(cluster, monkeypatch):
+    cause = plant(monkeypatch, "kinds._endpoint")
+    async with cluster.running():
+        for name in ("bad", "good"):
+            pods = [{"addresses": [name]}]
+            cluster.add("endpointslices", name, addressType="FQDN", endpoints=pods)
+        await trio.sleep(1)
+        assert [name.name for name, _ in cluster.mirror.all(SLICES)] == ["good"]
+        cause.clear()
+        await trio.sleep(PAUSE_S_MAX)
+        assert len([*cluster.mirror.all(SLICES)]) == 2
+
+
+async def test_a_watch_that_fails_is_reported_and_loses_no_change(cluster, monkeypatch):
+    cause = plant(monkeypatch, "controller._without_addresses")
+    async with cluster.running():
+        cluster.ingress("bad.test", "new")
+        await trio.sleep(1)
+        assert "ingresses" in cluster.mirror.fault
+        cause.clear()
+        await trio.sleep(PAUSE_S_MAX)
+        assert (cluster.answers("bad.test"), cluster.mirror.fault) == (["new"], "")
