@@ -8,9 +8,8 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
-import re2
-
 from meshlb.config.loader import read_users
+from meshlb.core.expressions import ExpressionError, expression_of
 from meshlb.foreign_config.draft import Options, fits, refusal
 from meshlb.foreign_config.nginx.access import refuses
 from meshlb.foreign_config.nginx.pools import HttpBlock
@@ -149,19 +148,17 @@ def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
     if any(map(refuses, location.all("if"))):
         return True
     path, mark, query = asked.partition("?")
-    quiet = re2.Options()
-    quiet.log_errors = False
     for each in location.all("rewrite", "return"):
         if each.name == "return" or len(each.words) < 2:
             return True
         try:
-            match = re2.search(each.words[0], path, quiet)
-        except re2.error:
+            groups = expression_of(each.words[0]).groups_in(path.encode())
+        except ExpressionError:
             return True
-        if match is not None:
+        if groups is not None:
             target = each.words[1]
-            for number, group in enumerate(match.groups()[:9], 1):
-                target = target.replace(f"${number}", group or "")
+            for number, group in enumerate(groups[:9], 1):
+                target = target.replace(f"${number}", group.decode(errors="replace"))
             target = target[:-1] if target.endswith("?") else target + mark + query
             # After `break`, nginx sends the new path, whichever one `proxy_pass` names.
             return each.words[2:] != ("break",) or target != sent

@@ -2,7 +2,6 @@
 
 import itertools
 import pkgutil
-import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -116,17 +115,17 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, autojump_clock) -> Cluster:
+def cluster(tmp_path: Path) -> Cluster:
     return Cluster(tmp_path)
 
 
 def plant(monkeypatch: pytest.MonkeyPatch, function: str) -> list[str]:
-    """Make a function fail on arguments that contain a word of the returned list."""
-    target, words = f"meshlb.kubernetes.{function}", ["bad"]
+    """Make a function fail if its first two arguments contain a word of the returned list."""
+    target, words = f"meshlb.kubernetes.{function}", ["faulty"]
     original = pkgutil.resolve_name(target)
 
     def failing(*arguments, **keywords):
-        if any(word in re.sub(r"0x\w+", "", repr(arguments)) for word in words):
+        if any(word in repr(arguments[:2]) for word in words):
             raise ZeroDivisionError
         return original(*arguments, **keywords)
 
@@ -148,10 +147,10 @@ def plant(monkeypatch: pytest.MonkeyPatch, function: str) -> list[str]:
     ],
 )
 async def test_a_failed_object_keeps_its_routes_unless_it_is_new_or_guarded(
-    cluster, monkeypatch, kind, function
+    autojump_clock, cluster, monkeypatch, kind, function
 ):
     put = getattr(cluster, kind)
-    hosts = "good.test", "bad-open.test", "bad-guarded.test", "bad-added.test"
+    hosts = "good.test", "faulty-open.test", "faulty-guarded.test", "faulty-added.test"
     for host in ("*.test", *hosts[:3]):
         put(host, "old")
     async with cluster.running():
@@ -161,7 +160,7 @@ async def test_a_failed_object_keeps_its_routes_unless_it_is_new_or_guarded(
             put(host, "new", is_guarded="guarded" in host)
         await trio.sleep(1)
         assert cluster.answers(*hosts) == ["new", "old", 503, 503]
-        assert "bad-" in cluster.controller.fault
+        assert "faulty-" in cluster.controller.fault
         cause.clear()
         await trio.sleep(PAUSE_S_MAX)
         assert cluster.answers(*hosts) == ["new"] * 4
@@ -173,16 +172,18 @@ async def test_a_failed_object_keeps_its_routes_unless_it_is_new_or_guarded(
     [("ingress", "translation.host.password_login"), ("route", "gateway.routes.backends_of")],
 )
 async def test_an_object_that_fails_at_the_start_closes_only_its_own_paths(
-    cluster, monkeypatch, kind, function
+    autojump_clock, cluster, monkeypatch, kind, function
 ):
     plant(monkeypatch, function)
     getattr(cluster, kind)("shop.test", "old")
-    getattr(cluster, kind)("shop.test/bad", "new", is_guarded=True)
+    getattr(cluster, kind)("shop.test/faulty", "new", is_guarded=True)
     async with cluster.running():
-        assert cluster.answers("shop.test", "shop.test/bad") == ["old", 503]
+        assert cluster.answers("shop.test", "shop.test/faulty") == ["old", 503]
 
 
-async def test_a_good_site_is_found_among_more_faulty_ones_than_one_round_tries(cluster):
+async def test_a_good_site_is_found_among_more_faulty_ones_than_one_round_tries(
+    autojump_clock, cluster
+):
     cluster.refused = {f"{number}.test" for number in range(SEARCH_STEPS_MAX // 2 + 1)}
     for host in (*cluster.refused, "good.test"):
         cluster.ingress(host, "new")
@@ -191,10 +192,10 @@ async def test_a_good_site_is_found_among_more_faulty_ones_than_one_round_tries(
         assert cluster.answers("good.test", "0.test") == ["new", 503]
 
 
-async def test_a_slice_that_cannot_be_read_holds_up_no_other(cluster, monkeypatch):
+async def test_a_slice_that_cannot_be_read_holds_up_no_other(autojump_clock, cluster, monkeypatch):
     cause = plant(monkeypatch, "kinds._endpoint")
     async with cluster.running():
-        for name in ("bad", "good"):
+        for name in ("faulty", "good"):
             pods = [{"addresses": [name]}]
             cluster.add("endpointslices", name, addressType="FQDN", endpoints=pods)
         await trio.sleep(1)
@@ -204,12 +205,14 @@ async def test_a_slice_that_cannot_be_read_holds_up_no_other(cluster, monkeypatc
         assert len([*cluster.mirror.all(SLICES)]) == 2
 
 
-async def test_a_watch_that_fails_is_reported_and_loses_no_change(cluster, monkeypatch):
+async def test_a_watch_that_fails_is_reported_and_loses_no_change(
+    autojump_clock, cluster, monkeypatch
+):
     cause = plant(monkeypatch, "controller._without_addresses")
     async with cluster.running():
-        cluster.ingress("bad.test", "new")
+        cluster.ingress("faulty.test", "new")
         await trio.sleep(1)
         assert "ingresses" in cluster.mirror.fault
         cause.clear()
         await trio.sleep(PAUSE_S_MAX)
-        assert (cluster.answers("bad.test"), cluster.mirror.fault) == (["new"], "")
+        assert (cluster.answers("faulty.test"), cluster.mirror.fault) == (["new"], "")
