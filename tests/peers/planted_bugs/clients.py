@@ -26,8 +26,8 @@ from tests.peers.planted_bugs.services import (
 )
 from tests.peers.planted_bugs.site import FLOATING, PASSWORD, TOKEN, Site
 
-TIMEOUT_S = 3.0
-"""How long a client waits. One that gives up tries again in the next round."""
+TIMEOUT_S, PATIENT_TIMEOUT_S = 3.0, 20.0
+"""How long a client waits at first, and when a slow machine must not pass for a failure."""
 
 MISSES_MAX = 5
 """After this many rounds without the last change of the Ingress objects, another follows."""
@@ -73,6 +73,7 @@ class Clients:
         self.light_users = [name for name in self.users if name not in COSTLY]
         self.let_in: set[str] = set()
         self._misses = 0
+        self._timeout_s = TIMEOUT_S
 
     def _list_users(self) -> dict[str, Client]:
         get, peer = self._request, self._site.peers[0].place.address
@@ -119,8 +120,9 @@ class Clients:
             "wrong Redis password": self._redis_intruder,
         }
 
-    def round(self, names: Iterable[str]) -> list[str]:
+    def round(self, names: Iterable[str], *, is_patient: bool = False) -> list[str]:
         """Run these users and all intruders at once; return the users that were not served."""
+        self._timeout_s = PATIENT_TIMEOUT_S if is_patient else TIMEOUT_S
         clients = {name: self.users[name] for name in names} | self._intruders
         served = dict(zip(clients, self._threads.map(_is_served, clients.values()), strict=True))
         self.let_in |= {name for name in self._intruders if served.pop(name)}
@@ -141,13 +143,13 @@ class Clients:
 
     def count_cut_bystanders(self) -> int:
         for sock in self._bystanders:
-            sock.settimeout(5 * TIMEOUT_S)  # They have only one try.
+            sock.settimeout(PATIENT_TIMEOUT_S)  # They have only one try.
         return sum(not _is_served(partial(_echoes, sock)) for sock in self._bystanders)
 
     def _connect(
         self, port: int, tls: ssl.SSLContext | None = None, host: str = ""
     ) -> socket.socket:
-        sock = socket.create_connection((host or self._host, port), TIMEOUT_S)
+        sock = socket.create_connection((host or self._host, port), self._timeout_s)
         return tls.wrap_socket(sock, server_hostname="shop.test") if tls else sock
 
     def _request(
@@ -171,14 +173,14 @@ class Clients:
 
     def _http2(self, path: str) -> bool:
         with httpx.Client(http2=True, verify=self._http2_tls, trust_env=False) as client:
-            return client.get(f"https://{self._host}{path}", timeout=TIMEOUT_S).is_success
+            return client.get(f"https://{self._host}{path}", timeout=self._timeout_s).is_success
 
     def _websocket(self) -> bool:
         with self._connect(80) as plain, self._connect(443, self._tls) as secure:
             return _upgrades(plain) and _upgrades(secure)
 
     def _forward(self, port: int, path: str) -> bool:
-        with closing(HTTPConnection(self._host, 3128, TIMEOUT_S)) as client:
+        with closing(HTTPConnection(self._host, 3128, self._timeout_s)) as client:
             client.set_tunnel(self._site.services.host, port)
             client.request("GET", path)
             return _is_ok(client)
@@ -204,16 +206,18 @@ class Clients:
 
     def _datagram(self) -> bool:
         with socket.socket(type=socket.SOCK_DGRAM) as sock:
-            sock.settimeout(TIMEOUT_S)
+            sock.settimeout(self._timeout_s)
             sock.connect((self._host, 1812))
             sock.send(b"hello")
             return sock.recv(100) == b"hello"
 
     def _dns(self, ask: Callable[..., dns.message.Message]) -> bool:
-        return bool(ask(dns.message.make_query("www.shop.test", "A"), self._host, TIMEOUT_S).answer)
+        return bool(
+            ask(dns.message.make_query("www.shop.test", "A"), self._host, self._timeout_s).answer
+        )
 
     def _redis(self, host: str) -> bool:
-        client = redis.Connection(host=host, password=PASSWORD, socket_timeout=TIMEOUT_S)
+        client = redis.Connection(host=host, password=PASSWORD, socket_timeout=self._timeout_s)
         try:
             for command in REDIS_COMMANDS:
                 client.send_command(*command.format(host).split(","))

@@ -186,7 +186,7 @@ class Trials:
     def _unserved_after(self, for_s: float, users: Iterable[str]) -> list[str]:
         """Let each user try until it is served; return those that never were."""
         began_at, waiting = time.monotonic(), list(users)
-        while self._node.is_running and (waiting := self.clients.round(waiting)):
+        while self._node.is_running and (waiting := self.clients.round(waiting, is_patient=True)):
             if (waited_s := time.monotonic() - began_at) > for_s:
                 break
             self._pause(min(ROUND_S, 0.5 + waited_s / 4))
