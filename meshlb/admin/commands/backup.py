@@ -108,8 +108,8 @@ def files_not_in_force(parts: ConfigParts, digests: Mapping[str, bytes]) -> list
 def files_before_edits(parts: ConfigParts, proofs: Mapping[str, bytes]) -> InvitationFiles:
     """Return the content in force of each file that the caller has read on this node's disk.
 
-    So an admin token alone gets no private key. The main file brings its included files and the
-    `own_file` along, since an edit may have removed them. This reads the disk.
+    The main file brings its included files and the `own_file` along, since an edit may have removed
+    them. Content can be guessed, so the caller also needs the role `everything`. Reads the disk.
     """
     config, used = parts.file.path.absolute(), _contents_in_force(parts)
     content: dict[str, tuple[int, bytes]] = {}

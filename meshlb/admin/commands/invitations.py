@@ -99,6 +99,11 @@ class InvitationFiles(NamedTuple):
         """Return the names of the certificates and keys that each machine must have for itself."""
         return own_keys(self.document(self.config), self.document(self.own_file(folder)), folder)
 
+    def without_own_keys(self, folder: Path) -> "InvitationFiles":
+        """Return these files without the `own_keys`, and without copies of those."""
+        own = {*self.own_keys(folder), *_copies_of_own_keys(self, folder)}
+        return self._replace(content={n: it for n, it in self.content.items() if n not in own})
+
 
 _TOKEN: Final = PayloadCodec(JoinToken)
 _FILES: Final = PayloadCodec(InvitationFiles)
@@ -167,10 +172,7 @@ def files_beside(config: Path, own: str) -> InvitationFiles:
                 with open_to_read(path) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
                     content[str(path.relative_to(config.parent))] = mode, file.read()
-    files = InvitationFiles(own, config.name, content)
-    for name in (*files.own_keys(config.parent), *_copies_of_own_keys(files, config.parent)):
-        content.pop(name, None)
-    return files
+    return InvitationFiles(own, config.name, content).without_own_keys(config.parent)
 
 
 def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:

@@ -104,12 +104,16 @@ async def _compare_files(call: Call) -> dict[Literal["not_in_force"], Sequence[s
     return {"not_in_force": await in_own_thread(files_not_in_force, call.config, dict(digests))}
 
 
-@_route("/v1/backup/contents", confirm=READS)
+@_route("/v1/backup/contents", confirm=READS, errors={409: f"{REFUSALS} no_cluster"})
 async def _read_files(call: Call) -> Records:
     """Return the content in force of the files whose content on disk the body proves to know."""
     proofs = await _body(call, backup.FILE_DIGESTS)
     _check_node(call)
-    return _binary(pack_files(await in_own_thread(files_before_edits, call.config, dict(proofs))))
+    if (keys := call.mesh.keys) is None:
+        raise AdminError(409, "no_cluster", "the backup of a node without a cluster has no files")
+    files = await in_own_thread(files_before_edits, call.config, dict(proofs))
+    keys.refuse_in_lockdown()  # Again, as the files may have been replaced meanwhile.
+    return _binary(pack_files(files))
 
 
 @_route("/v1/backup/pins", confirm=READS, is_step=True, body="application/octet-stream")

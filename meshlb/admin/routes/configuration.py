@@ -11,6 +11,7 @@ from meshlb.admin.refusals import bad_request
 from meshlb.admin.route import EVERYTHING, Parameter, route
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
+from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.views import (
     PushPreviewView,
     PushView,
@@ -44,12 +45,9 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     try:
         found = await call.config.reloader.reload()
     except ConfigError as error:
-        raise AdminError(
-            422,
-            "faulty_configuration",
-            "not reloaded, and nothing was changed",
-            faults=tuple(error.faults),
-        ) from None
+        is_partial = isinstance(error, PartlyAppliedError)
+        message = "only partly reloaded" if is_partial else "not reloaded, and nothing was changed"
+        raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
     return {"changes": (*map(str, found), *call.config.reloader.overrides_met)}
 
 

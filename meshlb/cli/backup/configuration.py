@@ -14,7 +14,6 @@ from click.core import ParameterSource
 
 from meshlb.admin.commands.invitations import (
     InvitationFiles,
-    _copies_of_own_keys,
     files_beside,
     pack_files,
     unpack_files,
@@ -93,12 +92,10 @@ def _before_edits(config: Path, store: ClusterStore) -> InvitationFiles:
                 with open_to_read(each) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
                     content[os.path.relpath(each, folder)] = mode, file.read()
-    for name in {*_copies_of_own_keys(files, folder)}:
-        del content[name]
     if edited := _edited(files, store):
         content |= _fetch(edited, files, store).content
     _check_from_disk(files, config)
-    return files
+    return files.without_own_keys(folder)
 
 
 def _fetch(names: list[str], on_disk: InvitationFiles, store: ClusterStore) -> InvitationFiles:

@@ -42,7 +42,7 @@ from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparis
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import brought, missed
 from meshlb.node.config.pushed_includes import changes_for, edited_since, is_edited_after
-from meshlb.node.config.reloading import PART, Reloader, errors_as_faults
+from meshlb.node.config.reloading import PART, PartlyAppliedError, Reloader, errors_as_faults
 from meshlb.store.files import ClusterFile
 from meshlb.wire.seal import ClusterLabel
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -687,6 +687,8 @@ class CommonFile:
                 )
                 self._faults = faults
                 self._broadcast_running()
+            if isinstance(error, PartlyAppliedError):
+                await trio.sleep(AGAIN_S)  # The applied part has woken `_follow` already.
             return False
         return True
 

@@ -396,7 +396,10 @@ class Reloader:
             with step:
                 follow(settings)
         if step.has_failed:
-            raise PartlyAppliedError
+            # Also after a push or a rotation, whose next attempt may find nothing left to do.
+            error = PartlyAppliedError()
+            self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
+            raise error
 
     def _save_revoked(self) -> None:
         """Keep new revocations for the next start; after a failure, the next reload tries again."""

@@ -1,6 +1,8 @@
 import re
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
@@ -10,7 +12,9 @@ from meshlb.admin.call import LIMIT_MAX
 from meshlb.admin.routes.configuration import BY_CHARACTERS_MAX, PUSHED_BYTES_MAX
 from meshlb.admin.routes.pins import KEY_CHARACTERS_MAX
 from meshlb.core.load.rebalancing import RATE_MAX
+from meshlb.errors import AdminError
 from meshlb.model import WEIGHT_MAX, BackendState
+from meshlb.node.config.reloading import PartlyAppliedError
 from tests.fakes.node import FakeNode
 
 
@@ -382,3 +386,33 @@ async def test_a_push_that_is_too_large_is_refused(client) -> None:
         413,
         True,
     )
+
+
+async def post_to(parts: Any, path: str, content: Any = None) -> httpx.Response:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(build_app(parts))) as client:
+        return await client.post(f"http://127.0.0.1{path}", content=content)
+
+
+async def test_a_partly_applied_reload_does_not_deny_its_changes(node: FakeNode) -> None:
+    parts = node.parts()
+    parts.config.reloader.reload = AsyncMock(side_effect=PartlyAppliedError)
+    answer = await post_to(parts, "/v1/reload")
+    assert (answer.status_code, answer.json()["error"]["message"]) == (422, "only partly reloaded")
+
+
+async def test_a_backup_gets_no_files_without_a_cluster_or_once_a_lockdown_has_begun(
+    node: FakeNode, tmp_path: Path
+) -> None:
+    parts, path = node.parts(), "/v1/backup/contents"
+    parts.mesh = Mock(members=lambda: [Mock(is_witness=False)], readiness=lambda: (True, ""))
+    parts.config.file = Mock(path=tmp_path / "node.toml", texts={})
+    parts.config.reloader.settings = Mock(cluster=None)
+
+    async def late_body() -> AsyncIterator[bytes]:
+        parts.mesh.keys.refuse_in_lockdown.side_effect = AdminError(409, "stolen", "locked down")
+        yield b"\x90"
+
+    assert (await post_to(parts, path, b"\x90")).is_success
+    assert (await post_to(parts, path, late_body())).status_code == 409
+    parts.mesh.keys = None
+    assert error_code(await post_to(parts, path, b"\x90")) == "no_cluster"

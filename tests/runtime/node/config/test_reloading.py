@@ -349,3 +349,15 @@ async def test_a_reload_that_is_not_undone_says_so(tmp_path: Path, owner: str, s
         with pytest.raises(ConfigError):
             await scene.reloader.reload()
         assert "partly applied" in scene.faults()[0]
+
+
+@pytest.mark.plants_bug
+async def test_partly_applied_credentials_are_reported_until_a_reload(tmp_path: Path) -> None:
+    async with running(tmp_path) as scene:
+        scene.reloader.begin()
+        scene.reloader.on_credentials = Mock(side_effect=[KeyError, None])
+        with pytest.raises(ConfigError):
+            await scene.reloader.use_files(scene.reloader.settings, {})
+        assert "partly applied" in scene.faults()[0]
+        await scene.reloader.reload()
+        assert scene.reloader.last_failure is None

@@ -37,6 +37,7 @@ from meshlb.errors import AdminError, ConfigError
 from meshlb.model import ClusterSecret, MemberState, NodeName
 from meshlb.node.config import common_file, pushing
 from meshlb.node.config.common_file import (
+    AGAIN_S,
     CommonFile,
     FileProposal,
     RunningConfig,
@@ -51,6 +52,7 @@ from meshlb.node.config.pushing import (
     ConfigPusher,
     ValuesError,
 )
+from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import keyring_file
 from meshlb.views import PushView
@@ -1097,4 +1099,24 @@ async def test_a_member_that_fails_after_the_decision_tries_again(
 
     third.common.file_changed = fail_once
     await first.push()
+    assert cluster.all_run_by(OTHER)
+
+
+async def test_a_partly_applied_push_is_retried_with_pauses(
+    clock: MockClock, cluster: Cluster
+) -> None:
+    first, _, third = cluster.members.values()
+    tried_at = []
+
+    def fail_three_times() -> None:
+        tried_at.append(trio.current_time())
+        if len(tried_at) == 3:
+            del third.common.file_changed
+        third.common.wake()  # As a node does when it has applied credentials.
+        raise PartlyAppliedError
+
+    third.common.file_changed = fail_three_times
+    await first.push()
+    await trio.sleep(3 * AGAIN_S)
+    assert tried_at[2] - tried_at[1] > AGAIN_S / 2
     assert cluster.all_run_by(OTHER)
