@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from tests.peers.runbooks import jobs
-from tests.peers.runbooks.site import packages, running_site
+from tests.peers.runbooks.site import LATER, THIS, packages, running_site
 
 SEED = 1629
 """Machines join after a theft, and workers, which make each start dearer, come last."""
@@ -16,7 +16,7 @@ test_versions.py go to the last release and back, and test_package.py upgrades w
 def test_the_runbooks_in_a_drawn_order_lose_no_session(tmp_path: Path) -> None:
     order = [job for job in jobs.drawn_order(SEED) if job.section not in LEFT_TO_MAKE]
     with (
-        packages(tmp_path / "packages") as releases,
+        packages(tmp_path / "packages", (THIS, LATER)) as releases,
         running_site(tmp_path / "site", releases, certificates=SEED % 2 == 1) as site,
     ):
         for job, _ in jobs.run(site, order, SEED):

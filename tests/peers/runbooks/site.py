@@ -36,7 +36,9 @@ LOGIN = f"umask 077; set -o pipefail; export HOME={HOME}; cd; "
 
 
 @contextmanager
-def packages(folder: Path) -> Iterator[dict[str, Path]]:
+def packages(
+    folder: Path, releases: tuple[str, ...] = (EARLIER, THIS, LATER)
+) -> Iterator[dict[str, Path]]:
     """Make a package of each release, with the libraries of the one that `make deb` has built.
 
     The libraries are the same in all, so a machine unpacks them only once, from `LIBRARIES`.
@@ -66,7 +68,7 @@ def packages(folder: Path) -> Iterator[dict[str, Path]]:
         frame = later_version(built_package(), folder, "0", take_libraries_out)
         yield {LIBRARIES: folder / LIBRARIES} | {
             release: later_version(frame, folder, release, partial(fill, release))
-            for release in (EARLIER, THIS, LATER)
+            for release in releases
         }
     finally:
         shutil.rmtree(folder)
