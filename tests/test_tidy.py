@@ -215,9 +215,7 @@ UNMIRRORED = {
         f"meshlb/{name}.py": "tests/runtime/proxy: seen from both ends of real sockets"
         for name in (
             "proxy/context/listener_context",
-            "proxy/listeners/protocol_choice",
             "proxy/http2/stream",
-            "proxy/listeners/listener",
             "proxy/listeners/listener_set",
             "proxy/logins/login_settings",
             "proxy/actions/action",
