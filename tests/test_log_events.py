@@ -18,6 +18,9 @@ LIST = ROOT / "tests" / "log_events.txt"
 
 LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 
+EVENT_ARGUMENTS = {"report_bug": 1, "refusing": 2}
+"""The functions that log an event for their caller, and the position of that optional argument."""
+
 IN_F_STRINGS = {
     "contents": [PINS, CONTENTS],
     "GIVEN_UP_KEPT_S / 86400": [f"{GIVEN_UP_KEPT_S / 86_400:.0f}"],
@@ -56,20 +59,20 @@ def texts_of(node: ast.expr, values: dict[str, list[ast.expr]]) -> list[str]:
     )
 
 
-def events_of(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
+def events_of(
+    function: ast.FunctionDef | ast.AsyncFunctionDef, module: ast.Module
+) -> Iterator[str]:
     """Yield the first argument of each log call, and the one after a log method that is passed."""
-    if function.name == "report_bug":
-        yield from texts_of(function.args.defaults[0], {})
-        return
     nodes = list(ast.walk(function))
-    values: dict[str, list[ast.expr]] = {}
+    constants = (each for each in module.body if isinstance(each, ast.AnnAssign))
+    values = {each.target.id: [each.value] for each in constants}
     for node in nodes:
         if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name):
             values.setdefault(node.targets[0].id, []).append(node.value)
     for node in nodes:
         if isinstance(node, ast.Call):
-            if ast.unparse(node.func) == "report_bug" and len(node.args) > 1:
-                yield from texts_of(node.args[1], values)
+            for event in node.args[EVENT_ARGUMENTS.get(ast.unparse(node.func), len(node.args)) :]:
+                yield from texts_of(event, values)
             for method, event in zip([node.func, *node.args], node.args, strict=False):
                 if is_log_method(method, values):
                     yield from texts_of(event, values)
@@ -80,10 +83,15 @@ def events_in_source() -> set[str]:
     events = {event for _, event in TROUBLES.values()}
     for path in (ROOT / "meshlb").rglob("*.py"):
         source = path.read_text()
-        logs = "get_logger" in source or "report_bug" in source
-        for node in ast.walk(ast.parse(source if logs else "")):
+        logs = any(name in source for name in ("get_logger", *EVENT_ARGUMENTS))
+        module = ast.parse(source if logs else "")
+        for function in module.body:
+            if getattr(function, "name", "") in EVENT_ARGUMENTS:
+                events.update(texts_of(function.args.defaults[0], {}))
+                function.body = []  # It passes on the text that it was given.
+        for node in ast.walk(module):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                events.update(events_of(node))
+                events.update(events_of(node, module))
     return events
 
 

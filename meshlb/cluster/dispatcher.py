@@ -395,6 +395,7 @@ class Dispatcher:
         """Note that `address` accepts connections, so that a node may be there."""
         self._join_attempts.accepted(address)
 
+    @fatal("the member loop")
     def dial_failed(self, address: Address, failure: DialFailure) -> None:
         """Note that no node was reached at `address`: nothing listens there, or it was too slow."""
         now = self._now()
@@ -494,6 +495,7 @@ class Dispatcher:
                 link.send(message)
                 link.flush()
 
+    @fatal("the member loop")
     def forget(self, name: NodeName) -> None:
         """Make all members forget the dead member `name`, which will not return."""
         self._perform(self._membership.forget(name, self._now()))

@@ -64,7 +64,7 @@ from meshlb.model import (
     SessionKey,
 )
 from meshlb.net import alarms
-from meshlb.net.containment import call_each, keep_running
+from meshlb.net.containment import Contained, call_each, keep_running
 from meshlb.net.loop_lag import own_lag
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import can_bind
@@ -510,7 +510,8 @@ class ClusterMember:
         async with trio.open_nursery() as nursery:
             await nursery.start(self.links.run, self._listener)
             nursery.start_soon(self.port.run, self._reactor, self.dispatcher.receive_datagram)
-            self.dispatcher.upkeep()
+            with Contained("cluster upkeep"):
+                self.dispatcher.upkeep()
             nursery.start_soon(
                 keep_running, "cluster upkeep", alarms.repeat, self._tick, LAG_TICK_S
             )

@@ -39,6 +39,7 @@ from meshlb.core.configuration.keyring import KeyBook
 from meshlb.core.membership.membership import Membership
 from meshlb.errors import AdminError, KeyCommandError, StoreError
 from meshlb.model import ClusterSecret, HashKey, KeyId, NodeName
+from meshlb.net.containment import Contained
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.store.files import KeyringFile
 from meshlb.wire.limits import KEYRING_SECRETS_MAX
@@ -110,6 +111,7 @@ class ClusterKeys:
         self._on_saved: Callable[[], None] = lambda: None
         self._wall_ms = self.clock_ms = wall_ms
         self._listeners = [on_change]
+        self._unapplied: list[Callable[[], None]] = []
         self._reports: dict[NodeName, KeyringState] = {}
         self._book = KeyBook.of(configured)
         kept = file.load() or self._book.state()
@@ -223,13 +225,21 @@ class ClusterKeys:
                 sealing=state.sealing.hex(),
                 held=[key_id.hex() for key_id in state.held],
             )
-        for listener in self._listeners:
-            listener()
+        self._unapplied = [*self._listeners]
         self.save()
 
     def save(self) -> None:
-        """Write the keyring if it has changed: with an old one, a restarted node may be refused."""
-        if not self._is_saved:
+        """Apply and write a changed keyring: with an old one, a restarted node may be refused.
+
+        If a bug keeps it from being applied, it stays unconfirmed, and the next call tries again.
+        """
+        listeners, self._unapplied = self._unapplied, []
+        for listener in listeners:
+            with Contained("cluster secrets") as applying:
+                listener()
+            if applying.has_failed:
+                self._unapplied.append(listener)
+        if not (self._is_saved or self._unapplied):
             self._is_saved, state, keyring, book = True, self._latest, self.keyring, self._book
 
             def job() -> tuple[KeyId, ...] | None:

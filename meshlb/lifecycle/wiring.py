@@ -588,8 +588,7 @@ class Node:
             with Contained("start"):
                 self._announce(parts.listening.admin.place)
                 self._update_environment(self.reloader.settings)
-            with Contained("reloads"):
-                self.reloader.begin()
+            self.reloader.begin()
             nursery.start_soon(self._open_when_ready, nursery)
             await self._ends.wait()
             successor = None if self._leaving.is_set() else parts.upgrader.successor

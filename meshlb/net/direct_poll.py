@@ -13,8 +13,10 @@ the deadline, but count all tasks first.) With a version of trio that keeps them
 reactor always waits through trio.
 """
 
+import contextlib
 import math
 import select
+import time
 from collections.abc import Callable, Sized
 from typing import NamedTuple, Self
 
@@ -22,6 +24,9 @@ import trio
 
 from meshlb.net.alarms import current_alarms
 from meshlb.net.containment import fatal
+from meshlb.net.sockets.tcp import OUT_OF_RESOURCES
+
+WAKE_AGAIN_S = 0.01
 
 
 class _Ready(trio.abc.Instrument):
@@ -57,6 +62,8 @@ class DirectPoll:
 
     def __enter__(self) -> Self:
         trio.lowlevel.add_instrument(self._ready)
+        with contextlib.suppress(AttributeError):
+            _retry_wake_ups()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -135,6 +142,26 @@ def _inside_of_trio() -> _TrioInternals | None:
         )
     except (ImportError, AttributeError):
         return None
+
+
+def _retry_wake_ups() -> None:
+    """Make threads and signal handlers try again if the kernel has no memory to wake trio.
+
+    Trio would lose the thread's result, or raise in whatever code the signal has interrupted.
+    """
+    wakeup = trio.lowlevel.current_trio_token()._reentry_queue.wakeup
+    wake_once = type(wakeup).wakeup_thread_and_signal_safe
+
+    def wake() -> None:
+        while True:
+            try:
+                return wake_once(wakeup)
+            except OSError as error:
+                if error.errno not in OUT_OF_RESOURCES:
+                    raise
+            time.sleep(WAKE_AGAIN_S)
+
+    wakeup.wakeup_thread_and_signal_safe = wake  # type: ignore[method-assign]  # trio has no hook
 
 
 def missing_names() -> tuple[str, ...]:

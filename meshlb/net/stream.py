@@ -14,7 +14,13 @@ from typing import Final, Protocol
 
 from meshlb.net.deadlines import TICK_S
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor
-from meshlb.net.sockets.tcp import RESET_ON_CLOSE, acked_bytes, stalled_s, unacked_bytes
+from meshlb.net.sockets.tcp import (
+    OUT_OF_RESOURCES,
+    RESET_ON_CLOSE,
+    acked_bytes,
+    stalled_s,
+    unacked_bytes,
+)
 
 HUNG_UP: Final = select.EPOLLRDHUP
 """The event for the end of the peer's stream, for streams that are not read."""
@@ -235,13 +241,18 @@ class ReactorStream:
             sent = self._sock.send(chunk)
         except BlockingIOError:
             sent = 0
-        except OSError:
-            self.on_broken()
+        except OSError as error:
+            self._on_write_error(error)
             return False
         if sent == len(chunk):
             return True
         self.begin_backlog(memoryview(chunk)[sent:])
         return False
+
+    def _on_write_error(self, error: OSError) -> None:
+        if error.errno in OUT_OF_RESOURCES:  # The connection lives on, so no read shows the loss.
+            self._reactor.call_after_batch(lambda: None if self.closed else self.abort())
+        self.on_broken()
 
     def begin_backlog(self, unsent: bytes | memoryview) -> None:
         """Keep `unsent`, which the kernel has not taken, until the socket is writable."""
@@ -266,8 +277,8 @@ class ReactorStream:
             sent = self._sock.send(self.backlog)
         except BlockingIOError:
             return
-        except OSError:
-            self.on_broken()
+        except OSError as error:
+            self._on_write_error(error)
             return
         self.progress_at = self._reactor.now
         if sent < len(self.backlog):

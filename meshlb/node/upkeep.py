@@ -85,10 +85,9 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
     def step() -> float | None:
         nonlocal write_at, contact_at, doubted_until
         table_now, at = mesh.clock.now(), now()
-        with Contained("upkeep of the stores"):  # Flushes must go on.
-            store.fit_to_disk(table_now, available_bytes)
-            if store.needs_sweep(swept_upto := sweep_time()):
-                store.sweep(swept_upto)
+        store.fit_to_disk(table_now, available_bytes)
+        if store.needs_sweep(swept_upto := sweep_time()):
+            store.sweep(swept_upto)
         store.note_wall_clock(mesh.clock.now(), time.time())
         if at >= contact_at and mesh.is_quorate and mesh.readiness()[0]:
             contact_at = at + CONTACT_EVERY_S
@@ -103,10 +102,14 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
                 mesh.keys.save()
         return None if at >= sync_at and (store.needs_sync or store.wants_journal) else step_s()
 
-    store.fit_to_disk(mesh.clock.now(), available_bytes)
+    with Contained("upkeep of the stores"):
+        store.fit_to_disk(mesh.clock.now(), available_bytes)
     is_flushed = True
     while True:
-        await alarms.repeat(step, step_s())
+        with Contained("upkeep of the stores") as steps:
+            await alarms.repeat(step, step_s())
+        if steps.has_failed:  # Flushes go on, so the pause does not grow.
+            await trio.sleep(SWEEP_STEP_S_MAX)
         is_flushed = await _flush_pins(store, measure, was_flushed=is_flushed)
         sync_at = next_tick(now(), SYNC_EVERY_S)
 

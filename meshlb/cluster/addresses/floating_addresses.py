@@ -326,8 +326,9 @@ class FloatingAddresses:
     def receive_answer(self, voter: NodeName, leased: LeaseReply) -> None:
         """Use the leases that a voter has granted to this member."""
         with Contained(_PART) as renewal:
-            for address in self._holder.answered(voter, *leased, self._now()):
-                self._renew(address, leased.number)
+            if renewed := [*self._holder.answered(voter, *leased, self._now())]:
+                for address in renewed:
+                    self._renew(address, leased.number)
                 self._fails_since = math.inf
         if renewal.has_failed:
             self._fails_since = min(self._fails_since, self._now())

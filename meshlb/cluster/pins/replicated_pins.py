@@ -326,8 +326,11 @@ class ReplicatedPins(Machine[Effect]):
                 self._pass_to_claims(peer, tuple(run), now)
                 run.clear()
             if type(message) is Delta:
-                for record in message.pins:
-                    self.history.note(record.key, record, teller=peer, now=now)
+                try:
+                    for record in message.pins:
+                        self.history.note(record.key, record, teller=peer, now=now)
+                except Exception:
+                    report_bug("history of pins")
                 self._merge(peer, message, now)
                 self.replication.merged(peer, message)
             else:

@@ -33,7 +33,7 @@ from meshlb.errors import StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
 from meshlb.net import alarms
-from meshlb.net.containment import keep_running
+from meshlb.net.containment import fatal, keep_running
 from meshlb.store.damaged_files import set_file_aside
 from meshlb.store.files import read_private, write_private
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -150,6 +150,7 @@ class SharedClock:
             self.store()
             self._save(self._clock.to_save(self._now()).known)
 
+    @fatal("the commits of the stores")
     def store(self) -> None:
         """Pass the present time to `on_change`."""
         self.on_change(self.frame, self._clock.to_save(self._now()), self._clock.take_steps())

@@ -1,5 +1,6 @@
 """The reactor waits for the whole process, and is never in the way of trio's tasks."""
 
+import errno
 import socket
 import threading
 import time
@@ -147,3 +148,16 @@ async def test_periodic_work_that_is_always_due_leaves_tasks_more_than_one_step(
     for _ in range(2 * ROUNDS):
         await trio.lowlevel.checkpoint()
     assert 0 < rounds < ROUNDS
+
+
+async def test_a_thread_wakes_trio_although_the_kernel_lacked_memory_at_first(reactor, monkeypatch):
+    errors, send = [OSError(errno.ENOBUFS, "planted")] * 2, socket.socket.send
+
+    def fail_first(sock, content):
+        if errors:
+            raise errors.pop()
+        return send(sock, content)
+
+    monkeypatch.setattr(socket.socket, "send", fail_first)
+    assert await trio.to_thread.run_sync(trio.from_thread.run_sync, lambda: 7) == 7
+    assert not errors

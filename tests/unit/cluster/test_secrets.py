@@ -262,3 +262,13 @@ def test_values_are_readable_after_a_crash_at_any_moment_of_a_forced_rotation(
         ValueKey(folder, Keyring((OLD,)))
     for each in (*crashes, folder):
         assert ValueKey(each, keys_of(data_dir=each).keyring).decrypt(sealed, b"") == b"basket"
+
+
+@pytest.mark.plants_bug
+def test_a_keyring_that_a_bug_keeps_from_being_applied_is_confirmed_only_later() -> None:
+    keys, divisors = keys_of(), [1, 0]
+    keys.begin(lambda: 1 // divisors.pop(), lambda: None)
+    keys.install(NEW)
+    assert NEW_ID not in keys.state.held
+    keys.save()
+    assert (NEW_ID in keys.state.held, divisors) == (True, [])
