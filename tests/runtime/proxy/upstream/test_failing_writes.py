@@ -21,7 +21,8 @@ async def test_an_upload_that_the_kernel_has_no_memory_for_does_not_hang(
 ):
     async with scripted(tmp_path) as rig:
         request = head(b"POST / HTTP/1.1", b"Host: a", b"Transfer-Encoding: chunked")
-        client, _ = await rig.asked(request)
+        client = await rig.exchange(request)
+        await (await rig.accept()).head()
         send = socket.socket.send
 
         def fail(sock, content, *flags):
