@@ -80,7 +80,13 @@ class Channel:
         elif self.outbox_bytes - self._largest_bytes > OUTBOX_BYTES_MAX:
             raise WorkerError("the other process is not reading its messages")
         encoded = encode(message)
-        self._queue.append((encoded, [os.dup(fd) for fd in fds]))
+        copies: list[int] = []
+        try:
+            copies += map(os.dup, fds)
+        except OSError:
+            _close_all(copies)
+            raise
+        self._queue.append((encoded, copies))
         self._queued_bytes += len(encoded)
         self._largest_bytes = max(self._largest_bytes, len(encoded))
         self._work.set()

@@ -82,8 +82,10 @@ class HealthFeed:
         Returns:
             The workers that have not applied them in that time.
         """
-        with Contained(PART):
+        with Contained(PART) as sending:
             self._send_changes(among)
+        if sending.has_failed:
+            self._serial += 1  # Wait for the supervisor to send the states again.
         serial = self._serial
         try:
             with own_time.move_on_after(CAUGHT_UP_S_MAX):

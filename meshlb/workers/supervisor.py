@@ -12,7 +12,6 @@ accepts no TCP clients.
 import pickle
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -121,7 +120,6 @@ class Supervisor:
         self._ended = WorkerCounters()
         self._plane: DataPlane | None = None
         self._contents: dict[Path, bytes] = {}
-        self._sent_settings: Settings | None = None
         self._discovered: set[PoolName] = set()
         """The pools whose backends have changed since their settings were sent."""
         self._repeated_at = time.monotonic()
@@ -262,7 +260,7 @@ class Supervisor:
             self.ready.set()
             self.accepting.set()
             return
-        self._plane, self._sent_settings = plane, plane.settings
+        self._plane = plane
         self._places.have(_backends(plane.pools.values()))
         self._contents = contents_of(plane.settings)
         self._health_feed.follow(plane)
@@ -309,19 +307,12 @@ class Supervisor:
             slot.kill()
 
     def reload(self, change: SitesChange | None = None) -> None:
-        """Apply the settings of the member's data plane in all workers, or only this change."""
+        """Apply the settings of the member's data plane in all workers, or only this change.
+
+        If this raises, some workers may have the change, so the caller has to undo it.
+        """
         if not self.slots:
             return
-        for attempt in (change, None):  # All settings also suit a worker that has the change.
-            with Contained("workers"), suppress(OSError):  # Descriptors may have run out.
-                self._send_settings(attempt)
-                return
-        for slot in self.slots:
-            if slot.channel is not None:  # It must not go on with outdated access rules.
-                log.error("cannot send the settings to a worker; killing it", worker=slot.number)
-                slot.kill()
-
-    def _send_settings(self, change: SitesChange | None) -> None:
         pools, (names, fds) = self._running.pools, self._sockets(change)
         if change is None:
             settings = self._settings()
@@ -336,15 +327,12 @@ class Supervisor:
         serial, states = self._health_feed.restart(None if change is None else change.pools)
         for slot in self.slots:  # Also to those not ready yet: their setup had earlier settings.
             slot.send(messages.Reload(serial, packed, places, names, states), fds)
-        self._sent_settings = self._running.settings
         self._discovered.difference_update(change.pools if change else tuple(self._discovered))
 
     def _repair(self) -> float:
         """Send again whatever a bug, here or in a worker, may have kept from the workers."""
         if self._leaving.is_set() or not self._may_start.is_set():
             return TICK_S
-        if self._sent_settings is not self._running.settings:
-            self.reload()
         now = time.monotonic()
         if any(it.part == messages.PART and it.last_at >= self._repeated_at for it in bugs.all()):
             for pool in pools_among(self._running.pools, tuple(self._discovered)):
@@ -509,8 +497,6 @@ class Supervisor:
         return how
 
     async def _set_up_and_run(self, slot: WorkerSlot, process: WorkerProcess) -> None:
-        if self._sent_settings is not self._running.settings:
-            self._send_settings(None)  # This brings the contents of files up to date.
         names, fds = self._sockets()
         setup = messages.Setup(
             number=slot.number,

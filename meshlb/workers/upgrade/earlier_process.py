@@ -174,6 +174,7 @@ class EarlierProcess:
 
     async def _report_last(self) -> None:
         self._report_counters()
+        self._report_bugs()
         with trio.move_on_after(FLUSH_S_MAX):
             while True:
                 await trio.sleep(handover.SWEEP_S)

@@ -12,6 +12,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
+from meshlb.errors import ConfigError
 from meshlb.logs.bugs import bugs
 from meshlb.model import BackendState
 from meshlb.monitoring.facts.reached_limits import uses
@@ -478,10 +479,14 @@ async def test_a_failed_message_ends_a_worker_only_if_its_rules_would_be_outdate
         with monkeypatch.context() as planted:
             planted.setattr(orders.HealthFeed, "_send_changes", None)
             await team.order("s1", BackendState.MAINTENANCE)
-        seen = supervisor.slots[0].seen
-        await eventually(lambda: all(slot.seen > seen for slot in supervisor.slots))
         assert (await (await team.exchange()).message()).status == 503, "the state was sent again"
         await team.order("s1", BackendState.UP)
+
+        with monkeypatch.context() as planted:
+            planted.setattr(supervisor_module, "contents_of", None)
+            with pytest.raises(ConfigError):
+                await team.parts.config.reloader.reload()
+        await team.parts.config.reloader.reload()
 
         supervisor.send(messages.CloseSurplus(1, "no such kind"))
         await eventually(lambda: any(bug.error == "ValueError" for bug in bugs.all()))
@@ -494,11 +499,6 @@ async def test_a_failed_message_ends_a_worker_only_if_its_rules_would_be_outdate
         supervisor.slots[0].send(messages.Reload(0, b"", {}, (), ()))
         await eventually(lambda: team.pids[0] != pids[0] and team.workers[0].accepting)
         assert "EOFError" in {bug.error for bug in bugs.all()}
-
-        with monkeypatch.context() as planted:
-            planted.setattr(supervisor, "_send_settings", None)
-            supervisor.reload()
-        await eventually(lambda: team.pids[1] != pids[1] and team.workers[1].accepting)
     bugs.take()
 
 

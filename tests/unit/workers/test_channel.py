@@ -165,3 +165,11 @@ async def test_a_long_backlog_is_delivered_in_several_parts(pair, nursery) -> No
     first = await receive(there, 1)
     assert len(first) < 16
     await receive(there, 16 - len(first))
+
+
+def test_a_message_whose_descriptors_cannot_all_be_copied_keeps_none(pair) -> None:
+    passed, peer = socket.socketpair()
+    with peer:
+        with passed, pytest.raises(OSError, match="Bad file descriptor"):
+            pair[0].put(Ready(), [passed.fileno(), -1])
+        assert peer.recv(1, socket.MSG_DONTWAIT) == b""

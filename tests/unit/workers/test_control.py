@@ -1,6 +1,7 @@
 """Orders to a data plane without clients; tests/runtime/workers has some with clients."""
 
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -12,7 +13,9 @@ import trio
 from meshlb.config.schema import Settings
 from meshlb.core.affinity.table import ClosedTable
 from meshlb.core.load.rate_limits import Limits
+from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError
+from meshlb.logs.bugs import Bug, bugs
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -27,6 +30,7 @@ from meshlb.workers.messages import (
     ShareLimits,
 )
 from meshlb.workers.supervisor import Supervisor
+from meshlb.workers.upgrade.earlier_process import pause
 from meshlb.workers.upgrade.warm_up import SETTINGS
 from meshlb.workers.worker_process import Standby
 from tests.fakes.pins import DictStore
@@ -95,3 +99,17 @@ async def test_a_malformed_report_is_not_relayed_to_other_workers() -> None:
     with pytest.raises(WorkerError, match="has an unexpected type"):
         workers._relay_admitted(SimpleNamespace(), Admitted(b"\x05"))
     assert told == []
+
+
+@pytest.mark.plants_bug
+async def test_a_replaced_process_passes_its_last_bugs_on(nursery: trio.Nursery) -> None:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        async with serving() as plane:
+            earlier = pause(plane, ours, WorkerCounters, nursery)
+            bugs.add(Bug("connections", "KeyError", (), 1, time.monotonic()))
+            await earlier.linger()
+        successor = ParcelService(theirs)
+        while (parcel := await successor.receive()).what != "bug":
+            pass
+        assert parcel.facts["error"] == "KeyError"
