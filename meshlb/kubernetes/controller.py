@@ -347,9 +347,12 @@ class IngressController:
         return is_complete
 
     def _changed_hosts(self) -> set[str]:
-        """Return the hosts of the Ingress objects that have changed since the last good round."""
+        """Return the sites of the objects that have changed since the last good round."""
         changed = differing(self.findings.objects, self._translator.objects.ingresses)
-        return {host for each in changed.values() for host in hosts_in(each)}
+        keys = {host for each in changed.values() for host in hosts_in(each)}
+        with Contained(PART):
+            keys.update(self._translator.gateway.guarded_sites(only_changed=True))
+        return keys
 
     async def _apply_usable(
         self, wanted: IngressRoutes, apply: Callable[[], Awaitable[None]]

@@ -456,7 +456,7 @@ class IngressTranslator:
     # From objects of the Gateway API to their hosts
 
     def _take_stale(self) -> None:
-        namespaces, parents, rules = self.gateway.take_stale()
+        namespaces, parents, rules = self.gateway.stale()
         for namespace in namespaces:
             self._due.add(namespace, self._read_gateways, namespace)
         if relabelled := self.gateway.relabelled:
@@ -468,6 +468,7 @@ class IngressTranslator:
             self._due.add(name.name.namespace, self._attach_route, name)
         for name in rules:
             self._due.add(name.name.namespace, self._translate_route, name)
+        self.gateway.clear_stale()
 
     def _read_gateways(self, namespace: str) -> int:
         keys, retry = set[str](), partial(self._due.add, namespace, self._read_gateways, namespace)
@@ -507,14 +508,13 @@ class IngressTranslator:
         with self.failed.contained(("substitute", name), retry, sites):
             if self.failed.has_failed(("translate", name)):
                 keys = self.gateway.substitute(name)
-        for key in keys:
-            self._note_new_objects(key, namespace)
-            if (
-                key.startswith("**.")
-                and (scope := self.gateway.scopes.get(""))
-                and scope.is_restricted
-            ):
-                self._note_wildcard(key, namespace)
+            if self.failed.has_failed(("substitute", name)):  # Its sites may not have been queued.
+                keys |= sites()
+            scope = self.gateway.scopes.get("")
+            for key in keys:
+                self._note_new_objects(key, namespace)
+                if key.startswith("**.") and scope and scope.is_restricted:
+                    self._note_wildcard(key, namespace)
         new = self.gateway.routes.get(name)
         return 1 + (new.matches_count * len(new.routes) + len(new.pools) if new else 0)
 

@@ -1,7 +1,7 @@
 """Caches the translations of Gateways and routes, and records which objects each has read.
 
 When a Service changes, for example, only the translations that looked it up become stale.
-`ingresses` fetches these with `take_stale`, and decides when to redo them.
+`ingresses` fetches these with `stale`, and decides when to redo them.
 """
 
 from collections import Counter
@@ -128,11 +128,13 @@ class GatewayIndex:
         else:
             self._stale_parents.update(self._read_by_parents.keys_of(asked))
 
-    def take_stale(self) -> tuple[set[str], set[ObjectId], set[ObjectId]]:
-        """Return and clear the stale arguments for (`read_gateways`, `attach`, `translate`)."""
-        stale = self._stale_namespaces, self._stale_parents, self._stale_rules
+    def stale(self) -> tuple[set[str], set[ObjectId], set[ObjectId]]:
+        """Return the stale arguments for (`read_gateways`, `attach`, `translate`)."""
+        return self._stale_namespaces, self._stale_parents, self._stale_rules
+
+    def clear_stale(self) -> None:
+        """Forget the result of `stale`, once all of it is queued."""
         self._stale_namespaces, self._stale_parents, self._stale_rules = set(), set(), set()
-        return stale
 
     def read_gateways(
         self, namespace: str, files: SecretFiles, checks: CertificateChecks
@@ -213,12 +215,14 @@ class GatewayIndex:
                         keys.update(site_key(scope, host) for host in shared_hosts(each, hosts))
         return keys
 
-    def guarded_sites(self) -> Iterator[str]:
-        """Yield the sites of the routes that may keep clients out."""
+    def guarded_sites(self, *, only_changed: bool = False) -> Iterator[str]:
+        """Yield the sites of routes that may keep clients out; `only_changed` since `findings`."""
         for (kind, namespace), known in self._objects.items():
             for name, kept in known.items() if kind in ROUTE_KINDS else ():
-                if may_restrict(kept):
-                    yield from self.sites_asked_by(ObjectId(kind, Name(namespace, name)))
+                route = ObjectId(kind, Name(namespace, name))
+                old = self._findings.routes.get(route) if only_changed else None
+                if may_restrict(kept) and (old is None or old.kept["spec"] != kept["spec"]):
+                    yield from self.sites_asked_by(route)
 
     def _store(self, name: ObjectId, new: GatewayRoute | None) -> set[str]:
         old = self.routes.get(name)
