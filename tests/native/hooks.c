@@ -15,6 +15,62 @@
 #include "python_objects.h"
 #include "span.h"
 #include "tls_syntax.h"
+#include "writer.h"
+
+/* The most room that a hook's output gets; see `limit_output`. */
+static size_t output_bytes_max = SIZE_MAX;
+
+/* Allocates the buffer of `*out`; 0 if there is no memory. */
+static int
+begin_output(Writer *out, size_t size)
+{
+    Buffer buffer;
+    if (!allocate(&buffer, Py_MIN(size, output_bytes_max)))
+        return 0;
+    *out = writer_of(buffer);
+    return 1;
+}
+
+/* Frees the buffer of `out`, and returns its bytes; None after an overflow, or unless `is_done`. */
+static PyObject *
+end_output(Writer *out, int is_done)
+{
+    Span text = is_done ? written(out) : NO_SPAN;
+    PyObject *result = Py_BuildValue("y#", text.at, (Py_ssize_t)text.size);
+    PyMem_Free(out->begin);
+    return result;
+}
+
+PyDoc_STRVAR(limit_output_doc, "limit_output(size)\n\n"
+                               "Shrink the buffers to which the other hooks write; -1 ends that.");
+
+static PyObject *
+hook_limit_output(PyObject *Py_UNUSED(module), PyObject *size)
+{
+    output_bytes_max = (size_t)PyLong_AsSsize_t(size);
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+}
+
+PyDoc_STRVAR(write_each_kind_doc,
+             "write_each_kind(memory, size) -> bytes | None\n\n"
+             "Use each kind of write on the first `size` bytes of a bytearray.");
+
+static PyObject *
+hook_write_each_kind(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *memory;
+    Py_ssize_t size;
+    if (!PyArg_ParseTuple(args, "Yn", &memory, &size))
+        return NULL;
+    Writer to = writer_at(PyByteArray_AS_STRING(memory), size);
+    APPEND(&to, "text");
+    append_byte(&to, ' ');
+    append_in_lower_case(&to, TEXT("LOWER "));
+    append_decimal(&to, 7, 3);
+    append_decimal(&to, UINT64_MAX, 1);
+    replace_text(&to, (Span){to.begin, 0}, TEXT("first "));
+    return Py_BuildValue("y#", written(&to).at, (Py_ssize_t)written(&to).size);
+}
 
 PyDoc_STRVAR(read_request_doc,
              "read_request(chunk, cookie_names) -> "
@@ -33,24 +89,27 @@ hook_read_request(PyObject *module, PyObject *args)
         return NULL;
     if (size > READ_BYTES)
         Py_RETURN_NONE;
-    char *out = PyMem_Malloc(out_bytes() + SESSION_BYTES_MAX);
-    if (out == NULL)
+    Request request = {0};
+    Writer out;
+    if (!allocate(&request.key, SESSION_BYTES_MAX) || !begin_output(&out, out_bytes())) {
+        PyMem_Free(request.key.at);
         return PyErr_NoMemory();
-    Request request = {.key = out + out_bytes()};
-    char *end = read_request(head, size, out, &request);
-    if (end != NULL)
-        end = write_cookies(&request, span_of(names), end);
-    if (end != NULL && request.opens_websocket)
-        end = APPEND(end, WEBSOCKET_LINES);
+    }
+    int done =
+        read_request(head, size, &out, &request) && write_cookies(&request, span_of(names), &out);
+    if (done && request.opens_websocket)
+        APPEND(&out, WEBSOCKET_LINES);
     PyObject *result =
-        end == NULL ? Py_NewRef(Py_None)
-                    : Py_BuildValue("(y#y#y#y#iinO)", out, (Py_ssize_t)(end - out), request.host.at,
-                                    (Py_ssize_t)request.host.size, request.lb_cookies.at,
-                                    (Py_ssize_t)request.lb_cookies.size, request.body.at,
-                                    (Py_ssize_t)request.body.size, request.rest.is_over,
-                                    request.rest.is_chunked, (Py_ssize_t)request.rest.left_bytes,
-                                    request.is_last ? Py_True : Py_False);
-    PyMem_Free(out);
+        !done || out.has_overflowed
+            ? Py_NewRef(Py_None)
+            : Py_BuildValue("(y#y#y#y#iinO)", out.begin, (Py_ssize_t)written(&out).size,
+                            request.host.at, (Py_ssize_t)request.host.size, request.lb_cookies.at,
+                            (Py_ssize_t)request.lb_cookies.size, request.body.at,
+                            (Py_ssize_t)request.body.size, request.rest.is_over,
+                            request.rest.is_chunked, (Py_ssize_t)request.rest.left_bytes,
+                            request.is_last ? Py_True : Py_False);
+    PyMem_Free(request.key.at);
+    PyMem_Free(out.begin);
     return result;
 }
 
@@ -74,31 +133,31 @@ hook_read_response(PyObject *module, PyObject *args)
         return NULL;
     if (size > READ_BYTES || more_bytes > READ_BYTES || cookie_bytes > READ_BYTES)
         Py_RETURN_NONE;
-    char *out = PyMem_Malloc(out_bytes() + READ_BYTES);
-    if (out == NULL)
+    Writer out;
+    if (!begin_output(&out, out_bytes() + READ_BYTES))
         return PyErr_NoMemory();
     Response response;
-    char *end = read_response(chunk, size, !is_head, out, &response);
-    if (end != NULL) {
-        Span lines = field_lines((Span){out, end - out});
-        end = write_own_lines(end, lines, (Span){cookie_lines, cookie_bytes}, &response, at_s);
-        end =
-            append(end_head(end, is_last), chunk + size - response.body_bytes, response.body_bytes);
+    int done = read_response(chunk, size, !is_head, &out, &response);
+    if (done) {
+        write_own_lines(&out, field_lines((Span){out.begin, out.end - out.begin}),
+                        (Span){cookie_lines, cookie_bytes}, &response, at_s);
+        end_head(&out, is_last);
+        append(&out, (Span){chunk + size - response.body_bytes, response.body_bytes});
     }
-    if (end != NULL && more_bytes) {
-        end = read_body(&response.rest, more, more + more_bytes, NULL)
-                  ? append(end, more, more_bytes)
-                  : NULL;
+    if (done && more_bytes) {
+        done = read_body(&response.rest, more, more + more_bytes, NULL);
+        append(&out, (Span){more, more_bytes});
         response.body_bytes += more_bytes;
     }
     PyObject *result =
-        end == NULL ? Py_NewRef(Py_None)
-                    : Py_BuildValue("(y#iiiniini)", out, (Py_ssize_t)(end - out), response.status,
-                                    response.idle_s, response.may_begin_login,
-                                    (Py_ssize_t)response.body_bytes, response.rest.is_over,
-                                    response.rest.is_chunked, (Py_ssize_t)response.rest.left_bytes,
-                                    response.closes);
-    PyMem_Free(out);
+        !done || out.has_overflowed
+            ? Py_NewRef(Py_None)
+            : Py_BuildValue("(y#iiiniini)", out.begin, (Py_ssize_t)written(&out).size,
+                            response.status, response.idle_s, response.may_begin_login,
+                            (Py_ssize_t)response.body_bytes, response.rest.is_over,
+                            response.rest.is_chunked, (Py_ssize_t)response.rest.left_bytes,
+                            response.closes);
+    PyMem_Free(out.begin);
     return result;
 }
 
@@ -111,16 +170,14 @@ hook_read_switch(PyObject *Py_UNUSED(module), PyObject *args)
     PyObject *chunk;
     if (!PyArg_ParseTuple(args, "S", &chunk))
         return NULL;
-    char *out = PyMem_Malloc(PyBytes_GET_SIZE(chunk) + ENDING_ROOM);
-    if (out == NULL)
+    Writer out;
+    if (!begin_output(&out, PyBytes_GET_SIZE(chunk) + ENDING_ROOM))
         return PyErr_NoMemory();
     Switch accepted;
-    char *end = read_switch(PyBytes_AS_STRING(chunk), PyBytes_GET_SIZE(chunk), out, &accepted);
-    PyObject *result = end == NULL
-                           ? Py_NewRef(Py_None)
-                           : PyBytes_FromStringAndSize(out, end_switch(end, &accepted) - out);
-    PyMem_Free(out);
-    return result;
+    int done = read_switch(PyBytes_AS_STRING(chunk), PyBytes_GET_SIZE(chunk), &out, &accepted);
+    if (done)
+        end_switch(&out, &accepted);
+    return end_output(&out, done);
 }
 
 PyDoc_STRVAR(find_soap_element_doc,
@@ -154,20 +211,19 @@ hook_read_block(PyObject *Py_UNUSED(module), PyObject *args)
     if (PyBytes_GET_SIZE(text) > FRAME_BYTES_MAX)
         Py_RETURN_NONE;
     Block block;
-    char *strings = PyMem_Malloc(2 * PyBytes_GET_SIZE(text)), *head = PyMem_Malloc(READ_BYTES),
-         *end;
-    PyObject *result = NULL;
+    Buffer strings;
+    Writer head;
+    if (!allocate(&strings, 2 * PyBytes_GET_SIZE(text)) || !begin_output(&head, READ_BYTES)) {
+        PyMem_Free(strings.at);
+        return PyErr_NoMemory();
+    }
     begin_decoding(decoder, strings, &block);
-    if (strings == NULL || head == NULL)
-        PyErr_NoMemory();
-    else if (!decode_block(decoder, span_of(text), &block) ||
-             (end = translate_request(block.fields, block.count, &has_body, head, READ_BYTES)) ==
-                 NULL)
-        result = Py_NewRef(Py_None);
-    else if (commit_block(decoder, &block) == 0)
-        result = PyBytes_FromStringAndSize(head, end - head);
-    PyMem_Free(strings);
-    PyMem_Free(head);
+    int done = decode_block(decoder, span_of(text), &block) &&
+               translate_request(block.fields, block.count, &has_body, &head);
+    PyObject *result = end_output(&head, done);
+    if (result != NULL && done && commit_block(decoder, &block) < 0)
+        Py_CLEAR(result);
+    PyMem_Free(strings.at);
     return result;
 }
 
@@ -186,10 +242,11 @@ hook_apply_frame(PyObject *Py_UNUSED(module), PyObject *args)
     Span text = span_of(bytes), payload;
     if (session->_block_of || !next_frame(&text, &frame) || !apply_control_frame(session, &frame))
         Py_RETURN_NONE;
-    char reply[32], *end = reply;
+    char room[32];
+    Writer reply = ARRAY_WRITER(room);
     if (awaits_ack(&frame, &payload))
-        end = write_frame(reply, frame.kind, ACK, 0, payload);
-    return PyBytes_FromStringAndSize(reply, end - reply);
+        write_frame(&reply, frame.kind, ACK, 0, payload);
+    return PyBytes_FromStringAndSize(room, written(&reply).size);
 }
 
 PyDoc_STRVAR(write_block_doc, "write_block(head) -> bytes\n\n"
@@ -201,13 +258,11 @@ hook_write_block(PyObject *Py_UNUSED(module), PyObject *args)
     PyObject *head;
     if (!PyArg_ParseTuple(args, "S", &head))
         return NULL;
-    char *block = PyMem_Malloc(2 * PyBytes_GET_SIZE(head));
-    if (block == NULL)
+    Writer block;
+    if (!begin_output(&block, 2 * PyBytes_GET_SIZE(head)))
         return PyErr_NoMemory();
-    PyObject *result =
-        PyBytes_FromStringAndSize(block, translate_response(span_of(head), block) - block);
-    PyMem_Free(block);
-    return result;
+    translate_response(span_of(head), &block);
+    return end_output(&block, 1);
 }
 
 PyDoc_STRVAR(read_response_block_doc,
@@ -223,20 +278,22 @@ hook_read_response_block(PyObject *Py_UNUSED(module), PyObject *args)
         return NULL;
     Block block;
     StatedBody body;
-    char *strings = PyMem_Malloc(2 * PyBytes_GET_SIZE(text)), *lines = NULL, *end = NULL;
+    Buffer strings;
+    Writer lines = {0};
+    if (!allocate(&strings, 2 * PyBytes_GET_SIZE(text)))
+        return PyErr_NoMemory();
     begin_decoding(decoder, strings, &block);
     block.is_of_backend = 1;
-    if (strings != NULL && decode_block(decoder, span_of(text), &block))
-        lines = PyMem_Malloc(list_bytes(block.fields, block.count) + STATUS_ROOM);
-    if (lines != NULL)
-        end = write_response_lines(block.fields, block.count, lines, &body);
+    int done = decode_block(decoder, span_of(text), &block) &&
+               begin_output(&lines, list_bytes(block.fields, block.count) + STATUS_ROOM) &&
+               write_response_lines(block.fields, block.count, &lines, &body);
     PyObject *result = NULL;
-    if (end == NULL && !PyErr_Occurred())
+    if (!done && !PyErr_Occurred())
         result = Py_NewRef(Py_None);
-    else if (end != NULL && commit_block(decoder, &block) == 0)
-        result = Py_BuildValue("(y#L)", lines, (Py_ssize_t)(end - lines), body.length);
-    PyMem_Free(strings);
-    PyMem_Free(lines);
+    else if (done && commit_block(decoder, &block) == 0)
+        result = Py_BuildValue("(y#L)", lines.begin, (Py_ssize_t)written(&lines).size, body.length);
+    PyMem_Free(strings.at);
+    PyMem_Free(lines.begin);
     return result;
 }
 
@@ -254,14 +311,12 @@ hook_write_request_block(PyObject *Py_UNUSED(module), PyObject *args)
     if (!list_request_fields(span_of(head), TEXT("http"), &list))
         Py_RETURN_NONE;
     size_t size = list_bytes(list.fields, list.count);
-    char *block = PyMem_Malloc(size);
-    if (block == NULL)
+    Writer block;
+    if (!begin_output(&block, size))
         return PyErr_NoMemory();
-    PyObject *result = Py_BuildValue(
-        "(y#nO)", block, (Py_ssize_t)(encode_fields(block, list.fields, list.count) - block),
-        (Py_ssize_t)size, boolean(list.wants_trailers));
-    PyMem_Free(block);
-    return result;
+    encode_fields(&block, list.fields, list.count);
+    return Py_BuildValue("(NnO)", end_output(&block, 1), (Py_ssize_t)size,
+                         boolean(list.wants_trailers));
 }
 
 PyDoc_STRVAR(find_route_doc, "find_route(paths, path) -> Route | None\n\n"
@@ -321,6 +376,8 @@ hook_offers_ticket(PyObject *Py_UNUSED(module), PyObject *record)
 }
 
 static PyMethodDef hook_methods[] = {
+    {"limit_output", hook_limit_output, METH_O, limit_output_doc},
+    {"write_each_kind", hook_write_each_kind, METH_VARARGS, write_each_kind_doc},
     {"offers_ticket", hook_offers_ticket, METH_O, NULL},
     {"admit", hook_admit, METH_VARARGS, admit_doc},
     {"apply_frame", hook_apply_frame, METH_VARARGS, apply_frame_doc},

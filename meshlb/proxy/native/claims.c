@@ -27,12 +27,12 @@ static int
 send_held_response(FastPath *self, Exchange *exchange, Span received)
 {
     Piece piece;
-    assert(received.size <= (size_t)READ_BYTES);
     if (exchange->is_paused_for_claim &&
         call(self, exchange->upstream, "watch_reading", Py_True) < 0)
         return -1;
-    append(self->in, received.at, received.size);
-    if (read_piece(self, exchange, received.size, &piece))
+    Writer in = input_writer(self);
+    append(&in, received);
+    if (!in.has_overflowed && read_piece(self, exchange, received.size, &piece))
         return (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
     return PyErr_Occurred() ? -1 : 0;
 }

@@ -94,10 +94,12 @@ static int
 rejoin_head(FastPath *self, HttpClient *client, ssize_t *size)
 {
     Span head = span_of(client->kept_head);
-    if (*size <= 0 || *size + head.size > (size_t)READ_BYTES)
+    Writer in = input_writer(self);
+    if (*size <= 0 || !advance(&in, *size))
         return 0;
-    memmove(self->in + head.size, self->in, *size);
-    append(self->in, head.at, head.size);
+    replace_text(&in, (Span){in.begin, 0}, head);
+    if (in.has_overflowed)
+        return 0;
     *size += (ssize_t)head.size;
     Py_CLEAR(client->kept_head);
     return 1;
@@ -161,19 +163,21 @@ int
 deliver_by_http1(FastPath *self, Exchange *exchange, const Piece *piece)
 {
     assert(exchange->stream.id == 0);
-    assert(!piece->head.size || piece->head.size + piece->body.size <= out_bytes());
     int takes_chunks = !exchange->facts.is_http10;
     Span chunk =
         takes_chunks ? piece->body : content_of(piece->body, piece->before, self->translated);
-    if (piece->before.is_until_close && takes_chunks) {
-        char *end = write_chunk(self->out + piece->head.size, chunk, piece->rest.is_over);
-        assert(end <= self->out + out_bytes());
-        chunk = (Span){self->out, end - self->out};
+    int needs_framing = piece->before.is_until_close && takes_chunks;
+    if (chunk.at != NULL && (needs_framing || piece->head.size)) {
+        Writer out = writer_of(self->out);
+        advance(&out, piece->head.size);
+        if (needs_framing)
+            write_chunk(&out, chunk, piece->rest.is_over);
+        else
+            append(&out, chunk);
+        chunk = written(&out);
     }
-    else if (piece->head.size) {
-        append(self->out + piece->head.size, chunk.at, chunk.size);
-        chunk = (Span){self->out, piece->head.size + chunk.size};
-    }
+    if (chunk.at == NULL)
+        return 0;
     Span unsent = chunk.size ? send_some(exchange->connection, chunk) : chunk;
     note_piece(self, exchange, piece, chunk.size - piece->head.size);
     if (!piece->rest.is_over)

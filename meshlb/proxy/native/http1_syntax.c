@@ -115,15 +115,12 @@ next_field(Span *lines, Field *field)
     return 1;
 }
 
-char *
-write_content_length(char *to, unsigned long long length)
+void
+write_content_length(Writer *to, unsigned long long length)
 {
-    char digits[24], *first = digits + sizeof(digits);
-    do
-        *--first = '0' + length % 10;
-    while (length /= 10);
-    to = append(APPEND(to, "Content-Length: "), first, digits + sizeof(digits) - first);
-    return APPEND(to, "\r\n");
+    APPEND(to, "Content-Length: ");
+    append_decimal(to, length, 1);
+    APPEND(to, "\r\n");
 }
 
 /* Takes the next item, which may be empty, of the comma-separated `list`; 0 at its end. */
@@ -169,7 +166,7 @@ logs_in(Span scheme)
 /* Reads on in a chunked body. 1: it has ended; 0: more is to come; -1: for Python, as there are
  * extensions, trailers, something behind the end, or a part of a line. */
 static int
-read_chunks(size_t *left_bytes, const char *p, const char *end, char **content)
+read_chunks(size_t *left_bytes, const char *p, const char *end, Writer *content)
 {
     for (;;) {
         if (*left_bytes > 2) {
@@ -177,7 +174,7 @@ read_chunks(size_t *left_bytes, const char *p, const char *end, char **content)
             if (taken > (size_t)(end - p))
                 taken = end - p;
             if (content != NULL)
-                *content = append(*content, p, taken);
+                append(content, (Span){p, taken});
             p += taken;
             *left_bytes -= taken;
         }
@@ -206,7 +203,7 @@ read_chunks(size_t *left_bytes, const char *p, const char *end, char **content)
 }
 
 int
-read_body(Rest *rest, const char *p, const char *end, char **content)
+read_body(Rest *rest, const char *p, const char *end, Writer *content)
 {
     size_t left_bytes = rest->left_bytes;
     int is_over;
@@ -218,7 +215,7 @@ read_body(Rest *rest, const char *p, const char *end, char **content)
         return 0;
     else
         is_over = !(left_bytes -= end - p);
-    if (is_over < 0)
+    if (is_over < 0 || (content != NULL && content->has_overflowed))
         return 0;
     rest->left_bytes = left_bytes;
     rest->is_over = is_over;
@@ -264,14 +261,14 @@ typedef struct {
     int count;
 } Taken;
 
-/* Writes a Cookie field without the load-balancer cookies, and notes those; NULL: for Python. */
-static char *
-write_cookie(Span field, Span names, char *out, Taken *taken)
+/* Writes a Cookie field without the load-balancer cookies, and notes those; 0: for Python. */
+static int
+write_cookie(Span field, Span names, Writer *out, Taken *taken)
 {
     const char *p = field.at, *end = field.at + field.size;
-    char *begin = out;
+    char *begin = out->end;
     int others = 0, ours = 0;
-    out = APPEND(out, "Cookie: ");
+    APPEND(out, "Cookie: ");
     for (;;) {
         const char *stop = memchr(p, ';', end - p);
         if (stop == NULL)
@@ -285,7 +282,7 @@ write_cookie(Span field, Span names, char *out, Taken *taken)
         if (is_ours) {
             const char *value = sign + (sign < pair.at + pair.size);
             if (taken->count == COOKIES_MAX)
-                return NULL;
+                return 0;
             int at = taken->count++;
             for (; at && taken->at[at - 1].place > place; at--)
                 taken->at[at] = taken->at[at - 1];
@@ -295,38 +292,44 @@ write_cookie(Span field, Span names, char *out, Taken *taken)
         ours += is_ours;
         if (!is_ours || is_shared) {
             if (others++)
-                out = APPEND(out, "; ");
-            out = append(out, pair.at, pair.size);
+                APPEND(out, "; ");
+            append(out, pair);
         }
         if (stop == end)
             break;
         p = stop + 1;
     }
-    if (!others)
-        return begin;
-    Span given = without_blanks(field), written = {begin + 8, out - begin - 8};
-    if (!ours && (given.size != written.size || !begins_with(given, written)))
-        return NULL; /* Where nothing is taken out, the field goes on as it came. */
-    return APPEND(out, "\r\n");
+    if (out->has_overflowed)
+        return 0;
+    if (!others) {
+        out->end = begin;
+        return 1;
+    }
+    Span kept = without_first(written_since(out, begin), TEXT("Cookie: ").size);
+    if (!ours && !equals(without_blanks(field), kept))
+        return 0; /* Where nothing is taken out, the field goes on as it came. */
+    APPEND(out, "\r\n");
+    return !out->has_overflowed;
 }
 
-char *
-write_cookies(Request *request, Span names, char *out)
+int
+write_cookies(Request *request, Span names, Writer *out)
 {
-    char *session = request->key, *to = session;
+    Writer session = writer_of(request->key);
     Taken taken = {.count = 0};
-    for (int i = 0; i < request->cookie_count && out != NULL; i++)
-        out = write_cookie(request->cookies[i], names, out, &taken);
+    for (int i = 0; i < request->cookie_count; i++)
+        if (!write_cookie(request->cookies[i], names, out, &taken))
+            return 0;
     for (int i = 0; i < taken.count; i++) {
         Span value = taken.at[i].value;
-        if (to - session + value.size + 1 > (size_t)heads.session_bytes_max)
-            return NULL;
+        if (written(&session).size + value.size + 1 > (size_t)heads.session_bytes_max)
+            return 0;
         if (i)
-            *to++ = ';';
-        to = append(to, value.at, value.size);
+            append_byte(&session, ';');
+        append(&session, value);
     }
-    request->lb_cookies = (Span){session, to - session};
-    return out;
+    request->lb_cookies = written(&session);
+    return !session.has_overflowed;
 }
 
 /* Returns the length of the method at `p`, with the blank behind it; 0: for Python. There are at
@@ -395,23 +398,24 @@ is_between_proxies(Span name)
             is_named(name, "proxy-authentication-info", 25));
 }
 
-char *
-read_request(const char *chunk, size_t size, char *out, Request *request)
+int
+read_request(const char *chunk, size_t size, Writer *out, Request *request)
 {
     const char *p = chunk, *end = chunk + size;
     long long length = -1;
     if (size < REQUEST_BYTES_MIN)
-        return NULL;
+        return 0;
     p += read_method(p, &request->is_repeatable);
     if (p == chunk || *p != '/')
-        return NULL;
+        return 0;
     request->is_head = !memcmp(chunk, "HEAD ", 5);
     while (p < end && is_kind(*p, TARGET))
         p++;
     if (end - p < 11 || (memcmp(p, " HTTP/1.1\r\n", 11) && memcmp(p, " HTTP/1.0\r\n", 11)))
-        return NULL;
+        return 0;
     request->is_http10 = p[8] == '0';
-    out = APPEND(append(out, chunk, p - chunk), " HTTP/1.1\r\n");
+    append(out, (Span){chunk, p - chunk});
+    APPEND(out, " HTTP/1.1\r\n");
     p += 11;
     request->host.at = NULL;
     request->drops_upgrade = request->opens_websocket = request->cookie_count = 0;
@@ -420,7 +424,7 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
     Span name, value, item;
     for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
         if (++lines > heads.fields_max || is_disguised(name))
-            return NULL;
+            return 0;
         switch (name.size) {
         case 2:
             if (NAMED(name, "te")) {
@@ -438,22 +442,22 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
                 while (q < stop && is_kind(*q, HOST))
                     q++;
                 if (q == host.at || request->host.at != NULL)
-                    return NULL;
+                    return 0;
                 if (q < stop && *q == ':')
                     for (q++; q < stop && q - host.at < 300 && is_kind(*q, DIGIT); q++)
                         if (stop - q > 5)
-                            return NULL;
+                            return 0;
                 if (q != stop)
-                    return NULL;
+                    return 0;
                 request->host = host;
             }
             break;
         case 6:
             if (NAMED(name, "expect"))
-                return NULL;
+                return 0;
             if (NAMED(name, "cookie")) {
                 if (request->cookie_count == COOKIE_FIELDS_MAX)
-                    return NULL;
+                    return 0;
                 request->cookies[request->cookie_count++] = value;
                 continue;
             }
@@ -465,7 +469,7 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
                 else if (NAMED(without_blanks(value), "h2c"))
                     request->drops_upgrade = 1; /* Java and .NET ask; see `requested_upgrade`. */
                 else
-                    return NULL;
+                    return 0;
                 continue;
             }
             break;
@@ -478,31 +482,31 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
                 continue;
             if (NAMED(name, "connection")) {
                 if (read_options(value, &options) < 0)
-                    return NULL;
+                    return 0;
                 continue;
             }
             break;
         case 12:
             if (NAMED(name, "max-forwards"))
-                return NULL;
+                return 0;
             break;
         case 13:
             if (NAMED(name, "authorization") && logs_in(without_blanks(value)))
-                return NULL;
+                return 0;
             break;
         case 14:
             if (is_named(name, "http2-settings", 14))
                 continue;
             if (NAMED(name, "content-length")) {
                 if (length >= 0 || (length = read_length(value)) < 0)
-                    return NULL;
+                    return 0;
                 continue;
             }
             break;
         case 17:
             if (NAMED(name, "transfer-encoding")) {
                 if (is_chunked || !NAMED(without_blanks(value), "chunked"))
-                    return NULL;
+                    return 0;
                 is_chunked = 1;
                 continue;
             }
@@ -517,31 +521,31 @@ read_request(const char *chunk, size_t size, char *out, Request *request)
         if ((BEGINS(name, "x-forwarded-") && name.size > 12) || is_between_proxies(name))
             continue;
         if (NAMED(name, "proxy"))
-            return NULL;
-        out = append(out, line, p - line);
+            return 0;
+        append(out, (Span){line, p - line});
     }
     if (found < 0 || request->host.at == NULL || (is_chunked && length >= 0))
-        return NULL;
+        return 0;
     if (request->opens_websocket &&
         (memcmp(chunk, "GET ", 4) || !(options & UPGRADES) || versions != 1 || !is_version_13 ||
          request->drops_upgrade || is_chunked || length > 0))
-        return NULL;
+        return 0;
     if (request->is_http10 &&
         (is_chunked || options & KEEPS_ALIVE || request->opens_websocket || request->drops_upgrade))
-        return NULL;
+        return 0;
     request->is_last = options & CLOSES || request->is_http10;
     request->body = (Span){p + 2, end - p - 2};
     request->rest = (Rest){.is_chunked = is_chunked, .left_bytes = length < 0 ? 0 : (size_t)length};
     if (!read_body(&request->rest, p + 2, end, NULL))
-        return NULL;
+        return 0;
     if (is_chunked)
-        out = APPEND(out, "Transfer-Encoding: chunked\r\n");
+        APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0)
-        out = write_content_length(out, length);
+        write_content_length(out, length);
     if (takes_trailers)
-        out = APPEND(out, "TE: trailers\r\nConnection: TE\r\n");
+        APPEND(out, "TE: trailers\r\nConnection: TE\r\n");
     request->is_repeatable &= length <= 0 && !is_chunked;
-    return out;
+    return !out->has_overflowed;
 }
 
 /* Reads `timeout=N`, and perhaps `, max=M` behind it; 0 for anything else. */
@@ -569,23 +573,24 @@ read_idle(Span value)
 }
 
 /* Writes the field Date for a time in Unix seconds, as `core.protocols.http.response.date_line`. */
-static char *
-write_date(char *to, time_t at_s)
+static void
+write_date(Writer *to, time_t at_s)
 {
     static const char days[] = "SunMonTueWedThuFriSat",
                       months[] = "JanFebMarAprMayJunJulAugSepOctNovDec";
     static char line[64];
-    static time_t written = -1;
+    static time_t line_at_s = -1;
     static size_t size;
-    if (at_s != written) {
+    if (at_s != line_at_s) {
         struct tm at;
         gmtime_r(&at_s, &at);
         size = snprintf(line, sizeof(line), "Date: %.3s, %02d %.3s %04d %02d:%02d:%02d GMT\r\n",
                         days + 3 * at.tm_wday, at.tm_mday, months + 3 * at.tm_mon,
                         at.tm_year + 1900, at.tm_hour, at.tm_min, at.tm_sec);
-        written = at_s;
+        size = Py_MIN(size, sizeof(line));
+        line_at_s = at_s;
     }
-    return append(to, line, size);
+    append(to, (Span){line, size});
 }
 
 /* Returns whether a field of a response is meant for the proxy, and not for the client. */
@@ -606,31 +611,32 @@ may_log_in(Span value)
     return 0;
 }
 
-/* Writes the status line at `*at`, as that of HTTP/1.1, and moves `*at` behind it; NULL: for
- * Python. */
-static char *
-write_status(const char **at, const char *end, char *out, int *status)
+/* Writes the status line at `*at`, as that of HTTP/1.1, and moves `*at` behind it; 0: for Python.
+ */
+static int
+write_status(const char **at, const char *end, Writer *out, int *status)
 {
     const char *p = *at;
     if (end - p < 17 || memcmp(p, "HTTP/1.", 7) || (p[7] != '0' && p[7] != '1') || p[8] != ' ')
-        return NULL;
+        return 0;
     for (int i = 9; i < 12; i++)
         if (!is_kind(p[i], DIGIT))
-            return NULL;
+            return 0;
     *status = (p[9] - '0') * 100 + (p[10] - '0') * 10 + (p[11] - '0');
-    out = APPEND(out, "HTTP/1.1");
-    out = append(out, p + 8, 4);
+    APPEND(out, "HTTP/1.1");
+    append(out, (Span){p + 8, 4});
     p += 12;
     const char *reason = p;
     if (*p == ' ')
         while (p < end && is_kind(*p, VALUE))
             p++;
     else
-        *out++ = ' '; /* Some servers leave it out with the reason. */
+        append_byte(out, ' '); /* Some servers leave it out with the reason. */
     if (end - p < 2 || p[0] != '\r' || p[1] != '\n')
-        return NULL;
+        return 0;
     *at = p + 2;
-    return append(out, reason, *at - reason);
+    append(out, (Span){reason, *at - reason});
+    return !out->has_overflowed;
 }
 
 #define NO_CACHE_LINE "Cache-Control: no-cache=\"Set-Cookie\"\r\n"
@@ -650,8 +656,8 @@ without_replacing(Span own, Span value)
 
 /* Writes `cookie_lines` behind the field `lines` of a response, with the line that keeps caches
  * from giving the cookie to others where one is needed; see `ResponseHead.guard`. */
-static char *
-write_cookie_lines(char *to, Span lines, Span cookie_lines)
+static void
+write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
 {
     int may_be_stored = 0, is_private = 0;
     Field field;
@@ -669,26 +675,27 @@ write_cookie_lines(char *to, Span lines, Span cookie_lines)
             is_private |= NAMED(word, "private") || NAMED(word, "no-store");
         }
     }
-    to = append(to, cookie_lines.at, cookie_lines.size);
-    return may_be_stored && !is_private ? APPEND(to, NO_CACHE_LINE) : to;
+    append(to, cookie_lines);
+    if (may_be_stored && !is_private)
+        APPEND(to, NO_CACHE_LINE);
 }
 
-char *
-write_own_lines(char *to, Span lines, Span cookie_lines, const Response *response, time_t at_s)
+void
+write_own_lines(Writer *to, Span lines, Span cookie_lines, const Response *response, time_t at_s)
 {
     if (cookie_lines.size)
-        to = write_cookie_lines(to, lines, cookie_lines);
-    return response->is_dated ? to : write_date(to, at_s);
+        write_cookie_lines(to, lines, cookie_lines);
+    if (!response->is_dated)
+        write_date(to, at_s);
 }
 
-char *
-read_response(const char *chunk, size_t size, int has_body, char *out, Response *response)
+int
+read_response(const char *chunk, size_t size, int has_body, Writer *out, Response *response)
 {
     const char *p = chunk, *end = chunk + size;
     int status, lines = 0, found, is_chunked = 0, options = 0, kinds_count = 0;
-    out = write_status(&p, end, out, &status);
-    if (out == NULL || status < 200 || status == 426) /* Its Upgrade field has to be forwarded. */
-        return NULL;
+    if (!write_status(&p, end, out, &status) || status < 200 || status == 426)
+        return 0; /* The Upgrade field of a 426 has to be forwarded. */
     response->status = status;
     response->idle_s = response->is_dated = response->is_coded = 0;
     response->kind = (Span){"", 0};
@@ -697,7 +704,7 @@ read_response(const char *chunk, size_t size, int has_body, char *out, Response 
     Span name, value;
     for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
         if (++lines > heads.fields_max)
-            return NULL;
+            return 0;
         switch (name.size) {
         case 4:
             response->is_dated |= NAMED(name, "date");
@@ -705,13 +712,13 @@ read_response(const char *chunk, size_t size, int has_body, char *out, Response 
         case 10:
             if (NAMED(name, "connection")) {
                 if (read_options(value, &options) < 0)
-                    return NULL;
+                    return 0;
                 continue;
             }
             if (NAMED(name, "keep-alive")) {
                 int idle_s = response->idle_s ? 0 : read_idle(value);
                 if (idle_s < 2)
-                    return NULL;
+                    return 0;
                 response->idle_s = idle_s;
                 continue;
             }
@@ -725,37 +732,37 @@ read_response(const char *chunk, size_t size, int has_body, char *out, Response 
         case 14:
             if (NAMED(name, "content-length")) {
                 if (length >= 0 || (length = read_length(value)) < 0)
-                    return NULL;
+                    return 0;
                 continue;
             }
             break;
         case 16:
             if (NAMED(name, "www-authenticate") && may_log_in(value))
-                return NULL;
+                return 0;
             response->is_coded |= NAMED(name, "content-encoding");
             break;
         case 17:
             if (NAMED(name, "transfer-encoding")) {
                 if (is_chunked || !NAMED(without_blanks(value), "chunked"))
-                    return NULL;
+                    return 0;
                 is_chunked = 1;
                 continue;
             }
             break;
         case 18:
             if (NAMED(name, "proxy-authenticate"))
-                return NULL;
+                return 0;
             break;
         }
         if (!is_for_proxy(name))
-            out = append(out, line, p - line);
+            append(out, (Span){line, p - line});
     }
     if (found < 0 || (is_chunked && length >= 0))
-        return NULL;
+        return 0;
     p += 2;
     if (status == 204 || status == 304) {
         if (is_chunked || (status == 204 && length > 0))
-            return NULL;
+            return 0;
         has_body = 0;
     }
     response->rest = (Rest){.is_chunked = has_body && is_chunked,
@@ -766,50 +773,50 @@ read_response(const char *chunk, size_t size, int has_body, char *out, Response 
         response->closes |= !(options & KEEPS_ALIVE) || response->rest.is_chunked;
     response->body_bytes = end - p;
     if (!read_body(&response->rest, p, end, NULL))
-        return NULL;
+        return 0;
     if (is_chunked || response->rest.is_until_close)
-        out = APPEND(out, "Transfer-Encoding: chunked\r\n");
+        APPEND(out, "Transfer-Encoding: chunked\r\n");
     else if (length >= 0 && status != 204)
-        out = write_content_length(out, length);
-    return out;
+        write_content_length(out, length);
+    return !out->has_overflowed;
 }
 
-char *
-read_switch(const char *chunk, size_t size, char *out, Switch *accepted)
+int
+read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted)
 {
     const char *p = chunk, *end = chunk + size;
     int status, lines = 0, found, options = 0;
-    out = write_status(&p, end, out, &status);
-    if (out == NULL || status != 101)
-        return NULL;
+    if (!write_status(&p, end, out, &status) || status != 101)
+        return 0;
     accepted->protocol = (Span){NULL, 0};
     Span name, value;
     for (const char *line = p; (found = read_line(&p, end, &name, &value)) == 1; line = p) {
         if (++lines > heads.fields_max)
-            return NULL;
+            return 0;
         if (NAMED(name, "upgrade")) {
             if (accepted->protocol.at != NULL || !NAMED(without_blanks(value), "websocket"))
-                return NULL;
+                return 0;
             accepted->protocol = without_blanks(value);
         }
         else if (NAMED(name, "connection")) {
             if (read_options(value, &options) < 0)
-                return NULL;
+                return 0;
         }
         else if (!is_for_proxy(name) && !NAMED(name, "keep-alive") &&
                  !NAMED(name, "content-length") && !NAMED(name, "transfer-encoding"))
-            out = append(out, line, p - line);
+            append(out, (Span){line, p - line});
     }
     if (found < 0 || accepted->protocol.at == NULL)
-        return NULL;
+        return 0;
     accepted->early = (Span){p + 2, end - p - 2};
-    return out;
+    return !out->has_overflowed;
 }
 
-char *
-end_switch(char *to, const Switch *accepted)
+void
+end_switch(Writer *to, const Switch *accepted)
 {
-    to = APPEND(to, "Connection: Upgrade\r\nUpgrade: ");
-    to = APPEND(append(to, accepted->protocol.at, accepted->protocol.size), "\r\n\r\n");
-    return append(to, accepted->early.at, accepted->early.size);
+    APPEND(to, "Connection: Upgrade\r\nUpgrade: ");
+    append(to, accepted->protocol);
+    APPEND(to, "\r\n\r\n");
+    append(to, accepted->early);
 }

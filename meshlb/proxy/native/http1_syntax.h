@@ -7,6 +7,7 @@
 #pragma once
 
 #include "span.h"
+#include "writer.h"
 
 #include <time.h>
 
@@ -66,8 +67,8 @@ field_lines(Span head)
 /* Takes the next of some valid `lines`; 0 at their end. */
 int next_field(Span *lines, Field *field);
 
-/* Writes the line of Content-Length; returns its end. */
-char *write_content_length(char *to, unsigned long long length);
+/* Writes the line of Content-Length. */
+void write_content_length(Writer *to, unsigned long long length);
 
 /* What is still to come of a body. */
 typedef struct {
@@ -83,8 +84,8 @@ has_length(Rest rest)
 }
 
 /* Reads on in a body; 0: for Python, and then `rest` is as it was. The content of chunks is written
- * to `*content`, which moves on, unless that is NULL. */
-int read_body(Rest *rest, const char *p, const char *end, char **content);
+ * to `content`, unless that is NULL. */
+int read_body(Rest *rest, const char *p, const char *end, Writer *content);
 
 typedef struct {
     Span host;
@@ -99,19 +100,18 @@ typedef struct {
     int is_last;   /* It is the last request on its connection. */
     int is_http10; /* Its client knows no chunks. nginx asks its backends so by default. */
     int is_head;   /* Its response has no body. */
-    char *key;     /* Room for `lb_cookies`: `session_bytes_max`. */
+    Buffer key;    /* Room for `lb_cookies`: `session_bytes_max`. */
 } Request;
 
-/* Writes the Cookie fields of `request`, and notes its `lb_cookies`; NULL: for Python. */
-char *write_cookies(Request *request, Span names, char *out);
+/* Writes the Cookie fields of `request`, and notes its `lb_cookies`; 0: for Python. */
+int write_cookies(Request *request, Span names, Writer *out);
 
 /* Reads a length that Content-Length states; -1: for Python. */
 long long read_length(Span value);
 
 /* Reads `chunk`, a request with nothing behind it, whose body may go on. Writes its head to `out`
- * as `RequestHead.line` and `forward` have it, up to what `write_cookies` adds; returns the end of
- * that, or NULL: for Python. */
-char *read_request(const char *chunk, size_t size, char *out, Request *request);
+ * as `RequestHead.line` and `forward` have it, up to what `write_cookies` adds; 0: for Python. */
+int read_request(const char *chunk, size_t size, Writer *out, Request *request);
 
 typedef struct {
     int status;
@@ -137,20 +137,22 @@ is_whole(const Response *response)
 Span without_replacing(Span own, Span value);
 
 /* Writes what this node adds behind the field `lines` of `response`, at the Unix time `at_s`. */
-char *write_own_lines(char *to, Span lines, Span cookie_lines, const Response *response,
-                      time_t at_s);
+void write_own_lines(Writer *to, Span lines, Span cookie_lines, const Response *response,
+                     time_t at_s);
 
 /* Writes the end of a response's head. `is_last`: the connection ends after the response. */
-static inline char *
-end_head(char *to, int is_last)
+static inline void
+end_head(Writer *to, int is_last)
 {
-    return is_last ? APPEND(to, "Connection: close\r\n\r\n") : APPEND(to, "\r\n");
+    if (is_last)
+        APPEND(to, "Connection: close\r\n");
+    APPEND(to, "\r\n");
 }
 
 /* Reads `chunk`, a whole head of a response and what has come of its body. Writes the head to `out`
- * as `ResponseHead.line` and `forward` have it; returns its end, or NULL: for Python. `has_body`:
+ * as `ResponseHead.line` and `forward` have it; 0: for Python. `has_body`:
  * the request was not HEAD. The head of a body without a length is that of `in_chunks`. */
-char *read_response(const char *chunk, size_t size, int has_body, char *out, Response *response);
+int read_response(const char *chunk, size_t size, int has_body, Writer *out, Response *response);
 
 /* The lines that ask a backend for a WebSocket; see `RequestHead.upgrade_forward`. */
 #define WEBSOCKET_LINES "Connection: Upgrade\r\nUpgrade: websocket\r\n"
@@ -162,8 +164,8 @@ typedef struct {
 } Switch;
 
 /* Does as `read_response`, for a 101 that accepts a WebSocket. */
-char *read_switch(const char *chunk, size_t size, char *out, Switch *accepted);
+int read_switch(const char *chunk, size_t size, Writer *out, Switch *accepted);
 
 /* Writes the end of the head of `accepted`, and its frames; see `switch_protocols` of
  * `Http1Connection`. */
-char *end_switch(char *to, const Switch *accepted);
+void end_switch(Writer *to, const Switch *accepted);

@@ -4,33 +4,27 @@ int
 make_buffers(FastPath *self)
 {
     size_t frame_bytes = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
-    self->before_in = PyMem_Malloc(frame_bytes + READ_BYTES);
-    self->out = PyMem_Malloc(out_bytes());
-    self->translated = PyMem_Malloc(READ_BYTES);
-    self->strings = PyMem_Malloc(2 * frame_bytes);
-    self->key = PyMem_Malloc(SESSION_BYTES_MAX);
-    self->before_backend_in = PyMem_Malloc(frame_bytes + READ_BYTES);
-    self->backend_strings = PyMem_Malloc(4 * frame_bytes); /* For a head and its trailers. */
-    self->content = PyMem_Malloc(READ_BYTES);
     self->events = PyMem_Calloc(BATCH_EVENTS_MAX, sizeof(*self->events));
-    if (self->before_in == NULL || self->out == NULL || self->translated == NULL ||
-        self->strings == NULL || self->key == NULL || self->before_backend_in == NULL ||
-        self->backend_strings == NULL || self->content == NULL || self->events == NULL ||
+    if (!allocate(&self->frames, frame_bytes + READ_BYTES) || !allocate(&self->out, out_bytes()) ||
+        !allocate(&self->translated, READ_BYTES) || !allocate(&self->strings, 2 * frame_bytes) ||
+        !allocate(&self->key, SESSION_BYTES_MAX) ||
+        !allocate(&self->backend_frames, frame_bytes + READ_BYTES) ||
+        !allocate(&self->backend_strings, 4 * frame_bytes) || /* For a head and its trailers. */
+        !allocate(&self->content, READ_BYTES) || self->events == NULL ||
         !make_scratch(&self->scratch)) {
         PyErr_NoMemory();
         return -1;
     }
-    self->in = self->before_in + frame_bytes;
-    self->backend_in = self->before_backend_in + frame_bytes;
+    self->in = self->frames.at + self->frames.size - READ_BYTES;
     return 0;
 }
 
 void
 free_buffers(FastPath *self)
 {
-    void *all[] = {self->before_in,       self->out,     self->translated,
-                   self->strings,         self->key,     self->before_backend_in,
-                   self->backend_strings, self->content, self->events};
+    void *all[] = {self->frames.at,          self->out.at,     self->translated.at,
+                   self->strings.at,         self->key.at,     self->backend_frames.at,
+                   self->backend_strings.at, self->content.at, self->events};
     for (size_t i = 0; i < Py_ARRAY_LENGTH(all); i++)
         PyMem_Free(all[i]);
     free_scratch(&self->scratch);
@@ -72,7 +66,10 @@ Exchange *
 new_exchange(FastPath *self, int client_fd, Span head)
 {
     assert((size_t)client_fd < self->room);
-    assert(self->unused != NULL && head.size <= self->unused->room_bytes);
+    /* Python may have run since the reservation, and have changed which exchange is used next. */
+    if ((self->unused == NULL || head.size > self->unused->room_bytes) &&
+        !reserve_exchange(self, client_fd, -1, head.size))
+        Py_FatalError("no memory for an exchange");
     Exchange *exchange = self->unused, *earlier = self->exchanges[client_fd];
     self->unused = exchange->next;
     *exchange = (Exchange){.asked_at = self->now_s,

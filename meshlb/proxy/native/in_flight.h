@@ -105,16 +105,16 @@ typedef struct {
     Exchange *unused;
     int stalled_exchanges;
     struct epoll_event *events;
-    char *before_in;  /* Room for the start of a frame that an earlier read has brought. */
-    char *in;         /* What has been read; it follows `before_in`. */
-    char *out;        /* What is to be sent, as HTTP/1.1. */
-    char *translated; /* A request of HTTP/2 as HTTP/1.1, or a body without its framing. */
-    char *strings;    /* The unpacked strings of a header block, or an encoded block. */
-    char *key;        /* The load-balancer cookies of a request. */
+    Buffer frames;     /* The start of a frame that an earlier read has brought, and `in`. */
+    char *in;          /* What has been read: the last READ_BYTES of `frames`. */
+    Buffer out;        /* What is to be sent, as HTTP/1.1. */
+    Buffer translated; /* A request of HTTP/2 as HTTP/1.1, or a body without its framing. */
+    Buffer strings;    /* The unpacked strings of a header block, or an encoded block. */
+    Buffer key;        /* The load-balancer cookies of a request. */
     Scratch scratch;
     /* For backends that speak HTTP/2. */
-    char *before_backend_in, *backend_in, *backend_strings;
-    char *content; /* A piece of a body between its frames and its text, or a block of trailers. */
+    Buffer backend_frames, backend_strings;
+    Buffer content; /* A piece of a body between its frames and its text, or trailers. */
 } FastPath;
 
 /* Returns the room for a head that has grown by a blank behind each `;` of a Cookie, and by the
@@ -123,6 +123,13 @@ static inline size_t
 out_bytes(void)
 {
     return 3 * READ_BYTES;
+}
+
+/* Returns a writer for bytes that are then treated as if they had been read. */
+static inline Writer
+input_writer(FastPath *self)
+{
+    return writer_at(self->in, READ_BYTES);
 }
 
 /* Allocates the buffers, each on its own so that AddressSanitizer sees an overrun; -1 with an

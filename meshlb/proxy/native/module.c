@@ -20,7 +20,8 @@
  *     exchange, in_flight                hold the state of exchanges
  *     sockets, tls, tls_callbacks        read and write connections
  *     structs/, slots                    hold the state that Python works on too
- *     python_objects, span, *syntax      give access to Python's objects, and parse bytes
+ *     python_objects                     gives access to Python's objects
+ *     span, writer, *syntax              parse and compose bytes
  */
 
 #include "event_loop.h"

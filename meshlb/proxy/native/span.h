@@ -1,4 +1,4 @@
-/* The type `Span`, a view of bytes, and the functions that compare, cut and copy it. */
+/* The type `Span`, a view of bytes, and the functions that compare and cut it. */
 
 #pragma once
 
@@ -87,13 +87,3 @@ next_part(Span *list, char sign, Span *part)
     *list = part->size == list->size ? NO_SPAN : without_first(*list, part->size + 1);
     return 1;
 }
-
-/* Copies `size` bytes to `to`, which has room for them; returns their end. */
-static inline char *
-append(char *to, const void *from, size_t size)
-{
-    memcpy(to, from, size);
-    return to + size;
-}
-
-#define APPEND(to, text) append(to, text, sizeof(text) - 1)

@@ -2,6 +2,7 @@
 
 #include "python_objects.h"
 #include "span.h"
+#include "writer.h"
 
 #include <structmember.h>
 #include <sys/epoll.h>
@@ -57,15 +58,22 @@ read_from_turn(void *bio, char *to, int room)
     return (int)size;
 }
 
+/* Adds `bytes` to the cipher text of this turn; 0 if they do not fit. */
+static int
+add_to_turn(Span bytes)
+{
+    Writer to = ARRAY_WRITER(turn_written);
+    advance(&to, turn.written_bytes);
+    append(&to, bytes);
+    turn.written_bytes = to.end - to.begin;
+    return !to.has_overflowed;
+}
+
 static int
 write_to_turn(void *bio, const char *from, int size)
 {
     openssl.BIO_clear_flags(bio, BIO_FLAGS_RETRY_READ);
-    if ((size_t)size > sizeof(turn_written) - turn.written_bytes)
-        return -1;
-    memcpy(turn_written + turn.written_bytes, from, size);
-    turn.written_bytes += size;
-    return size;
+    return add_to_turn((Span){from, size}) ? size : -1;
 }
 
 static long
@@ -184,9 +192,10 @@ static int
 encrypt_turn(TlsRecords *self, const char *from, size_t size)
 {
     assert(size <= TLS_TURN_BYTES && self->unsent_bytes <= TLS_RIDING_BYTES_MAX);
-    turn.written_bytes = self->unsent_bytes;
+    turn.written_bytes = 0;
     if (self->unsent != NULL) {
-        memcpy(turn_written, self->unsent, self->unsent_bytes);
+        if (!add_to_turn((Span){self->unsent, self->unsent_bytes}))
+            return failure(self->error = ENOBUFS);
         PyMem_Free(self->unsent);
         self->unsent = NULL;
         self->unsent_bytes = 0;

@@ -17,23 +17,26 @@
 
 #include <sys/socket.h>
 
-/* Writes to `out` what the client gets of the `size` bytes in `in`; NULL: for Python. */
-static char *
+/* Writes to `out` what the client gets of the `size` bytes in `in`; absent: for Python. */
+static Span
 write_switch(FastPath *self, Exchange *exchange, size_t size, Switch *accepted)
 {
-    Head head = {.begin = self->out, .end = read_switch(self->in, size, self->out, accepted)};
+    Head head = {.text = writer_of(self->out)};
     Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
-    if (head.end == NULL || cookie_lines.size > (size_t)READ_BYTES)
-        return NULL;
-    head.limit = head.end; /* A step that lengthens the head leaves the response to Python. */
+    if (!read_switch(self->in, size, &head.text, accepted))
+        return NO_SPAN;
+    /* A step that lengthens the head leaves the response to Python. */
+    head.reserved_bytes = room_left(&head.text);
     exchange->response = (Response){.status = SWITCHING_PROTOCOLS, .may_begin_login = 1};
     PyObject *steps = AS(Plan, GET(route, plan, exchange->facts.route))->switching;
     if (take_response_steps(self, exchange, &head, steps) <= 0 || head.is_for_python)
-        return NULL;
+        return NO_SPAN;
     for (Span lines = lines_of(&head), value;
          cookie_lines.size && (value = next_set_cookie(&lines)).at != NULL;)
         cookie_lines = without_replacing(cookie_lines, value);
-    return end_switch(append(head.end, cookie_lines.at, cookie_lines.size), accepted);
+    append(&head.text, cookie_lines);
+    end_switch(&head.text, accepted);
+    return written(&head.text);
 }
 
 /* Returns the `OpenedWebSocket` of `exchange`; NULL with an exception. */
@@ -130,13 +133,13 @@ switch_to_websocket(FastPath *self, Exchange *exchange, size_t size)
         !read_request_id(&self->scratch, &exchange->facts, &id))
         return 0;
     Switch accepted;
-    char *end = write_switch(self, exchange, size, &accepted);
-    if (end == NULL)
+    Span response = write_switch(self, exchange, size, &accepted);
+    if (response.at == NULL)
         return count(&exchange->facts, COUNT_RESPONSE);
     exchange->answered_at = self->now_s;
     if (count_exchange(self, exchange, counts) < 0 || log_exchange(self, exchange) < 0)
         return -1;
-    Span unsent = send_some(exchange->connection, (Span){self->out, end - self->out});
+    Span unsent = send_some(exchange->connection, response);
     return begin_tunnel(self, exchange, unsent, accepted.early.size) < 0 ? -1 : 1;
 }
 

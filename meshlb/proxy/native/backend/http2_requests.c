@@ -159,7 +159,7 @@ keep_for_retry(Exchange *exchange, Span piece)
     Py_ssize_t before = PyByteArray_GET_SIZE(*kept);
     if (PyByteArray_Resize(*kept, before + piece.size) < 0)
         return -1;
-    append(PyByteArray_AS_STRING(*kept) + before, piece.at, piece.size);
+    memcpy(PyByteArray_AS_STRING(*kept) + before, piece.at, piece.size);
     return 0;
 }
 
@@ -171,6 +171,8 @@ send_body_by_http2(FastPath *self, Exchange *exchange, Span piece)
     Span content = content_of(piece, backend->unsent, self->content);
     if (keep_for_retry(exchange, piece) < 0)
         return -1;
+    if (content.at == NULL)
+        return exchange->is_answering ? raise_overflow("a piece of a request's body") : 0;
     if ((long)content.size > upload_room(exchange))
         return 0;
     PyObject *shared = shared_of(exchange);
@@ -197,10 +199,11 @@ list_fields_for(PyObject *shared, const Outgoing *outgoing, RequestFields *list)
     return size <= REQUEST_BLOCK_ROOM && size <= session->fields_bytes_max;
 }
 
-/* Opens the stream of the exchange of `outgoing`, and adds the frames for the fields in `list` and
- * for the start of the body; -1 with an exception. */
+/* Opens the stream of the exchange of `outgoing`, and adds the frames for `fields`, the header
+ * block of `list`, and for the start of the body; -1 with an exception. */
 static int
-begin_backend_stream(FastPath *self, const RequestFields *list, Outgoing *outgoing)
+begin_backend_stream(FastPath *self, const RequestFields *list, const Writer *fields,
+                     Outgoing *outgoing)
 {
     Exchange *exchange = outgoing->exchange;
     PyObject *shared = shared_of(exchange);
@@ -214,9 +217,7 @@ begin_backend_stream(FastPath *self, const RequestFields *list, Outgoing *outgoi
     exchange->backend = (BackendStream){.stream = open_stream(session, id),
                                         .unsent = whole,
                                         .wants_trailers = list->wants_trailers};
-    char room[REQUEST_BLOCK_ROOM];
-    Span block = {room,
-                  encode_fields(begin_block(session, room), list->fields, list->count) - room};
+    Span block = end_block(session, fields);
     session->_next += 2;
     session->lent_streams++;
     if (add_message_frames(self, shared, id, block, TEXT(""), whole.is_over) < 0)
@@ -242,11 +243,17 @@ send_in_place(FastPath *self, const Client *client, PyObject *key, PyObject *ses
     if (!takes_bodies(shared) || !list_fields_for(shared, outgoing, &list) ||
         !reserve_exchange(self, client->fd, fd, outgoing->head.size))
         return 0;
+    char room[REQUEST_BLOCK_ROOM];
+    Writer fields = ARRAY_WRITER(room);
+    begin_block(session_of(shared), &fields);
+    encode_fields(&fields, list.fields, list.count);
+    if (fields.has_overflowed)
+        return 0;
     PyObject *place = own != NULL ? join_connection(self, own) : take_idle_place(backend, key);
     if (place == NULL)
         return -1;
     begin_exchange(self, client, session, place, fd, outgoing);
-    return begin_backend_stream(self, &list, outgoing) < 0 ? -1 : 1;
+    return begin_backend_stream(self, &list, &fields, outgoing) < 0 ? -1 : 1;
 }
 
 int

@@ -64,8 +64,9 @@ gather_response(FastPath *self, const Exchange *exchange, Span *frames, Response
     if (taken->body.is_last)
         return 1;
     long head_bytes = list_bytes(block->fields, block->count) + STATUS_ROOM;
-    BodyRoom room = {self->content, READ_BYTES - head_bytes - CHUNK_ROOM,
-                     receive_room(session, stream), 0};
+    Writer content = writer_of(self->content);
+    long fitting_bytes = READ_BYTES - head_bytes - CHUNK_ROOM; /* The text has to fit into `in`. */
+    BodyRoom room = {&content, Py_MIN(fitting_bytes, receive_room(session, stream)), 0};
     taken->body = gather_body(frames, stream->id, room);
     Frame frame;
     Span behind = *frames;
@@ -78,31 +79,34 @@ gather_response(FastPath *self, const Exchange *exchange, Span *frames, Response
 }
 
 /* Writes the head in `taken` with the field about its framing, and sets `*rest` to all of its body.
- * Returns the end; NULL: for Python, or an exception. */
-static char *
-write_response_head(const Exchange *exchange, const ResponseFrames *taken, char *to, Rest *rest)
+ * 0: for Python, or an exception. */
+static int
+write_response_head(const Exchange *exchange, const ResponseFrames *taken, Writer *to, Rest *rest)
 {
     StatedBody stated;
-    if ((to = write_response_lines(taken->block.fields, taken->head_count, to, &stated)) == NULL)
-        return NULL;
+    if (!write_response_lines(taken->block.fields, taken->head_count, to, &stated))
+        return 0;
     *rest = (Rest){0};
-    if (exchange->is_head || stated.is_bodiless)
-        return APPEND(to, "\r\n");
+    if (exchange->is_head || stated.is_bodiless) {
+        APPEND(to, "\r\n");
+        return !to->has_overflowed;
+    }
     if (stated.length >= 0) {
         /* Python hides the length from a client of HTTP/1.1 that expects trailers. */
         if (!exchange->stream.id && (exchange->backend.wants_trailers || stated.announces_trailers))
-            return NULL;
+            return 0;
         rest->left_bytes = stated.length;
     }
     else if (taken->body.is_last && taken->block.count == taken->head_count) {
         rest->left_bytes = taken->body.text.size;
-        to = write_content_length(to, rest->left_bytes);
+        write_content_length(to, rest->left_bytes);
     }
     else {
         rest->is_chunked = 1;
-        to = write_chunked_line(to);
+        APPEND(to, CHUNKED_LINE);
     }
-    return APPEND(to, "\r\n");
+    APPEND(to, "\r\n");
+    return !to->has_overflowed;
 }
 
 /* Writes `taken` to `in` as HTTP/1.1, without trailers. Returns its size; 0: for Python, or an
@@ -112,22 +116,24 @@ write_response_text(FastPath *self, const Exchange *exchange, const ResponseFram
                     int *is_complete)
 {
     Span content = taken->body.text;
+    Writer in = input_writer(self);
     *is_complete = taken->body.is_last;
     if (exchange->backend.last_piece != NULL) {
-        Span text = span_of(exchange->backend.last_piece);
-        return content.size || !*is_complete ? 0 : append(self->in, text.at, text.size) - self->in;
+        append(&in, span_of(exchange->backend.last_piece));
+        return content.size || !*is_complete ? 0 : written(&in).size;
     }
     Rest rest = exchange->response.rest;
-    char *to =
-        exchange->is_answering ? self->in : write_response_head(exchange, taken, self->in, &rest);
-    if (to == NULL)
+    if (!exchange->is_answering && !write_response_head(exchange, taken, &in, &rest))
         return 0;
-    if (rest.is_chunked)
-        return write_chunk(to, content, taken->body.is_last) - self->in;
+    if (rest.is_chunked) {
+        write_chunk(&in, content, taken->body.is_last);
+        return written(&in).size;
+    }
     *is_complete = content.size == rest.left_bytes;
     if (content.size > rest.left_bytes || (taken->body.is_last && !*is_complete))
         return 0;
-    return append(to, content.at, content.size) - self->in;
+    append(&in, content);
+    return written(&in).size;
 }
 
 /* Holds the `size` bytes in `in` until the stream ends, as `StreamChannel.recv` does: trailers may
@@ -144,12 +150,13 @@ hold_last_piece(FastPath *self, Exchange *exchange, const ResponseFrames *taken,
 static int
 deliver_frames(FastPath *self, Exchange *exchange, const ResponseFrames *taken, size_t size)
 {
+    Writer trailers = writer_of(self->content);
+    encode_fields(&trailers, taken->block.fields + taken->head_count,
+                  taken->block.count - taken->head_count);
     Piece piece;
-    if (!read_piece(self, exchange, size, &piece))
+    if (trailers.has_overflowed || !read_piece(self, exchange, size, &piece))
         return PyErr_Occurred() ? -1 : 0;
-    char *end = encode_fields(self->content, taken->block.fields + taken->head_count,
-                              taken->block.count - taken->head_count);
-    piece.trailers = (Span){self->content, end - self->content};
+    piece.trailers = written(&trailers);
     return (exchange->stream.id ? deliver_by_http2 : deliver_by_http1)(self, exchange, &piece);
 }
 
@@ -287,7 +294,7 @@ receive_backend_frames(FastPath *self, int fd, PyObject *shared)
         !may_read_frames(session))
         return 0;
     Span frames;
-    ssize_t size = read_frames(self, shared, self->backend_in, &frames);
+    ssize_t size = read_frames(self, shared, self->backend_frames, &frames);
     if (size > 0)
         return take_backend_frames(self, fd, shared, frames) < 0 ? -1 : 1;
     if (is_early(size))

@@ -216,7 +216,7 @@ receive_frames(FastPath *self, int fd, PyObject *connection)
     if (!find_http2_client(&client, fd, connection) || !may_read_frames(session_of(connection)))
         return 0;
     Span bytes;
-    ssize_t size = read_frames(self, connection, self->in, &bytes);
+    ssize_t size = read_frames(self, connection, self->frames, &bytes);
     if (is_early(size))
         return 1;
     HttpClient *owned = struct_in(&connection);

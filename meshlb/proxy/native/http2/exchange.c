@@ -38,20 +38,16 @@ read_stream(FastPath *self, const Client *client, const Frame *frame, Span *late
     begin_decoding(decoder, self->strings, block);
     if (!find_block(frame, &text) || !decode_block(decoder, text, block))
         return 0;
-    char *end =
-        translate_request(block->fields, block->count, &is_chunked, self->translated, READ_BYTES);
-    if (end == NULL)
+    Writer message = writer_of(self->translated);
+    if (!translate_request(block->fields, block->count, &is_chunked, &message))
         return 0;
-    Span message = {self->translated, end - self->translated};
-    *body = (BodyPiece){{end, 0}, 0, 1};
+    *body = (BodyPiece){TEXT(""), 0, 1};
     if (has_body) {
         Stream stream = open_stream(session, frame->stream_id);
-        BodyRoom room = {end, READ_BYTES - message.size, receive_room(session, &stream),
-                         is_chunked};
+        BodyRoom room = {&message, receive_room(session, &stream), is_chunked};
         *body = gather_body(later_frames, frame->stream_id, room);
     }
-    message.size += body->text.size;
-    if (!read_outgoing(self, client, message, outgoing))
+    if (!read_outgoing(self, client, written(&message), outgoing))
         return 0;
     /* The stream, and not the length, says where the body ends. An empty one is for Python. */
     Request *request = &outgoing->request;
@@ -68,8 +64,13 @@ answer_by_http2(FastPath *self, PyObject *connection, uint32_t stream_id, const 
 {
     Http2Session *session = session_of(connection);
     Span head = {outgoing->unsent.at, outgoing->unsent.size - outgoing->answer_body_bytes};
-    Span body = without_first(outgoing->unsent, head.size), block = {self->strings, 0};
-    block.size = translate_response(head, begin_block(session, self->strings)) - block.at;
+    Span body = without_first(outgoing->unsent, head.size);
+    Writer fields = writer_of(self->strings);
+    begin_block(session, &fields);
+    translate_response(head, &fields);
+    if (fields.has_overflowed)
+        return raise_overflow("the head of this node's own response");
+    Span block = end_block(session, &fields);
     session->_latest = stream_id;
     session->_send_window -= (long)body.size;
     session->resets -= session->resets > 0;
@@ -113,8 +114,8 @@ take_headers(FastPath *self, const Client *client, const Frame *frame, Span *lat
 int
 take_data(FastPath *self, Exchange *exchange, Span *frames)
 {
-    BodyRoom room = {self->translated, READ_BYTES,
-                     receive_room(session_of(exchange->connection), &exchange->stream),
+    Writer text = writer_of(self->translated);
+    BodyRoom room = {&text, receive_room(session_of(exchange->connection), &exchange->stream),
                      exchange->rest.is_chunked};
     if (!room.is_chunked)
         room.content_bytes_max =
@@ -203,7 +204,9 @@ deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
     assert(exchange->stream.id != 0 && !is_stalled(exchange));
     PyObject *connection = exchange->connection;
     Span content = content_of(piece->body, piece->before, self->translated);
-    Span block = {self->strings, 0}, trailers = piece->trailers;
+    if (content.at == NULL)
+        return 0;
+    Span block = TEXT(""), trailers = piece->trailers;
     int is_small = is_small_response(exchange, piece, content.size);
     int is_blocked = has_backlog(connection) && !(is_small && may_add_to_backlog(connection));
     Span taken = {content.at, is_blocked ? 0 : Py_MIN(content.size, window_room(exchange))};
@@ -212,10 +215,14 @@ deliver_by_http2(FastPath *self, Exchange *exchange, const Piece *piece)
         (piece->head.size && !may_add_to_backlog(connection)) ||
         (unsent.size && (exchange->backend.stream.id || (is_small && piece->head.size))))
         return 0;
-    if (piece->head.size)
-        block.size =
-            translate_response(piece->head, begin_block(session_of(connection), self->strings)) -
-            block.at;
+    if (piece->head.size) {
+        Writer fields = writer_of(self->strings);
+        begin_block(session_of(connection), &fields);
+        translate_response(piece->head, &fields);
+        if (fields.has_overflowed)
+            return 0;
+        block = end_block(session_of(connection), &fields);
+    }
     note_piece(self, exchange, piece, content.size);
     int is_last = piece->rest.is_over && !unsent.size && !trailers.size;
     if (add_response_frames(self, exchange, block, taken, is_last) < 0 ||

@@ -67,10 +67,11 @@ fill_hpack_tables(void)
     }
 }
 
-/* Writes the string that `packed` encodes; returns its end, or NULL: for Python. */
-static char *
-unpack_huffman(Span packed, char *to)
+/* Writes the string that `packed` encodes; 0: for Python. */
+static int
+unpack_huffman(Span packed, Writer *strings)
 {
+    Writer to = *strings; /* A copy can stay in registers. */
     const uint8_t *p = (const uint8_t *)packed.at, *end = p + packed.size;
     uint64_t window = 0; /* The next bits, from the highest one on. */
     int held = 0;
@@ -78,7 +79,7 @@ unpack_huffman(Span packed, char *to)
         for (; held <= 56 && p < end; held += 8)
             window |= (uint64_t)*p++ << (56 - held);
         if (held < 8 && (!held || window >> (64 - held) == (1u << held) - 1))
-            return to; /* The padding is fewer than 8 bits that are all set. */
+            break; /* The padding is fewer than 8 bits that are all set. */
         int symbol = huffman.short_codes[window >> (64 - HUFFMAN_SHORT_BITS)].symbol;
         int bits = huffman.short_codes[window >> (64 - HUFFMAN_SHORT_BITS)].bits;
         if (!bits) {
@@ -90,11 +91,13 @@ unpack_huffman(Span packed, char *to)
             symbol = huffman.symbols[huffman.first_place[bits] + number];
         }
         if (bits > held || symbol == HUFFMAN_SYMBOLS - 1)
-            return NULL;
-        *to++ = (char)symbol;
+            return 0;
+        append_byte(&to, (char)symbol);
         window <<= bits;
         held -= bits;
     }
+    *strings = to;
+    return !to.has_overflowed;
 }
 
 /* Reads the integer (section 5.1) that `*text` begins with; -1: for Python. */
@@ -129,11 +132,10 @@ read_string(Span *text, Block *block, Span *string)
     *text = without_first(*text, size);
     if (!is_packed)
         return 1;
-    char *begin = block->strings_end, *end = unpack_huffman(*string, begin);
-    if (end == NULL)
+    const char *begin = block->strings.end;
+    if (!unpack_huffman(*string, &block->strings))
         return 0;
-    *string = (Span){begin, end - begin};
-    block->strings_end = end;
+    *string = written_since(&block->strings, begin);
     return 1;
 }
 
@@ -190,14 +192,14 @@ add_entry(Block *block, Field field)
 }
 
 void
-begin_decoding(Decoder *decoder, char *strings, Block *block)
+begin_decoding(Decoder *decoder, Buffer strings, Block *block)
 {
     block->count = block->added_count = block->evicted_count = block->changes_table = 0;
     block->is_of_backend = 0;
     block->table = decoder->_table;
     block->table_bytes = decoder->_table_bytes;
     block->room_bytes = decoder->_room_bytes;
-    block->strings_end = strings;
+    block->strings = writer_of(strings);
 }
 
 int
@@ -268,20 +270,19 @@ commit_block(Decoder *decoder, const Block *block)
                                        : 0;
 }
 
-static inline char *
-write_length(char *to, size_t size)
+static inline void
+write_length(Writer *to, size_t size)
 {
     if (size >= 0x7f) {
-        *to++ = 0x7f;
+        append_byte(to, 0x7f);
         for (size -= 0x7f; size >= 0x80; size >>= 7)
-            *to++ = (char)(0x80 | (size & 0x7f));
+            append_byte(to, (char)(0x80 | (size & 0x7f)));
     }
-    *to++ = (char)size;
-    return to;
+    append_byte(to, (char)size);
 }
 
-char *
-encode_field(char *to, Span name, Span value)
+void
+encode_field(Writer *to, Span name, Span value)
 {
     assert(name.size > 0);
     int named = 0;
@@ -293,26 +294,25 @@ encode_field(char *to, Span name, Span value)
             !(equals(name, known) || equals_in_lower_case(name, known)))
             continue;
         if (equals(value, static_table[*index].value)) {
-            *to++ = (char)(0x80 | *index);
-            return to;
+            append_byte(to, (char)(0x80 | *index));
+            return;
         }
         named = named ? named : *index;
     }
     if (named >= 0x0f)
-        *to++ = 0x0f;
-    *to++ = (char)(named >= 0x0f ? named - 0x0f : named);
+        append_byte(to, 0x0f);
+    append_byte(to, (char)(named >= 0x0f ? named - 0x0f : named));
     if (!named) {
-        to = write_length(to, name.size);
-        for (size_t i = 0; i < name.size; i++)
-            *to++ = lower_case(name.at[i]);
+        write_length(to, name.size);
+        append_in_lower_case(to, name);
     }
-    return append(write_length(to, value.size), value.at, value.size);
+    write_length(to, value.size);
+    append(to, value);
 }
 
-char *
-encode_fields(char *to, const Field *fields, size_t count)
+void
+encode_fields(Writer *to, const Field *fields, size_t count)
 {
     for (size_t i = 0; i < count; i++)
-        to = encode_field(to, fields[i].name, fields[i].value);
-    return to;
+        encode_field(to, fields[i].name, fields[i].value);
 }

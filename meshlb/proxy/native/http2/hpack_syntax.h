@@ -27,14 +27,14 @@ typedef struct {
     long table_bytes, room_bytes;
     int changes_table;
     int is_of_backend;
-    char *strings_end; /* Where the next string goes that has to be unpacked. */
+    Writer strings; /* It holds the strings that had to be unpacked. */
 } Block;
 
 /* Does as `hpack.list_size`. Neither a block nor the lines of HTTP/1.1 for `fields` are larger. */
 size_t list_bytes(const Field *fields, size_t count);
 
 /* Prepares `block` for the next blocks of `decoder`. `strings` has room for twice their size. */
-void begin_decoding(Decoder *decoder, char *strings, Block *block);
+void begin_decoding(Decoder *decoder, Buffer strings, Block *block);
 
 /* Decodes `text` as `decoder` would, and adds its fields to `block`; 0: for Python. */
 int decode_block(Decoder *decoder, Span text, Block *block);
@@ -42,8 +42,8 @@ int decode_block(Decoder *decoder, Span text, Block *block);
 /* Makes the changes of `block` to the table of `decoder`; -1 with an exception. */
 int commit_block(Decoder *decoder, const Block *block);
 
-/* Writes a field as `hpack.encode` does, with its name in lower case; returns the end. */
-char *encode_field(char *to, Span name, Span value);
+/* Writes a field as `hpack.encode` does, with its name in lower case. */
+void encode_field(Writer *to, Span name, Span value);
 
-/* Does as `hpack.encode`; returns the end of the block. */
-char *encode_fields(char *to, const Field *fields, size_t count);
+/* Does as `hpack.encode`. */
+void encode_fields(Writer *to, const Field *fields, size_t count);

@@ -20,10 +20,10 @@ grow_frames(PyObject *frames, Py_ssize_t size)
     return 0;
 }
 
-/* Returns room for `size` more bytes of frames, which are sent after this batch; NULL with an
+/* Lets `*to` write `size` more bytes of frames, which are sent after this batch; -1 with an
  * exception. */
-static char *
-add_frames(FastPath *self, PyObject *connection, size_t size)
+static int
+begin_frames(FastPath *self, PyObject *connection, size_t size, Writer *to)
 {
     PyObject *frames = session_of(connection)->_out;
     Py_ssize_t before = PyByteArray_GET_SIZE(frames);
@@ -31,8 +31,21 @@ add_frames(FastPath *self, PyObject *connection, size_t size)
      */
     if ((!before && PyList_Append(self->writers, connection) < 0) ||
         grow_frames(frames, before + size) < 0)
-        return NULL;
-    return PyByteArray_AS_STRING(frames) + before;
+        return -1;
+    *to = writer_at(PyByteArray_AS_STRING(frames) + before, size);
+    return 0;
+}
+
+/* Takes the frames of `to` back unless they fill their room exactly; -1 with an exception. */
+static int
+end_frames(PyObject *connection, const Writer *to)
+{
+    if (!to->has_overflowed && !room_left(to))
+        return 0;
+    PyObject *frames = session_of(connection)->_out;
+    if (PyByteArray_Resize(frames, to->begin - PyByteArray_AS_STRING(frames)) < 0)
+        return -1;
+    return raise_overflow("frames");
 }
 
 int
@@ -53,13 +66,18 @@ send_frames(FastPath *self, PyObject *connection)
     return failed ? -1 : 0;
 }
 
-char *
-begin_block(Http2Session *session, char *to)
+void
+begin_block(const Http2Session *session, Writer *to)
 {
-    if (!session->_owes_table_size)
-        return to;
+    if (session->_owes_table_size)
+        append(to, span_of(NO_TABLE_OBJECT));
+}
+
+Span
+end_block(Http2Session *session, const Writer *block)
+{
     session->_owes_table_size = 0;
-    return append(to, PyBytes_AS_STRING(NO_TABLE_OBJECT), PyBytes_GET_SIZE(NO_TABLE_OBJECT));
+    return written(block);
 }
 
 int
@@ -70,31 +88,33 @@ add_message_frames(FastPath *self, PyObject *connection, uint32_t id, Span block
     if (!data_frames && !block.size)
         data_frames = is_last;
     size_t size = (data_frames + (block.size > 0)) * FRAME_HEAD_BYTES + block.size + content.size;
-    char *to = size ? add_frames(self, connection, size) : self->out;
-    if (to == NULL)
+    if (!size)
+        return 0;
+    Writer to;
+    if (begin_frames(self, connection, size, &to) < 0)
         return -1;
     if (block.size)
-        to = write_frame(to, HEADERS, END_HEADERS | (is_last && !data_frames ? END_STREAM : 0), id,
-                         block);
+        write_frame(&to, HEADERS, END_HEADERS | (is_last && !data_frames ? END_STREAM : 0), id,
+                    block);
     while (data_frames--) {
         Span part = {content.at, Py_MIN(content.size, (size_t)FRAME_BYTES_MAX)};
-        to = write_frame(to, DATA, is_last && !data_frames ? END_STREAM : 0, id, part);
+        write_frame(&to, DATA, is_last && !data_frames ? END_STREAM : 0, id, part);
         content = without_first(content, part.size);
     }
-    return 0;
+    return end_frames(connection, &to);
 }
 
 static int
 grow_window(FastPath *self, PyObject *connection, uint32_t stream_id, long by)
 {
     assert(by > 0 && by <= WINDOW_MAX);
-    char number[sizeof(uint32_t)],
-        *to = add_frames(self, connection, FRAME_HEAD_BYTES + sizeof(number));
-    write_number(number, by);
-    if (to == NULL)
+    char bytes[sizeof(uint32_t)];
+    Writer number = ARRAY_WRITER(bytes), to;
+    write_number(&number, by);
+    if (begin_frames(self, connection, FRAME_HEAD_BYTES + sizeof(bytes), &to) < 0)
         return -1;
-    write_frame(to, WINDOW_UPDATE, 0, stream_id, (Span){number, sizeof(number)});
-    return 0;
+    write_frame(&to, WINDOW_UPDATE, 0, stream_id, written(&number));
+    return end_frames(connection, &to);
 }
 
 void
@@ -153,21 +173,24 @@ open_stream(Http2Session *session, uint32_t id)
 BodyPiece
 gather_body(Span *frames, uint32_t stream_id, BodyRoom room)
 {
-    BodyPiece piece = {{room.to, 0}, 0, 0};
-    long framing_bytes = room.is_chunked ? CHUNK_ROOM : 0;
+    BodyPiece piece = {{room.to->end, 0}, 0, 0};
     Frame frame;
     for (Span rest = *frames; !piece.is_last && next_frame(&rest, &frame); *frames = rest) {
         long size = frame.payload.size;
         if (frame.kind != DATA || frame.stream_id != stream_id || frame.flags & PADDED ||
             !(size || frame.flags & END_STREAM) ||
-            piece.content_bytes + size > room.content_bytes_max ||
-            (long)piece.text.size + size + framing_bytes > room.room_bytes)
+            piece.content_bytes + size > room.content_bytes_max)
             break;
+        Writer longer = *room.to;
+        if (room.is_chunked)
+            write_chunk(&longer, frame.payload, frame.flags & END_STREAM);
+        else
+            append(&longer, frame.payload);
+        if (longer.has_overflowed)
+            break;
+        *room.to = longer;
         piece.is_last = frame.flags & END_STREAM;
-        char *to = room.to + piece.text.size;
-        to = room.is_chunked ? write_chunk(to, frame.payload, piece.is_last)
-                             : append(to, frame.payload.at, size);
-        piece.text.size = to - room.to;
+        piece.text = written_since(room.to, piece.text.at);
         piece.content_bytes += size;
     }
     return piece;
@@ -186,11 +209,11 @@ acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame)
     Span payload;
     if (!awaits_ack(frame, &payload))
         return 1;
-    char *to = add_frames(self, connection, FRAME_HEAD_BYTES + payload.size);
-    if (to == NULL)
+    Writer to;
+    if (begin_frames(self, connection, FRAME_HEAD_BYTES + payload.size, &to) < 0)
         return -1;
-    write_frame(to, frame->kind, ACK, 0, payload);
-    return 1;
+    write_frame(&to, frame->kind, ACK, 0, payload);
+    return end_frames(connection, &to) < 0 ? -1 : 1;
 }
 
 int
@@ -205,15 +228,19 @@ pass_frames(FastPath *self, PyObject *connection, const char **begin, const char
 }
 
 ssize_t
-read_frames(FastPath *self, PyObject *connection, char *to, Span *bytes)
+read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *bytes)
 {
-    assert(may_read_frames(session_of(connection)));
+    Http2Session *session = session_of(connection);
+    Span begun = span_of(session->_begun);
+    if (begun.size + READ_BYTES > buffer.size) {
+        errno = ENOBUFS;
+        return -1;
+    }
+    char *to = buffer.at + buffer.size - READ_BYTES;
     ssize_t size = receive_from(connection, to);
     if (size <= 0)
         return size;
-    Http2Session *session = session_of(connection);
-    Span begun = span_of(session->_begun);
-    append(to - begun.size, begun.at, begun.size);
+    memcpy(to - begun.size, begun.at, begun.size);
     *bytes = (Span){to - begun.size, begun.size + size};
     Py_SETREF(session->_begun, Py_NewRef(self->no_bytes));
     note_progress(self, connection);

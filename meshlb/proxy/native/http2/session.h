@@ -40,8 +40,11 @@ decoder_of(const Http2Session *session)
 /* Sends the frames that wait for the peer; -1 with an exception. */
 int send_frames(FastPath *self, PyObject *connection);
 
-/* Writes what has to precede the fields of the next header block; returns its end. */
-char *begin_block(Http2Session *session, char *to);
+/* Writes what has to precede the fields of the next header block. */
+void begin_block(const Http2Session *session, Writer *to);
+
+/* Returns the block that `begin_block` has begun. It has not overflowed, and has to be sent. */
+Span end_block(Http2Session *session, const Writer *block);
 
 /* Adds the frames for a header `block`, which may be empty, and for `content`; -1 with an
  * exception. */
@@ -79,8 +82,8 @@ typedef struct {
 
 /* Where `gather_body` writes, and how much it may take. */
 typedef struct {
-    char *to;
-    long room_bytes, content_bytes_max;
+    Writer *to;
+    long content_bytes_max;
     int is_chunked; /* Each frame becomes a chunk. */
 } BodyRoom;
 
@@ -98,9 +101,10 @@ int acknowledge_frame(FastPath *self, PyObject *connection, const Frame *frame);
  * exception. */
 int pass_frames(FastPath *self, PyObject *connection, const char **begin, const char *end);
 
-/* Reads from `connection` into `to`, and puts the start of a frame that an earlier read has brought
- * before it. Returns as recv(2) does; if that is positive, `*bytes` has both. */
-ssize_t read_frames(FastPath *self, PyObject *connection, char *to, Span *bytes);
+/* Reads from `connection` into the last READ_BYTES of `buffer`, and puts the start of a frame
+ * that an earlier read has brought before them. Call `may_read_frames` first. Returns as recv(2)
+ * does; if that is positive, `*bytes` has both. */
+ssize_t read_frames(FastPath *self, PyObject *connection, Buffer buffer, Span *bytes);
 
 /* Returns whether `read_frames` has room for the incomplete frame that `session` holds. */
 static inline int

@@ -9,12 +9,12 @@ read_number(const char *at)
     return ((uint32_t)p[0] << 24 | p[1] << 16 | p[2] << 8 | p[3]) & 0x7fffffff;
 }
 
-inline char *
-write_number(char *to, uint32_t number)
+inline void
+write_number(Writer *to, uint32_t number)
 {
-    for (int shift = 24; shift >= 0; shift -= 8)
-        *to++ = (char)(number >> shift);
-    return to;
+    const char bytes[] = {(char)(number >> 24), (char)(number >> 16), (char)(number >> 8),
+                          (char)number};
+    append(to, (Span){bytes, sizeof(bytes)});
 }
 
 inline int
@@ -41,21 +41,23 @@ next_frame(Span *text, Frame *frame)
     return 1;
 }
 
-inline char *
-write_frame(char *to, long kind, long flags, uint32_t stream_id, Span payload)
+inline void
+write_frame(Writer *to, long kind, long flags, uint32_t stream_id, Span payload)
 {
     assert(payload.size <= (size_t)FRAME_BYTES_MAX);
-    to = write_number(to, (uint32_t)(payload.size << 8 | kind));
-    *to++ = (char)flags;
-    return append(write_number(to, stream_id), payload.at, payload.size);
+    write_number(to, (uint32_t)(payload.size << 8 | kind));
+    append_byte(to, (char)flags);
+    write_number(to, stream_id);
+    append(to, payload);
 }
 
-char *
-write_goaway(char *to, uint32_t last_stream_id)
+void
+write_goaway(Writer *to, uint32_t last_stream_id)
 {
     char payload[GOAWAY_BYTES_MIN] = {0};
-    write_number(payload, last_stream_id);
-    return write_frame(to, GOAWAY, 0, 0, (Span){payload, sizeof(payload)});
+    Writer start = ARRAY_WRITER(payload);
+    write_number(&start, last_stream_id);
+    write_frame(to, GOAWAY, 0, 0, (Span){payload, sizeof(payload)});
 }
 
 int
@@ -133,43 +135,48 @@ is_plain_field(Field field)
            !is_of_connection(field.name);
 }
 
-static inline char *
-write_line(char *to, Field field)
+static inline void
+write_line(Writer *to, Field field)
 {
-    to = APPEND(append(to, field.name.at, field.name.size), ": ");
-    return APPEND(append(to, field.value.at, field.value.size), "\r\n");
+    append(to, field.name);
+    APPEND(to, ": ");
+    append(to, field.value);
+    APPEND(to, "\r\n");
 }
 
-char *
-write_chunk(char *to, Span content, int ends)
+void
+write_chunk(Writer *to, Span content, int ends)
 {
     if (content.size) {
         int shift = 0;
         while (content.size >> shift > 0xf)
             shift += 4;
         for (; shift >= 0; shift -= 4)
-            *to++ = "0123456789abcdef"[content.size >> shift & 0xf];
-        to = APPEND(append(APPEND(to, "\r\n"), content.at, content.size), "\r\n");
+            append_byte(to, "0123456789abcdef"[content.size >> shift & 0xf]);
+        APPEND(to, "\r\n");
+        append(to, content);
+        APPEND(to, "\r\n");
     }
-    return ends ? APPEND(to, "0\r\n\r\n") : to;
+    if (ends)
+        APPEND(to, "0\r\n\r\n");
 }
 
 Span
-content_of(Span text, Rest rest, char *room)
+content_of(Span text, Rest rest, Buffer room)
 {
     if (!rest.is_chunked)
         return text;
-    char *end = room;
-    read_body(&rest, text.at, text.at + text.size, &end);
-    return (Span){room, end - room};
+    Writer content = writer_of(room);
+    read_body(&rest, text.at, text.at + text.size, &content);
+    return written(&content);
 }
 
 /* From and to clients ------------------------------------------------------------------------- */
 
-/* Writes the request line and Host for the four pseudo-header fields that begin `fields`; NULL: for
+/* Writes the request line and Host for the four pseudo-header fields that begin `fields`; 0: for
  * Python. */
-static char *
-translate_target(const Field *fields, char *to)
+static int
+translate_target(const Field *fields, Writer *to)
 {
     Span method = {"", 0}, path = method, scheme = method, authority = method;
     for (int i = 0; i < 4; i++) {
@@ -184,52 +191,55 @@ translate_target(const Field *fields, char *to)
     }
     if (!consists_of(method, TOKEN) || !consists_of(path, TARGET) || !consists_of(scheme, TOKEN) ||
         !consists_of(authority, TARGET) || *path.at != '/' || IS(method, "CONNECT"))
-        return NULL;
-    to = APPEND(append(to, method.at, method.size), " ");
-    to = APPEND(append(to, path.at, path.size), " HTTP/1.1\r\nHost: ");
-    return APPEND(append(to, authority.at, authority.size), "\r\n");
+        return 0;
+    append(to, method);
+    APPEND(to, " ");
+    append(to, path);
+    APPEND(to, " HTTP/1.1\r\nHost: ");
+    append(to, authority);
+    APPEND(to, "\r\n");
+    return !to->has_overflowed;
 }
 
-char *
-translate_request(const Field *fields, size_t count, int *is_chunked, char *to, size_t room_bytes)
+int
+translate_request(const Field *fields, size_t count, int *is_chunked, Writer *to)
 {
     size_t cookie_count = 0;
-    if (count < 4 || list_bytes(fields, count) > room_bytes ||
-        (to = translate_target(fields, to)) == NULL)
-        return NULL;
+    if (count < 4 || list_bytes(fields, count) > room_left(to) || !translate_target(fields, to))
+        return 0;
     for (const Field *field = fields + 4; field < fields + count; field++) {
         Span name = field->name;
         if (!is_plain_field(*field) || IS(name, "host") ||
             (IS(name, "te") && !IS(field->value, "trailers")))
-            return NULL;
+            return 0;
         *is_chunked &= !IS(name, "content-length");
         if (IS(name, "cookie"))
             cookie_count++;
         else if (!IS(name, "te"))
-            to = write_line(to, *field);
+            write_line(to, *field);
     }
     if (cookie_count)
-        to = APPEND(to, "Cookie: ");
+        APPEND(to, "Cookie: ");
     for (const Field *field = fields + 4; cookie_count; field++)
         if (IS(field->name, "cookie")) {
-            to = append(to, field->value.at, field->value.size);
-            to = append(to, --cookie_count ? "; " : "\r\n", 2);
+            append(to, field->value);
+            append(to, (Span){--cookie_count ? "; " : "\r\n", 2});
         }
     if (*is_chunked)
-        to = write_chunked_line(to);
-    return APPEND(to, "\r\n");
+        APPEND(to, CHUNKED_LINE);
+    APPEND(to, "\r\n");
+    return !to->has_overflowed;
 }
 
-char *
-translate_response(Span head, char *to)
+void
+translate_response(Span head, Writer *to)
 {
     static const Span status = {":status", 7};
-    to = encode_field(to, status, (Span){head.at + sizeof("HTTP/1.1"), 3});
+    encode_field(to, status, (Span){head.at + sizeof("HTTP/1.1"), 3});
     Field field;
     for (Span lines = field_lines(head); next_field(&lines, &field);)
         if (!is_of_connection(field.name))
-            to = encode_field(to, field.name, field.value);
-    return to;
+            encode_field(to, field.name, field.value);
 }
 
 /* To and from backends ------------------------------------------------------------------------ */
@@ -269,29 +279,32 @@ is_grpc_error(Field field)
            (look_up(GRPC_ERRORS_OBJECT, field.value.at, field.value.size) || PyErr_Occurred());
 }
 
-char *
-write_response_lines(const Field *fields, size_t count, char *to, StatedBody *body)
+int
+write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *body)
 {
     if (!count || !IS(fields->name, ":status"))
-        return NULL;
+        return 0;
     Span status = fields->value;
     if (status.size != 3 || !consists_of(status, DIGIT) || status.at[0] < '2')
-        return NULL;
+        return 0;
     PyObject *phrase = look_up(PHRASES_OBJECT, status.at, status.size);
     if (phrase == NULL && PyErr_Occurred())
-        return NULL;
+        return 0;
     Span words = phrase == NULL ? TEXT("") : span_of(phrase);
-    to = APPEND(append(APPEND(to, "HTTP/1.1 "), status.at, status.size), " ");
-    to = APPEND(append(to, words.at, words.size), "\r\n");
+    APPEND(to, "HTTP/1.1 ");
+    append(to, status);
+    APPEND(to, " ");
+    append(to, words);
+    APPEND(to, "\r\n");
     *body = (StatedBody){.length = -1, .is_bodiless = IS(status, "204") || IS(status, "304")};
     for (const Field *field = fields + 1; field < fields + count; field++) {
         if (!is_plain_field(*field) || is_grpc_error(*field) ||
             (IS(field->name, "content-length") && (body->length = read_length(field->value)) < 0))
-            return NULL;
+            return 0;
         body->announces_trailers |= IS(field->name, "trailer");
-        to = write_line(to, *field);
+        write_line(to, *field);
     }
-    return to;
+    return !to->has_overflowed;
 }
 
 int

@@ -33,8 +33,8 @@ typedef struct {
 /* Reads a number of 31 bits, such as that of a stream. */
 uint32_t read_number(const char *at);
 
-/* Writes four bytes in network order; returns their end. */
-char *write_number(char *to, uint32_t number);
+/* Writes four bytes in network order. */
+void write_number(Writer *to, uint32_t number);
 
 /* Reads the head of the frame that `text` begins with; 0 if that is incomplete, or the frame too
  * long. */
@@ -43,11 +43,11 @@ int read_frame_head(Span text, Frame *frame);
 /* Takes the frame that `*text` begins with; 0 if that is incomplete or too long. */
 int next_frame(Span *text, Frame *frame);
 
-/* Writes a frame with its head; returns its end. */
-char *write_frame(char *to, long kind, long flags, uint32_t stream_id, Span payload);
+/* Writes a frame with its head. */
+void write_frame(Writer *to, long kind, long flags, uint32_t stream_id, Span payload);
 
-/* Writes a GOAWAY without an error; returns its end. */
-char *write_goaway(char *to, uint32_t last_stream_id);
+/* Writes a GOAWAY without an error. */
+void write_goaway(Writer *to, uint32_t last_stream_id);
 
 /* Returns whether `frames` consist of valid GOAWAY frames. Node.js sends two. */
 int are_goaways(Span frames);
@@ -70,30 +70,24 @@ int next_setting(Span *payload, Setting *setting);
 /* Finds the header block of a HEADERS frame that has all of it; 0: for Python. */
 int find_block(const Frame *frame, Span *block);
 
-static inline char *
-write_chunked_line(char *to)
-{
-    return APPEND(to, "Transfer-Encoding: chunked\r\n");
-}
+#define CHUNKED_LINE "Transfer-Encoding: chunked\r\n"
 
 /* Writes `content` as a chunk unless it is empty, and the last chunk if the body `ends`. */
-char *write_chunk(char *to, Span content, int ends);
+void write_chunk(Writer *to, Span content, int ends);
 
 /* Returns the content of `text`, a valid piece of a body of which `rest` was still to come. That of
- * chunks is written to `room`. */
-Span content_of(Span text, Rest rest, char *room);
+ * chunks is written to `room`, and is absent if it does not fit. */
+Span content_of(Span text, Rest rest, Buffer room);
 
 /* From and to clients ------------------------------------------------------------------------- */
 
-/* Writes the head of HTTP/1.1 for the fields of a request, at most `room_bytes`; returns its end,
- * or NULL: for Python. `*is_chunked` says first whether a body follows, and then whether that has
- * no stated length. */
-char *translate_request(const Field *fields, size_t count, int *is_chunked, char *to,
-                        size_t room_bytes);
+/* Writes the head of HTTP/1.1 for the fields of a request; 0: for Python. `*is_chunked` says first
+ * whether a body follows, and then whether that has no stated length. */
+int translate_request(const Field *fields, size_t count, int *is_chunked, Writer *to);
 
-/* Writes the header block for `head`, which `read_response` has written; returns its end. The block
+/* Writes the header block for `head`, which `read_response` has written. The block
  * takes less than twice the size of `head`. */
-char *translate_response(Span head, char *to);
+void translate_response(Span head, Writer *to);
 
 /* To and from backends ------------------------------------------------------------------------ */
 
@@ -115,8 +109,8 @@ typedef struct {
 } StatedBody;
 
 /* Does as `translation.response_lines` for a final response. It writes at most STATUS_ROOM more
- * than `list_bytes`, and returns the end; NULL: for Python, or an exception. */
-char *write_response_lines(const Field *fields, size_t count, char *to, StatedBody *body);
+ * than `list_bytes`; 0: for Python, or an exception. */
+int write_response_lines(const Field *fields, size_t count, Writer *to, StatedBody *body);
 
 /* Returns whether a client may get these trailers of a response as they are; 0 also with an
  * exception. */

@@ -191,8 +191,11 @@ dismiss_idle(FastPath *self, HttpClient *client, double now)
     if (now < client->progress_at + QUIET_S)
         return check_owned_at(&client->owned, client->progress_at + QUIET_S);
     char frame[GOAWAY_ROOM];
-    send_encrypted(client->records, frame,
-                   write_goaway(frame, (uint32_t)client->session->_latest) - frame);
+    Writer goaway = ARRAY_WRITER(frame);
+    write_goaway(&goaway, (uint32_t)client->session->_latest);
+    if (goaway.has_overflowed)
+        return raise_overflow("a GOAWAY frame");
+    send_encrypted(client->records, frame, written(&goaway).size);
     return close_http_client(self, client, 0);
 }
 

@@ -163,12 +163,15 @@ send_reply(int fd, PyObject *ends, char *datagram, size_t size)
     Span from = without_first(span_of(ends), to_bytes);
     if (!from.size)
         return sendto(fd, datagram, size, 0, to, to_bytes);
-    assert(from.size <= sizeof(struct in6_pktinfo));
     PacketInfo info = {.room = {0}};
     info.head.cmsg_len = CMSG_LEN(from.size);
     info.head.cmsg_level = is_six ? IPPROTO_IPV6 : IPPROTO_IP;
     info.head.cmsg_type = is_six ? IPV6_PKTINFO : IP_PKTINFO;
-    memcpy(info.room + CMSG_LEN(0), from.at, from.size);
+    Writer control = ARRAY_WRITER(info.room);
+    advance(&control, CMSG_LEN(0));
+    append(&control, from);
+    if (control.has_overflowed)
+        return -1;
     struct msghdr message = {.msg_name = (void *)to,
                              .msg_namelen = to_bytes,
                              .msg_iov = &(struct iovec){datagram, size},
@@ -455,17 +458,23 @@ take_datagram(FastPath *self, UdpPlan *udp, PyObject *ends, Span datagram)
 static PyObject *
 ends_of_datagram(const struct msghdr *message)
 {
-    char ends[sizeof(PeerAddress) + sizeof(struct in6_pktinfo)];
-    char *end = mempcpy(ends, message->msg_name, message->msg_namelen);
+    char room[sizeof(PeerAddress) + sizeof(struct in6_pktinfo)];
+    Writer ends = ARRAY_WRITER(room);
+    append(&ends, (Span){message->msg_name, message->msg_namelen});
     const struct cmsghdr *info = CMSG_FIRSTHDR(message);
     if (info != NULL && info->cmsg_level == IPPROTO_IPV6 && info->cmsg_type == IPV6_PKTINFO)
-        end = mempcpy(end, CMSG_DATA(info), sizeof(struct in6_pktinfo));
+        append(&ends, (Span){(const char *)CMSG_DATA(info), sizeof(struct in6_pktinfo)});
     else if (info != NULL && info->cmsg_level == IPPROTO_IP && info->cmsg_type == IP_PKTINFO) {
         struct in_pktinfo to;
         memcpy(&to, CMSG_DATA(info), sizeof(to));
-        end = mempcpy(end, &(struct in_pktinfo){.ipi_spec_dst = to.ipi_spec_dst}, sizeof(to));
+        struct in_pktinfo from = {.ipi_spec_dst = to.ipi_spec_dst};
+        append(&ends, (Span){(const char *)&from, sizeof(from)});
     }
-    return PyBytes_FromStringAndSize(ends, end - ends);
+    if (ends.has_overflowed) {
+        raise_overflow("the addresses of a datagram");
+        return NULL;
+    }
+    return PyBytes_FromStringAndSize(room, written(&ends).size);
 }
 
 /* Tells Python if the result of `dropped_by_kernel` has changed. */

@@ -39,7 +39,8 @@ log_ending(FastPath *self, Facts *facts, Ending ending, double ago_s)
     Filled filled;
     int done = fill(&self->scratch, facts, &ending, template, &filled);
     if (done == 0)
-        PyErr_SetString(PyExc_RuntimeError, "cannot draw a request id for the access log");
+        PyErr_SetString(PyExc_RuntimeError,
+                        "no request id or no room for a line of the access log");
     PyObject *line = done <= 0 ? NULL : PyBytes_FromStringAndSize(filled.text.at, filled.text.size);
     done = line == NULL ? -1 : succeeded(PyObject_CallMethodOneArg(log, NOTE_OBJECT, line));
     Py_XDECREF(line);
@@ -65,11 +66,22 @@ static int
 takes_answer(const Client *client, const Facts *facts, size_t size, size_t body_bytes)
 {
     if (!facts->is_http2)
-        return size + ENDING_ROOM <= out_bytes();
+        return 1;
     Http2Session *session = session_of(client->connection);
     long window = Py_MIN(session->_send_window, session->_first_send_window);
-    return size <= out_bytes() && size - body_bytes <= (size_t)FRAME_BYTES_MAX / 2 &&
-           (long)body_bytes <= window;
+    return size - body_bytes <= (size_t)FRAME_BYTES_MAX / 2 && (long)body_bytes <= window;
+}
+
+/* Returns the response `text` with the end of its head, in `room`; absent if it does not fit. */
+static Span
+write_answer(Buffer room, Span text, size_t body_bytes, int is_last)
+{
+    size_t head_bytes = text.size - body_bytes;
+    Writer out = writer_of(room);
+    append(&out, (Span){text.at, head_bytes - 2});
+    end_head(&out, is_last);
+    append(&out, without_first(text, head_bytes));
+    return written(&out);
 }
 
 int
@@ -86,12 +98,12 @@ answer(FastPath *self, const Client *client, Facts *facts, Outgoing *outgoing, P
                      .sent_bytes = integer_at(repeated, REPEATED_BODY_BYTES)};
     Filled said;
     int done = fill(&self->scratch, facts, NULL, PyTuple_GET_ITEM(repeated, REPEATED_TEXT), &said);
-    if (done > 0 && takes_answer(client, facts, said.text.size, ending.sent_bytes)) {
-        size_t head_bytes = said.text.size - ending.sent_bytes;
-        char *end = end_head(append(self->out, said.text.at, head_bytes - 2), request->is_last);
-        end = append(end, said.text.at + head_bytes, ending.sent_bytes);
+    Span response = NO_SPAN;
+    if (done > 0 && takes_answer(client, facts, said.text.size, ending.sent_bytes))
+        response = write_answer(self->out, said.text, ending.sent_bytes, request->is_last);
+    if (response.at != NULL) {
         outgoing->exchange = NULL;
-        outgoing->unsent = (Span){self->out, end - self->out};
+        outgoing->unsent = response;
         outgoing->answer_body_bytes = ending.sent_bytes;
         numbers_of(PyTuple_GET_ITEM(repeated, REPEATED_TIMES))[0]++;
         done = log_ending(self, facts, ending, 0) < 0 ? -1 : 1;

@@ -8,25 +8,24 @@
 /* The fields of `ResponseCoding`. */
 enum { CODING_LINES, CODING_PACK, CODING_BEGIN };
 
-/* Returns a new reference to the item of `codings` for a response; NULL with an exception. `names`
- * are those of the fields on which it depends. */
+/* Returns a new reference to the item of `codings` for a response; NULL: for Python, or an
+ * exception. `names` are those of the fields on which it depends. */
 static PyObject *
 find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject *codings,
             PyObject *names)
 {
-    Span accepted = accepted_codings(exchange->facts.head, self->scratch.value);
-    Span lines = lines_of(head), line;
-    PyObject *key = PyBytes_FromStringAndSize(NULL, accepted.size + (head->end - head->begin));
-    if (key == NULL)
+    Writer room = writer_of(self->scratch.value), text = writer_of(self->scratch.path);
+    append(&text, (Span){behind(text_of(head), ' ').at, 3});
+    append(&text, accepted_codings(exchange->facts.head, &room));
+    for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line) && line.size;)
+        if (has_field(line, names, 0)) {
+            APPEND(&text, "\n");
+            append(&text, (Span){line.at, line.size - 1});
+        }
+    if (room.has_overflowed || text.has_overflowed)
         return NULL;
-    char *begin = PyBytes_AS_STRING(key),
-         *to = append(begin, behind((Span){head->begin, head->end - head->begin}, ' ').at, 3);
-    if (accepted.size)
-        to = append(to, accepted.at, accepted.size);
-    while (next_part(&lines, '\n', &line) && line.size)
-        if (has_field(line, names, 0))
-            to = append(APPEND(to, "\n"), line.at, line.size - 1);
-    if (_PyBytes_Resize(&key, to - begin) < 0)
+    PyObject *key = PyBytes_FromStringAndSize(text.begin, written(&text).size);
+    if (key == NULL)
         return NULL;
     PyObject *coding = PyObject_GetItem(codings, key);
     Py_DECREF(key);
@@ -35,13 +34,14 @@ find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject
 
 /* Removes the fields with `names`, which describe the body as it came; keeps a weak ETag. */
 static void
-describe_compressed(Head *head, PyObject *names, char *room)
+describe_compressed(Head *head, PyObject *names, Buffer room)
 {
-    /* With the status line and Content-Type, the tag has fitted into a read. */
-    char *end = write_weak_tag(room, lines_of(head));
+    Writer tag = writer_of(room);
+    write_weak_tag(&tag, lines_of(head));
+    head->text.has_overflowed |= tag.has_overflowed;
     remove_fields(head, names);
-    replace_text(head, (Span){lines_of(head).at, 0}, (Span){room, end - room});
-    head->end = write_chunked_line(head->end);
+    replace_text(&head->text, (Span){lines_of(head).at, 0}, written(&tag));
+    APPEND(&head->text, CHUNKED_LINE);
 }
 
 int
@@ -55,17 +55,19 @@ plan_compression(FastPath *self, const Exchange *exchange, Head *head, PyObject 
     PyObject *names = PyTuple_GET_ITEM(step, STEP_SECOND);
     PyObject *coding = find_coding(self, exchange, head, PyTuple_GET_ITEM(step, STEP_FIRST),
                                    PyTuple_GET_ITEM(names, 0));
+    if (coding == NULL && !PyErr_Occurred())
+        return 0;
     if (coding == NULL || coding == Py_None)
         return succeeded(coding) < 0 ? -1 : 1;
     Py_XSETREF(head->coding, coding);
     Span added = span_at(coding, CODING_LINES);
     head->is_for_python |=
-        exchange->is_head || head->limit - head->end < (ptrdiff_t)added.size + 2 * SHORT_LINE_ROOM;
+        exchange->is_head || !may_grow(head, added.size + 2 * (size_t)SHORT_LINE_ROOM, 0);
     if (head->is_for_python)
         return 1;
     if (PyTuple_GET_ITEM(coding, CODING_PACK) != Py_None)
         describe_compressed(head, PyTuple_GET_ITEM(names, 1), self->scratch.value);
-    replace_text(head, (Span){lines_of(head).at, 0}, added);
+    replace_text(&head->text, (Span){lines_of(head).at, 0}, added);
     return 1;
 }
 
@@ -90,10 +92,11 @@ begin_compression(FastPath *self, Exchange *exchange, Head *head, Span *body)
         PyObject *packed = PyObject_CallFunction(pack, "y#", body->at, (Py_ssize_t)body->size);
         if (use_compressed(self, packed, body) < 0)
             return -1;
-        char line[SHORT_LINE_ROOM];
-        return body->size <= (size_t)READ_BYTES &&
-               replace_chunked_line(head,
-                                    (Span){line, write_content_length(line, body->size) - line});
+        char room[SHORT_LINE_ROOM];
+        Writer line = ARRAY_WRITER(room);
+        write_content_length(&line, body->size);
+        return body->size <= (size_t)READ_BYTES && !line.has_overflowed &&
+               replace_chunked_line(head, written(&line));
     }
     if (exchange->backend.stream.id) /* Python may have to read any of its frames once more. */
         return 0;
@@ -109,10 +112,12 @@ int
 compress_piece(FastPath *self, Exchange *exchange, Piece *piece)
 {
     Span content = content_of(piece->body, piece->before, self->translated);
+    if (content.at == NULL)
+        return 0;
     PyObject *packed = call_method(exchange->compressor, "pass_on", "y#O", content.at,
                                    (Py_ssize_t)content.size, boolean(piece->rest.is_over));
     if (use_compressed(self, packed, &piece->body) < 0)
         return -1;
     piece->before = (Rest){0};
-    return !piece->head.size || piece->head.size + piece->body.size <= out_bytes();
+    return !piece->head.size || piece->head.size + piece->body.size <= self->out.size;
 }

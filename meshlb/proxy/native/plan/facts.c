@@ -8,18 +8,16 @@
 int
 make_scratch(Scratch *scratch)
 {
-    scratch->value = PyMem_Malloc(READ_BYTES);
-    scratch->path = PyMem_Malloc(READ_BYTES);
-    scratch->text = PyMem_Malloc(1);
-    return scratch->value != NULL && scratch->path != NULL && scratch->text != NULL;
+    return allocate(&scratch->value, READ_BYTES) && allocate(&scratch->path, READ_BYTES) &&
+           allocate(&scratch->text, 1);
 }
 
 void
 free_scratch(Scratch *scratch)
 {
-    PyMem_Free(scratch->value);
-    PyMem_Free(scratch->path);
-    PyMem_Free(scratch->text);
+    PyMem_Free(scratch->value.at);
+    PyMem_Free(scratch->path.at);
+    PyMem_Free(scratch->text.at);
     Py_CLEAR(scratch->made);
     Py_CLEAR(scratch->head);
 }
@@ -71,13 +69,20 @@ draw(Scratch *scratch, size_t size)
 int
 read_request_id(Scratch *scratch, Facts *facts, Span *value)
 {
-    if (is_relayed(facts) && (*value = stated_request_id(facts->head, scratch->value)).size)
-        return 1;
+    if (is_relayed(facts)) {
+        Writer room = writer_of(scratch->value);
+        *value = stated_request_id(facts->head, &room);
+        if (room.has_overflowed)
+            return 0;
+        if (value->size)
+            return 1;
+    }
     if (!facts->request_id_bytes) {
         Span drawn = draw(scratch, REQUEST_ID_BYTES);
-        if (drawn.at == NULL || 2 * drawn.size > REQUEST_ID_ROOM)
+        Writer id = ARRAY_WRITER(facts->request_id);
+        facts->request_id_bytes = in_hex(drawn, &id).size;
+        if (!facts->request_id_bytes)
             return 0;
-        facts->request_id_bytes = in_hex(drawn, facts->request_id).size;
     }
     *value = (Span){facts->request_id, facts->request_id_bytes};
     return 1;
@@ -128,20 +133,23 @@ read_fact_of_path(Scratch *scratch, const Facts *facts, Fact fact, PyObject *arg
     }
     *value = without_first(path, Py_MIN(PyLong_AsSize_t(argument), path.size));
     if (!begins_with(*value, TEXT("/"))) {
-        char *end = append(APPEND(scratch->value, "/"), value->at, value->size);
-        *value = (Span){scratch->value, end - scratch->value};
+        Writer room = writer_of(scratch->value);
+        APPEND(&room, "/");
+        append(&room, *value);
+        *value = written(&room);
+        return !room.has_overflowed;
     }
     return 1;
 }
 
 static int
-read_rule_key(Scratch *scratch, Span head, PyObject *argument, Span *value)
+read_rule_key(Scratch *scratch, Writer *room, Span head, PyObject *argument, Span *value)
 {
     PyObject *piece = PyTuple_GET_ITEM(argument, 0), *find = PyTuple_GET_ITEM(argument, 1);
     Span text = integer_at(piece, PIECE_FACT) == FACT_FIELD
-                    ? field_value(head, span_at(piece, PIECE_ARGUMENT), scratch->value)
+                    ? field_value(head, span_at(piece, PIECE_ARGUMENT), room)
                     : target_of(head);
-    if (!text.size)
+    if (!text.size || room->has_overflowed)
         return 1;
     PyObject *key = PyObject_CallFunction(find, "y#", text.at, (Py_ssize_t)text.size);
     int done = read_result(scratch, key, value);
@@ -151,10 +159,9 @@ read_rule_key(Scratch *scratch, Span head, PyObject *argument, Span *value)
 }
 
 static int
-read_fact_of_ending(Scratch *scratch, const Ending *ending, Fact fact, PyObject *argument,
-                    Span *value)
+read_fact_of_ending(Scratch *scratch, Writer *room, const Ending *ending, Fact fact,
+                    PyObject *argument, Span *value)
 {
-    char *room = scratch->value;
     long long answered_ms = (long long)(1000 * ending->answered_unix_s);
     Py_ssize_t size;
     PyObject *object;
@@ -205,11 +212,10 @@ read_fact_of_ending(Scratch *scratch, const Ending *ending, Fact fact, PyObject 
 
 /* Reads one fact into `value`, which is absent before. `ending` is NULL until the end. */
 static int
-read_fact(Scratch *scratch, Facts *facts, const Ending *ending, Fact fact, PyObject *argument,
-          Span *value)
+read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fact fact,
+          PyObject *argument, Span *value)
 {
     Span head = facts->head, target;
-    char *room = scratch->value;
     switch (fact) {
     case FACT_TEXT:
         *value = span_of(argument);
@@ -273,13 +279,14 @@ read_fact(Scratch *scratch, Facts *facts, const Ending *ending, Fact fact, PyObj
         *value = before(target_of(head), '?');
         return 1;
     case FACT_RULE_KEY:
-        return read_rule_key(scratch, head, argument, value);
+        return read_rule_key(scratch, room, head, argument, value);
     case FACT_PATH_BELOW:
     case FACT_STAR:
     case FACT_PLACE:
         return read_fact_of_path(scratch, facts, fact, argument, value);
     default:
-        return ending == NULL ? 0 : read_fact_of_ending(scratch, ending, fact, argument, value);
+        return ending == NULL ? 0
+                              : read_fact_of_ending(scratch, room, ending, fact, argument, value);
     }
 }
 
@@ -289,25 +296,29 @@ write_value(Scratch *scratch, Span value, Escape escape)
 {
     size_t needed = scratch->text_bytes + ESCAPED_BYTES_MAX * value.size + 2;
     /* The first test is for the analyser, which cannot tell that `needed` is never 0. */
-    if (scratch->text_room == 0 || needed > scratch->text_room) {
-        char *text = PyMem_Realloc(scratch->text, needed);
+    if (scratch->text.size == 0 || needed > scratch->text.size) {
+        char *text = PyMem_Realloc(scratch->text.at, needed);
         if (text == NULL) {
             PyErr_NoMemory();
             return -1;
         }
-        scratch->text = text;
-        scratch->text_room = needed;
+        scratch->text = (Buffer){text, needed};
     }
-    char *to = scratch->text + scratch->text_bytes;
-    if (escape == ESCAPE_JSON || escape == ESCAPE_COMBINED)
-        to = (escape == ESCAPE_JSON ? write_json : write_combined)(to, value);
-    else if (value.at != NULL)
-        to = append(to, value.at, value.size);
-    if (escape == ESCAPE_KEY)
-        to = value.at == NULL ? APPEND(to, "\n") : APPEND(to, "\r\n");
-    assert(to <= scratch->text + scratch->text_room);
-    scratch->text_bytes = to - scratch->text;
-    return 1;
+    Writer to = writer_of(scratch->text);
+    advance(&to, scratch->text_bytes);
+    if (escape == ESCAPE_JSON)
+        write_json(&to, value);
+    else if (escape == ESCAPE_COMBINED)
+        write_combined(&to, value);
+    else
+        append(&to, value);
+    if (escape == ESCAPE_KEY) {
+        if (value.at != NULL)
+            APPEND(&to, "\r");
+        APPEND(&to, "\n");
+    }
+    scratch->text_bytes = written(&to).size;
+    return !to.has_overflowed;
 }
 
 int
@@ -320,8 +331,11 @@ fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, F
         PyObject *escape = PyTuple_GET_ITEM(piece, PIECE_ESCAPE);
         Fact fact = integer_at(piece, PIECE_FACT);
         Span value = NO_SPAN, otherwise = span_at(piece, PIECE_DEFAULT);
-        done = read_fact(scratch, facts, ending, fact, PyTuple_GET_ITEM(piece, PIECE_ARGUMENT),
-                         &value);
+        Writer room = writer_of(scratch->value);
+        done = read_fact(scratch, &room, facts, ending, fact,
+                         PyTuple_GET_ITEM(piece, PIECE_ARGUMENT), &value);
+        if (done > 0 && room.has_overflowed)
+            done = 0;
         if (done <= 0)
             break;
         filled->has_value |= fact != FACT_TEXT && value.size;
@@ -335,6 +349,6 @@ fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, F
                                      &value)) > 0)
             done = write_value(scratch, value, ESCAPE_NONE);
     }
-    filled->text = (Span){scratch->text, scratch->text_bytes};
+    filled->text = (Span){scratch->text.at, scratch->text_bytes};
     return done;
 }

@@ -51,10 +51,10 @@ typedef struct {
 
 /* The memory in which facts are read and templates are filled in. */
 typedef struct {
-    char *value; /* One fact; it has room for READ_BYTES. */
-    char *path;  /* The plain path; likewise. */
-    char *text;  /* The result of `fill`; it grows. */
-    size_t text_bytes, text_room;
+    Buffer value; /* One fact; it has room for READ_BYTES. */
+    Buffer path;  /* The plain path; likewise. */
+    Buffer text;  /* The result of `fill`; it grows. */
+    size_t text_bytes;
     PyObject *made; /* The latest result of a call, which a `Span` may point into. */
     PyObject *head; /* Likewise for the latest head and body that Python has written. */
     size_t random_bytes;

@@ -32,34 +32,23 @@ void
 remove_fields(Head *head, PyObject *names)
 {
     Span lines = lines_of(head), line;
-    char *to = head->end - lines.size;
+    char *to = head->text.end - lines.size;
     while (next_part(&lines, '\n', &line) && line.size)
         if (!is_among(before(line, ':'), names, head->is_request)) {
             if (to != line.at)
                 memmove(to, line.at, line.size + 1);
             to += line.size + 1;
         }
-    head->end = to;
-}
-
-void
-replace_text(Head *head, Span part, Span text)
-{
-    char *at = head->begin + (part.at - head->begin);
-    size_t rest_bytes = head->end - at - part.size;
-    memmove(at + text.size, at + part.size, rest_bytes);
-    head->end = append(at, text.at, text.size) + rest_bytes;
-    assert(text.size <= part.size || head->end <= head->limit);
+    head->text.end = to;
 }
 
 int
 replace_chunked_line(Head *head, Span text)
 {
-    char room[SHORT_LINE_ROOM];
-    Span chunked = {room, write_chunked_line(room) - room - 1};
+    Span chunked = before(TEXT(CHUNKED_LINE), '\n');
     for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line);)
         if (equals(line, chunked)) {
-            replace_text(head, (Span){line.at, line.size + 1}, text);
+            replace_text(&head->text, (Span){line.at, line.size + 1}, text);
             return 1;
         }
     return 0;
@@ -69,15 +58,13 @@ replace_chunked_line(Head *head, Span text)
 static int
 replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *template)
 {
-    assert(head->begin <= part.at && part.at + part.size <= head->end);
-    assert(head->end <= head->limit);
     Filled with;
     int done = fill(scratch, facts, NULL, template, &with);
-    if (done <= 0 || with.text.size > (size_t)(head->limit - head->end) + part.size) {
+    if (done <= 0 || !may_grow(head, with.text.size, part.size)) {
         head->is_for_python = 1;
         return Py_MIN(done, 0);
     }
-    replace_text(head, part, with.text);
+    replace_text(&head->text, part, with.text);
     return 0;
 }
 
@@ -85,9 +72,9 @@ replace(Scratch *scratch, Facts *facts, Head *head, Span part, PyObject *templat
 static int
 set_target(Scratch *scratch, Facts *facts, Head *head, PyObject *template)
 {
-    Span target = target_of((Span){head->begin, head->end - head->begin});
+    Span target = target_of(text_of(head));
     int done = replace(scratch, facts, head, target, template);
-    Span path = before(target_of((Span){head->begin, head->end - head->begin}), '?');
+    Span path = before(target_of(text_of(head)), '?');
     head->is_for_python |= !begins_with(path, TEXT("/")) || contains(path, TEXT("/.."));
     return done;
 }
@@ -110,7 +97,7 @@ cut_cookie_prefix(Head *head, Span name)
         }
     }
     if (prefix.at != NULL)
-        replace_text(head, prefix, TEXT(""));
+        replace_text(&head->text, prefix, TEXT(""));
 }
 
 int
@@ -132,15 +119,15 @@ change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
             head->searched = lines_of(head);
         if (has_field(head->searched, PyTuple_GET_ITEM(step, STEP_SECOND), head->is_request))
             return 0;
-        return replace(scratch, facts, head, (Span){head->end, 0}, first);
+        return replace(scratch, facts, head, (Span){head->text.end, 0}, first);
     case DO_ADD_IF_CERTIFICATE: {
         Span verified = NO_SPAN;
         if (read_fact_of_tls(facts, IDENTITY_OBJECT, 0, &verified) < 0)
             return -1;
-        return verified.size ? replace(scratch, facts, head, (Span){head->end, 0}, first) : 0;
+        return verified.size ? replace(scratch, facts, head, (Span){head->text.end, 0}, first) : 0;
     }
     case DO_ADD:
-        return replace(scratch, facts, head, (Span){head->end, 0}, first);
+        return replace(scratch, facts, head, (Span){head->text.end, 0}, first);
     case DO_CUT_COOKIE_PREFIX:
         cut_cookie_prefix(head, span_of(first));
         return 0;
@@ -156,8 +143,8 @@ change_head(Scratch *scratch, Facts *facts, Head *head, PyObject *step)
 int
 use_text(Head *head, Span text)
 {
-    if (text.size > (size_t)(head->limit - head->begin))
+    if (!may_grow(head, text.size, text_of(head).size))
         return 0;
-    head->end = append(head->begin, text.at, text.size);
+    replace_text(&head->text, text_of(head), text);
     return 1;
 }

@@ -11,18 +11,32 @@
 
 /* A head that is being changed. It lacks its last line. */
 typedef struct {
-    char *begin, *end;
-    const char *limit; /* The head may grow up to here. */
+    Writer text;
+    size_t reserved_bytes; /* The steps leave this much room for what follows them. */
     int is_request;
     Span searched;     /* The lines in which ADD_IF_MISSING looks; absent before the first one. */
     int is_for_python; /* Python is asked for the head, so the remaining changes are skipped. */
     PyObject *coding;  /* A reference to the `ResponseCoding` that COMPRESS has found; or NULL. */
 } Head;
 
+/* Returns the head so far. The steps write whole lines, so it is valid even after an overflow. */
+static inline Span
+text_of(const Head *head)
+{
+    return (Span){head->text.begin, head->text.end - head->text.begin};
+}
+
 static inline Span
 lines_of(const Head *head)
 {
-    return field_lines((Span){head->begin, head->end - head->begin});
+    return field_lines(text_of(head));
+}
+
+/* Returns whether the steps may add `added_bytes` to `head` in place of `removed_bytes`. */
+static inline int
+may_grow(const Head *head, size_t added_bytes, size_t removed_bytes)
+{
+    return added_bytes + head->reserved_bytes <= room_left(&head->text) + removed_bytes;
 }
 
 /* Returns whether `lines` have a field with one of `names`. */
@@ -30,9 +44,6 @@ int has_field(Span lines, PyObject *names, int may_be_disguised);
 
 /* Removes the fields that have one of `names`. */
 void remove_fields(Head *head, PyObject *names);
-
-/* Replaces `part` of `head` by `text`, for which there is room. */
-void replace_text(Head *head, Span part, Span text);
 
 /* Replaces the line that announces chunks by `text`, which is no longer; 0 if there is none. */
 int replace_chunked_line(Head *head, Span text);

@@ -143,14 +143,13 @@ complete_request(FastPath *self, Passage *passage)
             return Py_MIN(done, 0);
     }
     else if (passage->outgoing->request.opens_websocket)
-        head->end = APPEND(head->end, WEBSOCKET_LINES);
+        APPEND(&head->text, WEBSOCKET_LINES);
     if (facts->trace.own_bytes)
         write_parent(head, &facts->trace);
-    Span body = passage->outgoing->request.body;
-    char *end = append(APPEND(head->end, "\r\n"), body.at, body.size);
-    assert(end <= self->out + out_bytes());
-    passage->outgoing->unsent = (Span){head->begin, end - head->begin};
-    return 1;
+    APPEND(&head->text, "\r\n");
+    append(&head->text, passage->outgoing->request.body);
+    passage->outgoing->unsent = written(&head->text);
+    return !head->text.has_overflowed;
 }
 
 /* Lets a request of a split continue on the route for the pool of `session`; -1 with an exception.
@@ -308,16 +307,13 @@ static int
 describe_client(FastPath *self, Facts *facts, Head *head, Span authority)
 {
     if (!decisions_of(facts)->has_proxies) {
-        head->end = write_client(head->end, span_of(facts->peer), is_secure(facts), authority);
-        return 1;
+        write_client(&head->text, span_of(facts->peer), is_secure(facts), authority);
+        return !head->text.has_overflowed;
     }
     if ((facts->client = decide(self, facts, WHO_ASKS_OBJECT)) == NULL)
         return -1;
-    Span lines = span_at(facts->client, CLIENT_LINES);
-    if (lines.size > (size_t)(head->limit - head->end))
-        return 0;
-    head->end = append(head->end, lines.at, lines.size);
-    return 1;
+    append(&head->text, span_at(facts->client, CLIENT_LINES));
+    return !head->text.has_overflowed;
 }
 
 static int
@@ -344,8 +340,8 @@ follow_plan(FastPath *self, Passage *passage)
 }
 
 /* Does as `write_cookies`, with the names that `decisions` has for the request's host. */
-static char *
-write_cookies_of_host(PyObject *decisions, Request *request, char *out)
+static int
+write_cookies_of_host(PyObject *decisions, Request *request, Writer *out)
 {
     PyObject *names = AS(Decisions, decisions)->cookie_names;
     if (!request->cookie_count)
@@ -357,11 +353,11 @@ write_cookies_of_host(PyObject *decisions, Request *request, char *out)
     Py_XDECREF(host);
     if (names == NULL) {
         PyErr_Clear(); /* Python carries the request, and meets the same error. */
-        return NULL;
+        return 0;
     }
-    out = write_cookies(request, span_of(names), out);
+    int done = write_cookies(request, span_of(names), out);
     Py_DECREF(names);
-    return out;
+    return done;
 }
 
 int
@@ -371,11 +367,12 @@ read_outgoing(FastPath *self, const Client *client, Span message, Outgoing *outg
     Request *request = &outgoing->request;
     request->key = self->key;
     outgoing->may_await_body = outgoing->must_await_body = outgoing->awaits_body = 0;
-    char *end = read_request(message.at, message.size, self->out, request);
-    if (end == NULL || (end = write_cookies_of_host(decisions, request, end)) == NULL)
+    Writer out = writer_of(self->out);
+    if (!read_request(message.at, message.size, &out, request) ||
+        !write_cookies_of_host(decisions, request, &out))
         return 0;
     outgoing->head = (Span){message.at, message.size - request->body.size};
-    outgoing->unsent = (Span){self->out, end - self->out};
+    outgoing->unsent = written(&out);
     return outgoing->head.size <= (size_t)AS(Decisions, decisions)->head_bytes_max;
 }
 
@@ -391,11 +388,11 @@ forward_request(FastPath *self, const Client *client, Outgoing *outgoing)
                    .is_http2 = speaks_http2(client->connection),
                    .is_http10 = outgoing->request.is_http10,
                    .lb_cookies = outgoing->request.lb_cookies};
-    Head head = {.begin = self->out,
-                 .end = self->out + outgoing->unsent.size,
-                 .limit = self->out + out_bytes() - sizeof(WEBSOCKET_LINES "\r\n") -
-                          PARENT_LINE_BYTES - outgoing->request.body.size,
+    Head head = {.text = writer_of(self->out),
+                 .reserved_bytes = sizeof(WEBSOCKET_LINES "\r\n") + PARENT_LINE_BYTES +
+                                   outgoing->request.body.size,
                  .is_request = 1};
+    advance(&head.text, outgoing->unsent.size);
     Passage passage = {.client = client, .outgoing = outgoing, .facts = &facts, .head = head};
     outgoing->facts = &facts;
     int done = follow_plan(self, &passage);

@@ -100,12 +100,12 @@ complete_head(FastPath *self, Exchange *exchange, Span received_head, Head *head
 {
     const Response *response = &exchange->response;
     Span cookie_lines = span_at(exchange->session, COOKIE_LINES);
-    if (head->is_for_python || (ptrdiff_t)cookie_lines.size > head->limit - head->end)
+    if (head->is_for_python || !may_grow(head, cookie_lines.size, 0))
         return head->coding == NULL || is_whole(response)
                    ? ask_for_response(self, exchange, received_head, head, body)
                    : 0;
     int done = head->coding == NULL ? 1 : begin_compression(self, exchange, head, body);
-    head->end = write_own_lines(head->end, lines_of(head), cookie_lines, response, time(NULL));
+    write_own_lines(&head->text, lines_of(head), cookie_lines, response, time(NULL));
     return done;
 }
 
@@ -124,15 +124,12 @@ int
 read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
 {
     Response *response = &exchange->response;
-    char *end = read_response(self->in, size, !exchange->is_head, self->out, response);
-    if (end == NULL)
+    Head head = {.text = writer_of(self->out), .reserved_bytes = READ_BYTES + ENDING_ROOM};
+    if (!read_response(self->in, size, !exchange->is_head, &head.text, response))
         return count(&exchange->facts, COUNT_RESPONSE);
     response->is_events = !response->rest.is_over &&
                           begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
     Span received_head = {self->in, size - response->body_bytes};
-    Head head = {.begin = self->out,
-                 .end = end,
-                 .limit = self->out + out_bytes() - READ_BYTES - ENDING_ROOM};
     piece->body = (Span){self->in + received_head.size, response->body_bytes};
     PyObject *plan = GET(route, plan, exchange->facts.route);
     int done = take_response_steps(self, exchange, &head, AS(Plan, plan)->response);
@@ -147,7 +144,10 @@ read_first_piece(FastPath *self, Exchange *exchange, size_t size, Piece *piece)
         return done < 0 || exchange->claim != NULL ? 0 : count(&exchange->facts, COUNT_RESPONSE);
     if (exchange->facts.is_http10)
         replace_chunked_line(&head, TEXT(""));
-    piece->head = (Span){self->out, end_head(head.end, exchange->is_last) - self->out};
+    end_head(&head.text, exchange->is_last);
+    if (head.text.has_overflowed)
+        return count(&exchange->facts, COUNT_RESPONSE);
+    piece->head = written(&head.text);
     piece->rest = response->rest;
     piece->before = (Rest){.is_chunked = response->rest.is_chunked,
                            .is_until_close = response->rest.is_until_close};

@@ -11,7 +11,10 @@ find_xml(Scratch *scratch, Span head, Span body, Rest rest, Span *xml)
     *xml = NO_SPAN;
     if (!body.size && rest.is_over)
         return 1;
-    Span kind = content_type_of(head, scratch->value);
+    Writer room = writer_of(scratch->value);
+    Span kind = content_type_of(head, &room);
+    if (room.has_overflowed)
+        return 0;
     PyObject *key = PyBytes_FromStringAndSize(kind.at, kind.size);
     PyObject *is_plain = key == NULL ? NULL : PyObject_GetItem(PLAIN_XML_OBJECT, key);
     Py_XDECREF(key);
@@ -25,28 +28,27 @@ find_xml(Scratch *scratch, Span head, Span body, Rest rest, Span *xml)
     *xml = (Span){body.at, Py_MIN(body.size, (size_t)ENVELOPE_BYTES_MAX)};
     if (!rest.is_chunked)
         return 1;
-    char *end = scratch->value;
-    int done = read_body(&(Rest){.is_chunked = 1}, xml->at, xml->at + xml->size, &end);
-    *xml = (Span){scratch->value, end - scratch->value};
+    Writer content = writer_of(scratch->value);
+    int done = read_body(&(Rest){.is_chunked = 1}, xml->at, xml->at + xml->size, &content);
+    *xml = written(&content);
     return done;
 }
 
-/* Does as `facts.pack_elements`, in `room` of READ_BYTES. */
+/* Does as `facts.pack_elements`, in `room`. */
 static int
-pack_elements(Span xml, PyObject *names, char *room, Span *packed)
+pack_elements(Span xml, PyObject *names, Buffer room, Span *packed)
 {
-    size_t size = 0;
+    Writer to = writer_of(room);
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(names); i++) {
         Span text;
-        if (!find_soap_element(xml, span_at(names, i), &text) ||
-            size + text.size >= (size_t)READ_BYTES)
+        if (!find_soap_element(xml, span_at(names, i), &text))
             return 0;
-        *append(room + size, text.at, text.size) = '\0';
+        append(&to, text);
         if (text.size)
-            *packed = (Span){room, size + text.size};
-        size += text.size + 1;
+            *packed = written(&to);
+        append_byte(&to, '\0');
     }
-    return 1;
+    return !to.has_overflowed;
 }
 
 int
@@ -90,10 +92,11 @@ repeats_key(FastPath *self, const Exchange *exchange, Span name, Span sent, Span
 static int
 has_new_key_field(FastPath *self, const Exchange *exchange, Span head, Span name)
 {
-    Span given = field_value(head, name, self->scratch.value);
-    return given.size &&
-           !repeats_key(self, exchange, name,
-                        field_value(exchange->facts.head, name, self->scratch.path), given);
+    Writer given_room = writer_of(self->scratch.value), sent_room = writer_of(self->scratch.path);
+    Span given = field_value(head, name, &given_room);
+    Span sent = given.size ? field_value(exchange->facts.head, name, &sent_room) : NO_SPAN;
+    return given_room.has_overflowed || sent_room.has_overflowed ||
+           (given.size && !repeats_key(self, exchange, name, sent, given));
 }
 
 static int

@@ -40,20 +40,21 @@ next_value(Span *lines, Span lower)
 
 /* Adds `part` to the list in `room` that `*list` is, or begins it. A single part is not copied. */
 static void
-join(Span *list, Span between, Span part, char *room)
+join(Span *list, Span between, Span part, Writer *room)
 {
     if (list->at == NULL) {
         *list = part;
         return;
     }
-    if (list->at != room)
-        append(room, list->at, list->size);
-    char *end = append(append(room + list->size, between.at, between.size), part.at, part.size);
-    *list = (Span){room, end - room};
+    if (list->at != room->begin)
+        append(room, *list);
+    append(room, between);
+    append(room, part);
+    *list = written(room);
 }
 
 Span
-field_value(Span head, Span lower, char *room)
+field_value(Span head, Span lower, Writer *room)
 {
     Span all = NO_SPAN, lines = field_lines(head);
     for (Span value; (value = next_value(&lines, lower)).at != NULL;)
@@ -62,7 +63,7 @@ field_value(Span head, Span lower, char *room)
 }
 
 Span
-lines_from(Span head, Span lower, char *room)
+lines_from(Span head, Span lower, Writer *room)
 {
     Span all = NO_SPAN, line;
     for (Span lines = field_lines(head); next_part(&lines, '\n', &line);)
@@ -80,7 +81,7 @@ find_cookies(Span head, Span *cookies)
 }
 
 Span
-cookie_values(Span cookies, Span name, char *room)
+cookie_values(Span cookies, Span name, Writer *room)
 {
     Span all = NO_SPAN;
     for (Span pair; next_part(&cookies, ';', &pair);)
@@ -109,7 +110,7 @@ may_repeat_cookie(Span head)
 }
 
 Span
-parameters(Span target, Span name, char *room)
+parameters(Span target, Span name, Writer *room)
 {
     Span all = NO_SPAN, pair;
     for (Span query = behind(target, '?'); next_part(&query, '&', &pair);) {
@@ -134,14 +135,13 @@ path_parameter(Span path, Span start)
 }
 
 Span
-host_of(Span authority, char *room)
+host_of(Span authority, Writer *room)
 {
     Span host = before(authority, ':');
     while (host.size && host.at[host.size - 1] == '.')
         host.size--;
-    for (size_t i = 0; i < host.size; i++)
-        room[i] = lower_case(host.at[i]);
-    return (Span){room, host.size};
+    append_in_lower_case(room, host);
+    return written(room);
 }
 
 static inline int
@@ -150,56 +150,54 @@ hex_value(char digit)
     return (digit & 15) + (digit > '9' ? 9 : 0);
 }
 
-static inline char *
-write_hex(char *to, uint8_t byte, const char *digits)
+static inline void
+write_hex(Writer *to, uint8_t byte, const char *digits)
 {
-    *to++ = digits[byte >> 4];
-    *to++ = digits[byte & 15];
-    return to;
+    const char pair[] = {digits[byte >> 4], digits[byte & 15]};
+    append(to, (Span){pair, sizeof(pair)});
 }
 
 const char LOWER_DIGITS[] = "0123456789abcdef";
 static const char UPPER_DIGITS[] = "0123456789ABCDEF";
 
 Span
-in_hex(Span bytes, char *room)
+in_hex(Span bytes, Writer *room)
 {
     for (size_t i = 0; i < bytes.size; i++)
-        write_hex(room + 2 * i, bytes.at[i], LOWER_DIGITS);
-    return (Span){room, 2 * bytes.size};
+        write_hex(room, bytes.at[i], LOWER_DIGITS);
+    return written(room);
 }
 
 Span
-in_decimal(unsigned long long number, int digits_min, char *room)
+in_decimal(unsigned long long number, int digits_min, Writer *room)
 {
-    char *end = room + 24, *first = end;
-    while (number || end - first < digits_min) {
-        *--first = (char)('0' + number % 10);
-        number /= 10;
-    }
-    return (Span){first, end - first};
+    append_decimal(room, number, digits_min);
+    return written(room);
 }
 
 Span
-plain_path(Span path, char *room)
+plain_path(Span path, Buffer room)
 {
     if (memchr(path.at, '%', path.size) != NULL) {
-        char *to = room;
+        Writer to = writer_of(room);
         for (size_t i = 0; i < path.size; i++) {
             const char *p = path.at + i;
             if (*p != '%') {
-                *to++ = *p;
+                append_byte(&to, *p);
                 continue;
             }
             if (path.size - i < 3 || !is_kind(p[1], HEX) || !is_kind(p[2], HEX))
                 return NO_SPAN;
             char byte = (char)(hex_value(p[1]) << 4 | hex_value(p[2]));
             int is_unreserved = is_kind(byte, HOST) || byte == '~';
-            *to++ = is_unreserved ? byte : '%';
-            to = is_unreserved ? to : write_hex(to, byte, UPPER_DIGITS);
+            append_byte(&to, is_unreserved ? byte : '%');
+            if (!is_unreserved)
+                write_hex(&to, byte, UPPER_DIGITS);
             i += 2;
         }
-        path = (Span){room, to - room};
+        if (to.has_overflowed)
+            return NO_SPAN;
+        path = written(&to);
     }
     Span segment;
     for (Span rest = without_first(path, 1); next_part(&rest, '/', &segment);)
@@ -216,45 +214,49 @@ is_ambiguous(Span path)
             (contains(path, TEXT("%2F")) || contains(path, TEXT("%5C"))));
 }
 
-char *
-write_json(char *to, Span text)
+void
+write_json(Writer *to, Span text)
 {
-    *to++ = '"';
+    append_byte(to, '"');
     for (size_t i = 0; i < text.size; i++) {
         uint8_t byte = text.at[i];
         if (byte < ' ' || byte > '~') {
-            to = write_hex(APPEND(to, "\\u00"), byte, LOWER_DIGITS);
+            APPEND(to, "\\u00");
+            write_hex(to, byte, LOWER_DIGITS);
             continue;
         }
         if (byte == '"' || byte == '\\')
-            *to++ = '\\';
-        *to++ = (char)byte;
+            append_byte(to, '\\');
+        append_byte(to, (char)byte);
     }
-    *to++ = '"';
-    return to;
+    append_byte(to, '"');
 }
 
-char *
-write_combined(char *to, Span text)
+void
+write_combined(Writer *to, Span text)
 {
     for (size_t i = 0; i < text.size; i++) {
         uint8_t byte = text.at[i];
-        if (byte < ' ' || byte > '~' || byte == '"' || byte == '\\')
-            to = write_hex(APPEND(to, "\\x"), byte, UPPER_DIGITS);
+        if (byte < ' ' || byte > '~' || byte == '"' || byte == '\\') {
+            APPEND(to, "\\x");
+            write_hex(to, byte, UPPER_DIGITS);
+        }
         else
-            *to++ = (char)byte;
+            append_byte(to, (char)byte);
     }
-    return to;
 }
 
-char *
-write_client(char *to, Span address, int is_secure, Span authority)
+void
+write_client(Writer *to, Span address, int is_secure, Span authority)
 {
-    to = append(APPEND(to, "X-Forwarded-For: "), address.at, address.size);
-    to = is_secure ? APPEND(to, "\r\nX-Forwarded-Proto: https")
-                   : APPEND(to, "\r\nX-Forwarded-Proto: http");
-    to = append(APPEND(to, "\r\nX-Forwarded-Host: "), authority.at, authority.size);
-    return APPEND(to, "\r\n");
+    APPEND(to, "X-Forwarded-For: ");
+    append(to, address);
+    APPEND(to, "\r\nX-Forwarded-Proto: http");
+    if (is_secure)
+        APPEND(to, "s");
+    APPEND(to, "\r\nX-Forwarded-Host: ");
+    append(to, authority);
+    APPEND(to, "\r\n");
 }
 
 inline Span
@@ -264,18 +266,19 @@ authority_of(Span head)
     return next_value(&lines, TEXT("host"));
 }
 
-char *
-write_weak_tag(char *to, Span lines)
+void
+write_weak_tag(Writer *to, Span lines)
 {
     Span tag = next_value(&lines, TEXT("etag"));
     if (tag.at == NULL)
-        return to;
-    to = begins_with(tag, TEXT("W/")) ? APPEND(to, "ETag: ") : APPEND(to, "ETag: W/");
-    return APPEND(append(to, tag.at, tag.size), "\r\n");
+        return;
+    append(to, begins_with(tag, TEXT("W/")) ? TEXT("ETag: ") : TEXT("ETag: W/"));
+    append(to, tag);
+    APPEND(to, "\r\n");
 }
 
 Span
-without_expectation(Span message, char *room)
+without_expectation(Span message, Buffer room)
 {
     Span line = TEXT("\r\nExpect: 100-continue\r\n");
     const char *at = memmem(message.at, message.size, line.at, line.size);
@@ -284,6 +287,8 @@ without_expectation(Span message, char *room)
         !contains(request_line(message), TEXT(" HTTP/1.1")))
         return NO_SPAN;
     Span rest = without_first(message, at - message.at + line.size - 2);
-    char *end = append(append(room, message.at, at - message.at), rest.at, rest.size);
-    return (Span){room, end - room};
+    Writer to = writer_of(room);
+    append(&to, (Span){message.at, at - message.at});
+    append(&to, rest);
+    return written(&to);
 }

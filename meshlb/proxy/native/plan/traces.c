@@ -54,21 +54,25 @@ begin_trace(Scratch *scratch, Facts *facts, PyObject *sampling)
     double share = PyFloat_AsDouble(PyTuple_GET_ITEM(sampling, SAMPLING_SHARE));
     long flags = lot < share * 0x1p32 ? SAMPLED : 0;
     Trace *trace = &facts->trace;
-    Span caller = field_value(facts->head, span_at(PARENT_FIELD_OBJECT, 0), scratch->value);
-    memset(trace->own, '0', TRACEPARENT_BYTES);
-    trace->own[TRACE_ID_AT - 1] = trace->own[SPAN_ID_AT - 1] = trace->own[FLAGS_AT - 1] = '-';
-    in_hex((Span){drawn.at + sizeof(lot), SPAN_ID_BYTES}, trace->own + SPAN_ID_AT);
+    Writer room = writer_of(scratch->value), own = ARRAY_WRITER(trace->own);
+    Span caller = field_value(facts->head, span_at(PARENT_FIELD_OBJECT, 0), &room);
+    APPEND(&own, "00-");
     if ((trace->is_continued = is_traceparent(caller))) {
         int follows = is_relayed(facts) ? SAMPLING_FOLLOWS_PROXIES : SAMPLING_FOLLOWS_OTHERS;
         long given = lower_digit(caller.at[FLAGS_AT + 1]);
         if (PyTuple_GET_ITEM(sampling, follows) == Py_True)
             flags = given & SAMPLED;
         flags |= given & RANDOM_ID;
-        memcpy(trace->own + TRACE_ID_AT, caller.at + TRACE_ID_AT, 2 * (size_t)TRACE_ID_BYTES);
+        append(&own, (Span){caller.at + TRACE_ID_AT, 2 * (size_t)TRACE_ID_BYTES});
     }
     else
-        in_hex(without_first(drawn, sizeof(lot) + SPAN_ID_BYTES), trace->own + TRACE_ID_AT);
-    trace->own[FLAGS_AT + 1] = LOWER_DIGITS[flags];
+        in_hex(without_first(drawn, sizeof(lot) + SPAN_ID_BYTES), &own);
+    APPEND(&own, "-");
+    in_hex((Span){drawn.at + sizeof(lot), SPAN_ID_BYTES}, &own);
+    APPEND(&own, "-0");
+    append_byte(&own, LOWER_DIGITS[flags]);
+    if (room.has_overflowed || own.has_overflowed)
+        return 0;
     trace->is_sampled = (flags & SAMPLED) != 0;
     trace->own_bytes = TRACEPARENT_BYTES;
     return 1;
@@ -78,6 +82,7 @@ void
 write_parent(Head *head, const Trace *trace)
 {
     remove_fields(head, trace->is_continued ? PARENT_FIELD_OBJECT : TRACE_FIELDS_OBJECT);
-    head->end = append(APPEND(head->end, PARENT_LINE_START), trace->own, TRACEPARENT_BYTES);
-    head->end = APPEND(head->end, "\r\n");
+    APPEND(&head->text, PARENT_LINE_START);
+    append(&head->text, (Span){trace->own, TRACEPARENT_BYTES});
+    APPEND(&head->text, "\r\n");
 }

@@ -1,0 +1,146 @@
+/* The type `Writer`, which composes bytes in a buffer and checks each write against its limit.
+ *
+ * A write that does not fit writes nothing, and sets a flag that stays. So code writes a whole
+ * message, and checks once before it uses the result:
+ *
+ *     Writer out = writer_of(self->out);
+ *     append(&out, head);
+ *     APPEND(&out, "\r\n");
+ *     if (out.has_overflowed)
+ *         return 0;
+ *
+ * That leaves the message to Python. Where it is too late for that, call `raise_overflow`.
+ */
+
+#pragma once
+
+#include "span.h"
+
+/* Memory to write to, with the size that it was allocated with. */
+typedef struct {
+    char *at;
+    size_t size;
+} Buffer;
+
+/* Allocates `*buffer`; 0 if there is no memory. */
+static inline int
+allocate(Buffer *buffer, size_t size)
+{
+    *buffer = (Buffer){PyMem_Malloc(size), size};
+    return buffer->at != NULL;
+}
+
+typedef struct {
+    char *begin, *end; /* The bytes that have been written. */
+    const char *limit;
+    int has_overflowed;
+} Writer;
+
+static inline Writer
+writer_at(char *at, size_t size)
+{
+    return (Writer){at, at, at + size, 0};
+}
+
+static inline Writer
+writer_of(Buffer buffer)
+{
+    return writer_at(buffer.at, buffer.size);
+}
+
+#define ARRAY_WRITER(array) writer_at(array, Py_ARRAY_LENGTH(array))
+
+static inline size_t
+room_left(const Writer *to)
+{
+    return to->limit - to->end;
+}
+
+/* Returns what has been written since the writer's end was at `mark`; absent after an overflow. */
+static inline Span
+written_since(const Writer *to, const char *mark)
+{
+    return to->has_overflowed ? NO_SPAN : (Span){mark, to->end - mark};
+}
+
+/* Returns all that has been written; absent after an overflow. */
+static inline Span
+written(const Writer *to)
+{
+    return written_since(to, to->begin);
+}
+
+/* Moves the end on by `size` bytes, and leaves them as they are; 0 if they do not fit. */
+static inline int
+advance(Writer *to, size_t size)
+{
+    if (__builtin_expect(size > room_left(to), 0)) {
+        to->has_overflowed = 1;
+        return 0;
+    }
+    to->end += size;
+    return 1;
+}
+
+static inline void
+append(Writer *to, Span bytes)
+{
+    char *at = to->end;
+    if (advance(to, bytes.size) && bytes.size)
+        memcpy(at, bytes.at, bytes.size);
+}
+
+#define APPEND(to, text) append(to, TEXT(text))
+
+static inline void
+append_byte(Writer *to, char byte)
+{
+    if (advance(to, 1))
+        to->end[-1] = byte;
+}
+
+static inline void
+append_in_lower_case(Writer *to, Span text)
+{
+    char *at = to->end;
+    if (advance(to, text.size))
+        for (size_t i = 0; i < text.size; i++)
+            at[i] = lower_case(text.at[i]);
+}
+
+/* Writes `number` with at least `digits_min` digits. */
+static inline void
+append_decimal(Writer *to, unsigned long long number, size_t digits_min)
+{
+    size_t digits = 1;
+    for (unsigned long long rest = number; rest >= 10 || digits < digits_min; rest /= 10)
+        digits++;
+    char *at = to->end;
+    if (advance(to, digits))
+        for (; digits; number /= 10)
+            at[--digits] = (char)('0' + number % 10);
+}
+
+/* Replaces `part` of the written bytes by `text`, which lies outside the buffer. */
+static inline void
+replace_text(Writer *to, Span part, Span text)
+{
+    assert(to->begin <= part.at && part.at + part.size <= to->end);
+    char *at = to->begin + (part.at - to->begin);
+    size_t rest_bytes = to->end - at - part.size;
+    if (text.size <= part.size)
+        to->end -= part.size - text.size;
+    else if (!advance(to, text.size - part.size))
+        return;
+    memmove(at + text.size, at + part.size, rest_bytes);
+    if (text.size)
+        memcpy(at, text.at, text.size);
+}
+
+/* Raises an exception, which is reported as a bug; returns -1. */
+static inline int
+raise_overflow(const char *subject)
+{
+    PyErr_Format(PyExc_BufferError, "the fast path's buffer is too small for %s", subject);
+    return -1;
+}
