@@ -64,6 +64,8 @@ accept_on_credit(FastPath *self, int listening_fd, PyObject *object)
         clients->accepted++;
     else if ((done = sync_reactor(self)) == 0)
         done = succeeded(call_method(object, "take_accepted", "iO", fd, peer));
+    else
+        close(fd);
     Py_DECREF(peer);
     return done < 0 ? -1 : 1;
 }

@@ -169,6 +169,16 @@ report_failure(PyObject *subject)
     return result;
 }
 
+int
+fail_disowned(FastPath *self, Owned *client, int (*clean_up)(FastPath *, Owned *))
+{
+    PyObject *kind, *error, *traceback;
+    PyErr_Fetch(&kind, &error, &traceback);
+    clean_up(self, client);
+    PyErr_Restore(kind, error, traceback);
+    return -1;
+}
+
 /* One client, as Python sees it ---------------------------------------------------------------- */
 
 static PyObject *

@@ -77,5 +77,9 @@ int follow_reactor(FastPath *self);
 /* Logs and clears the current exception, and aborts `subject`, by `end_failed`. */
 int report_failure(PyObject *subject);
 
+/* Calls `clean_up` after an exception, which it keeps, and returns -1. A client that has been
+ * disowned needs this, because its `abort` does nothing any more. */
+int fail_disowned(FastPath *self, Owned *client, int (*clean_up)(FastPath *, Owned *));
+
 /* `FastPath.owned_clients`; see `net/reactor.py`. */
 PyObject *make_owned_clients(FastPath *self, PyObject *nothing);

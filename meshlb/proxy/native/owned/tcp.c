@@ -28,10 +28,17 @@ stop_connecting(FastPath *self, Relay *relay)
 }
 
 static int
+reset_client(FastPath *self, Owned *client)
+{
+    return close_end(self, &((Relay *)client)->ends[CLIENT_END], 1);
+}
+
+static int
 abort_connecting(FastPath *self, Owned *client)
 {
-    Relay *relay = (Relay *)client;
-    return stop_connecting(self, relay) < 0 ? -1 : close_end(self, &relay->ends[CLIENT_END], 1);
+    if (stop_connecting(self, (Relay *)client) < 0)
+        return fail_disowned(self, client, reset_client);
+    return reset_client(self, client);
 }
 
 static int
@@ -39,7 +46,7 @@ give_up_connecting(FastPath *self, Relay *relay)
 {
     RelayEnd *down = &relay->ends[CLIENT_END];
     if (stop_connecting(self, relay) < 0 || unwatch(self, down->fd) < 0 || sync_reactor(self) < 0)
-        return -1;
+        return fail_disowned(self, &relay->owned, reset_client);
     return succeeded(PyObject_CallFunction(relay->plan->take_back, "NOOdd", give_socket(down),
                                            relay->origin, relay->attempt, relay->owned.began_at,
                                            self->now_s - relay->progress_at));

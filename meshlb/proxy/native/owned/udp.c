@@ -64,8 +64,8 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     int port = flow->received == 1 && flow->sent == 1 ? 0 : local_port(flow->fd);
     int result =
         has_timed_out ? keep_socket(self, udp->spares, flow->fd) : drop_socket(self, flow->fd);
-    if (result < 0 || leave_backend(self, flow->plan->backend, 0) < 0 ||
-        PyObject_DelItem(udp->flows, flow->ends) < 0 ||
+    if (result < 0 || PyObject_DelItem(udp->flows, flow->ends) < 0 ||
+        leave_backend(self, flow->plan->backend, 0) < 0 ||
         (port && succeeded(call_method(udp->ports, "rest", "i", port)) < 0))
         return -1;
     if (!udp->is_logged)
@@ -90,9 +90,13 @@ give_up_flow(FastPath *self, Flow *flow, int error, Span unsent)
         return -1;
     disown(&flow->owned);
     flow->plan->flows--;
-    return succeeded(call_method(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#", flow->plan,
-                                 flow->ends, FLOW_STATE_OF(flow->), error, unsent.at,
-                                 (Py_ssize_t)unsent.size));
+    int result = succeeded(call_method(flow->plan->listener, "adopt", "OO" FLOW_STATE "iy#",
+                                       flow->plan, flow->ends, FLOW_STATE_OF(flow->), error,
+                                       unsent.at, (Py_ssize_t)unsent.size));
+    if (result == 0)
+        return 0;
+    flow->plan->flows++; /* `adopt` raises only before it has taken the socket. */
+    return fail_disowned(self, &flow->owned, abort_flow);
 }
 
 static int

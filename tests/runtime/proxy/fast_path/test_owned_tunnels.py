@@ -253,3 +253,19 @@ async def test_a_node_may_stop_without_a_drain_while_it_connects(tmp_path):
                 await eventually(lambda: len(rig.plane.stream_listeners[0].clients.owned) == 1)
     client.reset()
     assert not [each for each in logs if each["log_level"] == "error"]
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_after_a_failed_connect_closes_the_client(tmp_path, monkeypatch):
+    async with tcp(tmp_path) as rig:
+        pair = await connected(rig)
+        (plan,) = rig.plane.tunnels.owned.plans
+        plan.short_of_ports_until = float("inf")
+        backend = rig.backend()
+        backend.failures = 1  # This makes the C code call `leave`.
+        leave = type(backend).leave
+        with capture_logs(), monkeypatch.context() as patch:
+            patch.setattr(type(backend), "leave", lambda *given: (leave(*given), 1 / 0))
+            await rig.connect_now().broken()
+        await part(*pair)
+        await rig.settled()
