@@ -45,14 +45,14 @@ make_room(FastPath *self, int fd)
     return 0;
 }
 
-int
-reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
+/* Gives the next exchange room for a head; 0: there is no memory. */
+static inline int
+reserve_head(FastPath *self, size_t head_bytes)
 {
-    if (make_room(self, Py_MAX(client_fd, upstream_fd)) < 0 ||
-        (self->unused == NULL && (self->unused = PyMem_Calloc(1, sizeof(Exchange))) == NULL))
+    if (self->unused == NULL && (self->unused = PyMem_Calloc(1, sizeof(Exchange))) == NULL)
         return 0;
     Exchange *exchange = self->unused;
-    if (exchange->room_bytes < head_bytes) {
+    if (exchange->head == NULL || exchange->room_bytes < head_bytes) {
         char *head = PyMem_Realloc(exchange->head, head_bytes);
         if (head == NULL)
             return 0;
@@ -62,13 +62,18 @@ reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_byt
     return 1;
 }
 
+int
+reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
+{
+    return make_room(self, Py_MAX(client_fd, upstream_fd)) == 0 && reserve_head(self, head_bytes);
+}
+
 Exchange *
 new_exchange(FastPath *self, int client_fd, Span head)
 {
     assert((size_t)client_fd < self->room);
     /* Python may have run since the reservation, and have changed which exchange is used next. */
-    if ((self->unused == NULL || head.size > self->unused->room_bytes) &&
-        !reserve_exchange(self, client_fd, -1, head.size))
+    if (!reserve_head(self, head.size))
         Py_FatalError("no memory for an exchange");
     Exchange *exchange = self->unused, *earlier = self->exchanges[client_fd];
     self->unused = exchange->next;

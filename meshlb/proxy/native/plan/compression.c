@@ -15,7 +15,7 @@ find_coding(FastPath *self, const Exchange *exchange, const Head *head, PyObject
             PyObject *names)
 {
     Writer room = writer_of(self->scratch.value), text = writer_of(self->scratch.path);
-    append(&text, (Span){behind(text_of(head), ' ').at, 3});
+    append(&text, (Span){head->text.begin + TEXT("HTTP/1.1 ").size, 3});
     append(&text, accepted_codings(exchange->facts.head, &room));
     for (Span lines = lines_of(head), line; next_part(&lines, '\n', &line) && line.size;)
         if (has_field(line, names, 0)) {
