@@ -8,8 +8,11 @@
 int
 make_scratch(Scratch *scratch)
 {
-    return allocate(&scratch->value, READ_BYTES) && allocate(&scratch->path, READ_BYTES) &&
-           allocate(&scratch->text, 1);
+    Buffer text;
+    if (!allocate(&text, 1))
+        return 0;
+    scratch->text = writer_of(text);
+    return allocate(&scratch->value, READ_BYTES) && allocate(&scratch->path, READ_BYTES);
 }
 
 void
@@ -17,7 +20,7 @@ free_scratch(Scratch *scratch)
 {
     PyMem_Free(scratch->value.at);
     PyMem_Free(scratch->path.at);
-    PyMem_Free(scratch->text.at);
+    PyMem_Free(scratch->text.begin);
     Py_CLEAR(scratch->made);
     Py_CLEAR(scratch->head);
 }
@@ -294,38 +297,38 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
 static int
 write_value(Scratch *scratch, Span value, Escape escape)
 {
-    size_t needed = scratch->text_bytes + ESCAPED_BYTES_MAX * value.size + 2;
-    /* The first test is for the analyser, which cannot tell that `needed` is never 0. */
-    if (scratch->text.size == 0 || needed > scratch->text.size) {
-        char *text = PyMem_Realloc(scratch->text.at, needed);
+    Writer *to = &scratch->text;
+    size_t needed = ESCAPED_BYTES_MAX * value.size + 2;
+    if (needed > room_left(to)) {
+        size_t used = to->end - to->begin;
+        char *text = PyMem_Realloc(to->begin, used + needed);
         if (text == NULL) {
             PyErr_NoMemory();
             return -1;
         }
-        scratch->text = (Buffer){text, needed};
+        *to = writer_at(text, used + needed);
+        advance(to, used);
     }
-    Writer to = writer_of(scratch->text);
-    advance(&to, scratch->text_bytes);
     if (escape == ESCAPE_JSON)
-        write_json(&to, value);
+        write_json(to, value);
     else if (escape == ESCAPE_COMBINED)
-        write_combined(&to, value);
+        write_combined(to, value);
     else
-        append(&to, value);
+        append(to, value);
     if (escape == ESCAPE_KEY) {
         if (value.at != NULL)
-            APPEND(&to, "\r");
-        APPEND(&to, "\n");
+            APPEND(to, "\r");
+        APPEND(to, "\n");
     }
-    scratch->text_bytes = written(&to).size;
-    return !to.has_overflowed;
+    return !to->has_overflowed;
 }
 
 int
 fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, Filled *filled)
 {
     int done = 1;
-    scratch->text_bytes = filled->has_value = 0;
+    scratch->text.end = scratch->text.begin;
+    scratch->text.has_overflowed = filled->has_value = 0;
     for (Py_ssize_t i = 0; done > 0 && i < PyTuple_GET_SIZE(template); i++) {
         PyObject *piece = PyTuple_GET_ITEM(template, i);
         PyObject *escape = PyTuple_GET_ITEM(piece, PIECE_ESCAPE);
@@ -349,6 +352,6 @@ fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, F
                                      &value)) > 0)
             done = write_value(scratch, value, ESCAPE_NONE);
     }
-    filled->text = (Span){scratch->text.at, scratch->text_bytes};
+    filled->text = written(&scratch->text);
     return done;
 }

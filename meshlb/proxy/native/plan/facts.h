@@ -51,10 +51,9 @@ typedef struct {
 
 /* The memory in which facts are read and templates are filled in. */
 typedef struct {
-    Buffer value; /* One fact; it has room for READ_BYTES. */
-    Buffer path;  /* The plain path; likewise. */
-    Buffer text;  /* The result of `fill`; it grows. */
-    size_t text_bytes;
+    Buffer value;   /* One fact; it has room for READ_BYTES. */
+    Buffer path;    /* The plain path; likewise. */
+    Writer text;    /* The result of `fill`; its buffer grows. */
     PyObject *made; /* The latest result of a call, which a `Span` may point into. */
     PyObject *head; /* Likewise for the latest head and body that Python has written. */
     size_t random_bytes;

@@ -163,8 +163,13 @@ static const char UPPER_DIGITS[] = "0123456789ABCDEF";
 Span
 in_hex(Span bytes, Writer *room)
 {
-    for (size_t i = 0; i < bytes.size; i++)
-        write_hex(room, bytes.at[i], LOWER_DIGITS);
+    char *at = room->end;
+    if (advance(room, 2 * bytes.size))
+        for (size_t i = 0; i < bytes.size; i++) {
+            uint8_t byte = bytes.at[i];
+            at[2 * i] = LOWER_DIGITS[byte >> 4];
+            at[2 * i + 1] = LOWER_DIGITS[byte & 15];
+        }
     return written(room);
 }
 
@@ -214,35 +219,50 @@ is_ambiguous(Span path)
             (contains(path, TEXT("%2F")) || contains(path, TEXT("%5C"))));
 }
 
+static inline int
+needs_escape(uint8_t byte)
+{
+    return byte < ' ' || byte > '~' || byte == '"' || byte == '\\';
+}
+
+/* Moves bytes from `*text` to `to` up to one that needs an escape, and takes that off as `*byte`; 0
+ * at the end. One write for all of them saves a check for each. */
+static inline int
+copy_to_escape(Writer *to, Span *text, uint8_t *byte)
+{
+    size_t size = 0;
+    while (size < text->size && !needs_escape(text->at[size]))
+        size++;
+    append(to, (Span){text->at, size});
+    if (size == text->size)
+        return 0;
+    *byte = text->at[size];
+    *text = without_first(*text, size + 1);
+    return 1;
+}
+
 void
 write_json(Writer *to, Span text)
 {
-    append_byte(to, '"');
-    for (size_t i = 0; i < text.size; i++) {
-        uint8_t byte = text.at[i];
-        if (byte < ' ' || byte > '~') {
+    APPEND(to, "\"");
+    for (uint8_t byte; copy_to_escape(to, &text, &byte);)
+        if (byte == '"' || byte == '\\') {
+            APPEND(to, "\\");
+            append_byte(to, (char)byte);
+        }
+        else {
             APPEND(to, "\\u00");
             write_hex(to, byte, LOWER_DIGITS);
-            continue;
         }
-        if (byte == '"' || byte == '\\')
-            append_byte(to, '\\');
-        append_byte(to, (char)byte);
-    }
-    append_byte(to, '"');
+    APPEND(to, "\"");
 }
 
 void
 write_combined(Writer *to, Span text)
 {
-    for (size_t i = 0; i < text.size; i++) {
-        uint8_t byte = text.at[i];
-        if (byte < ' ' || byte > '~' || byte == '"' || byte == '\\') {
-            APPEND(to, "\\x");
-            write_hex(to, byte, UPPER_DIGITS);
-        }
-        else
-            append_byte(to, (char)byte);
+    for (uint8_t byte; copy_to_escape(to, &text, &byte);) {
+        APPEND(to, "\\x");
+        write_hex(to, byte, UPPER_DIGITS);
     }
 }
 
