@@ -71,7 +71,7 @@ written(const Writer *to)
 }
 
 /* Moves the end on by `size` bytes, and leaves them as they are; 0 if they do not fit. */
-static inline int
+static inline Py_ALWAYS_INLINE int
 advance(Writer *to, size_t size)
 {
     if (__builtin_expect(size > room_left(to), 0)) {
@@ -82,7 +82,7 @@ advance(Writer *to, size_t size)
     return 1;
 }
 
-static inline void
+static inline Py_ALWAYS_INLINE void
 append(Writer *to, Span bytes)
 {
     char *at = to->end;
@@ -92,11 +92,13 @@ append(Writer *to, Span bytes)
 
 #define APPEND(to, text) append(to, TEXT(text))
 
-static inline void
+static inline Py_ALWAYS_INLINE void
 append_byte(Writer *to, char byte)
 {
-    if (advance(to, 1))
-        to->end[-1] = byte;
+    if (__builtin_expect(to->end == to->limit, 0))
+        to->has_overflowed = 1;
+    else
+        *to->end++ = byte;
 }
 
 static inline void

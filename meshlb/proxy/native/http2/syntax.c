@@ -138,10 +138,11 @@ is_plain_field(Field field)
 static inline void
 write_line(Writer *to, Field field)
 {
-    append(to, field.name);
-    APPEND(to, ": ");
-    append(to, field.value);
-    APPEND(to, "\r\n");
+    char *at = to->end; /* This runs for each field, so its four parts share one check. */
+    if (!advance(to, field.name.size + 2 + field.value.size + 2))
+        return;
+    at = mempcpy(mempcpy(at, field.name.at, field.name.size), ": ", 2);
+    mempcpy(mempcpy(at, field.value.at, field.value.size), "\r\n", 2);
 }
 
 void
