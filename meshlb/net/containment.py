@@ -2,13 +2,15 @@
 
 All nodes run the same code on the same input, so a bug that ends one node ends them all.
 
-    the owner is                   use             what the exception ends
-    a connection or a request      `end_failed`    that object, by its `abort`
-    a callback of the reactor      `end_owner`     the object of that method, if it can be aborted
-    one of several subscribers     `call_each`     that call
-    a block, such as one round     `Contained`     the block
-    a task that does one job       `run_once`      the task
-    a task that lasts: a part      `keep_running`  the task, which starts again after a pause
+    the owner is                 use                what the exception ends
+    a connection or a request    `end_failed`       that object, by its `abort`
+    the task of a connection     `run_for`          that connection, by its `abort`
+    a callback of the reactor    `end_owner`        the object of that method, if it can be aborted
+    one of several subscribers   `call_each`        that call
+    a block, such as one round   `Contained`        the block
+    a task that does one job     `run_once`         the task
+    a task that lasts: a part    `keep_running`     the task, which starts again after a pause
+    a step that must be done     `call_until_done`  that call, which a task then repeats
 
 An exception in a child task or in an alarm reaches the task that owns it, and so the nearest of
 these. A part keeps its results in an object that outlives its task, and releases in `finally` what
@@ -130,6 +132,16 @@ async def run_once(part: str, job: Callable[..., Awaitable[object]], *arguments:
         await job(*arguments)
 
 
+async def run_for(
+    owner: Abortable, job: Callable[[*Ts], Awaitable[object]], *arguments: *Ts
+) -> None:
+    """Await `job`; its exception is reported as a bug, and ends `owner`."""
+    try:
+        await job(*arguments)
+    except Exception:
+        end_failed(owner)
+
+
 async def keep_running(
     part: str,
     run: Callable[..., Awaitable[object]],
@@ -154,6 +166,18 @@ async def keep_running(
             pause_s = PAUSE_S_MIN
         await trio.sleep(pause_s)
         pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+
+def call_until_done(nursery: trio.Nursery, part: str, step: Callable[[], object]) -> None:
+    """Call `step` now; after each exception, a task calls it again after a growing pause."""
+
+    async def again() -> None:
+        step()
+
+    with Contained(part):
+        step()
+        return
+    nursery.start_soon(keep_running, part, again)
 
 
 class _FirstStart:

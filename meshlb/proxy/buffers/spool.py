@@ -17,8 +17,7 @@ from typing import IO, Final, Protocol, TypeVar, TypeVarTuple
 
 import trio
 
-from meshlb.net.containment import end_failed
-from meshlb.net.owned_tasks import run_for
+from meshlb.net.containment import end_failed, run_for
 from meshlb.net.reactor import Reactor
 from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.buffers.memory_and_disk_limits import (

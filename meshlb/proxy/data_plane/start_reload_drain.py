@@ -34,8 +34,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import Address, BackendName, PoolName
-from meshlb.net.containment import Contained, keep_running, run_once
-from meshlb.net.owned_tasks import call_until_done
+from meshlb.net.containment import Contained, call_until_done, keep_running, run_once
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.tls.to_clients import ServerTls

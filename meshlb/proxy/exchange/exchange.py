@@ -36,7 +36,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
-from meshlb.net.owned_tasks import run_for
+from meshlb.net.containment import run_for
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import Decisions, KnownSession

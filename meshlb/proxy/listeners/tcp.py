@@ -15,8 +15,7 @@ from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
 from meshlb.errors import Cause, UpstreamError
-from meshlb.net.containment import end_failed
-from meshlb.net.owned_tasks import run_for
+from meshlb.net.containment import end_failed, run_for
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at

@@ -37,7 +37,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, PoolName
-from meshlb.net.owned_tasks import run_for
+from meshlb.net.containment import run_for
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.udp import (

@@ -3,6 +3,7 @@
 import ast
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -14,8 +15,10 @@ from meshlb.net.containment import (
     PAUSE_S_MIN,
     FatalError,
     call_each,
+    call_until_done,
     fatal,
     keep_running,
+    run_for,
     run_once,
 )
 
@@ -95,6 +98,22 @@ async def test_nothing_contains_a_fatal_function():
     with pytest.raises(FatalError) as caught:
         await keep_running("sensors", part)
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
+
+
+async def test_only_a_task_that_fails_ends_its_owner():
+    ended = trio.Event()
+    owner = SimpleNamespace(abort=ended.set)
+    await run_for(owner, trio.sleep, 0)
+    assert not ended.is_set()
+    await run_for(owner, trio.sleep, -1)
+    assert ended.is_set()
+
+
+async def test_a_step_is_called_until_it_succeeds(autojump_clock):
+    divisors = [0, 0, 0, 1, 2]
+    async with trio.open_nursery() as nursery:
+        call_until_done(nursery, "dividing", lambda: 1 / divisors.pop(0))
+    assert divisors == [2]
 
 
 def calls_in(paths, *functions):
