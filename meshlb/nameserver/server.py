@@ -110,8 +110,7 @@ class NameServer:
         try:
             outcome, reply = self._find_answer(wire, by_tcp, is_too_much)
         except Exception:
-            if self._throttle.due(trio.current_time(), DnsOutcome.FAILED):
-                report_bug(PART, "internal error while answering a DNS question", client=client)
+            report_bug(PART, "internal error while answering a DNS question", client=client)
             self._count(DnsOutcome.FAILED, client)
             return b""
         self._count(outcome, client)

@@ -9,6 +9,7 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
+from meshlb.logs.bugs import bugs
 from meshlb.model import Address
 from meshlb.nameserver import server
 from meshlb.nameserver.limits import BURST
@@ -83,14 +84,15 @@ async def test_a_network_that_floods_is_sent_to_tcp_and_told_of_once() -> None:
 
 
 @pytest.mark.plants_bug
-async def test_a_fault_of_ours_costs_one_answer_and_is_logged_once() -> None:
+async def test_a_fault_of_ours_costs_one_answer_and_is_counted_each_time() -> None:
+    before = bugs.total
     async with served(bind_udp) as (names, port), client(port) as asking:
         with capture_logs() as logs:
             for message in (b"fault", b"fault", b"x"):
                 await asking.send(message)
             assert await asking.recv(100) == b"X"
-    assert names.outcomes[DnsOutcome.FAILED] == 2
-    assert [each["log_level"] for each in logs] == ["error"]
+    assert names.outcomes[DnsOutcome.FAILED] == bugs.total - before == 2
+    assert {each["log_level"] for each in logs} == {"error"}
 
 
 async def test_questions_by_tcp_are_answered_in_their_order_in_whatever_pieces_they_come() -> None:
