@@ -280,7 +280,8 @@ class Reloader:
         except ConfigError as error:
             self._is_partly_applied = True
             with suppress(ConfigError), errors_as_faults():
-                for sock in change.sockets.fresh - {it.sock for it in plane.listeners.held_sockets}:
+                wanted = {*change.sockets.by_name.values()}
+                for sock in wanted - {it.sock for it in plane.listeners.held_sockets}:
                     sock.close()
                 self._commit(await plane.prepare(_for_full_reload(before), tries_writing=False))
                 await self._serving.caught_up()

@@ -55,9 +55,9 @@ class ListenerSet:
     def release(self, wanted: Sequence[ListenerSettings], sockets: ListenerSockets) -> None:
         """Begin a reload: drain the listeners that are not wanted, and give up replaced sockets."""
         by_name = {listener.name: listener for listener in wanted}
-        taken, staying = {*sockets.by_name.values(), *sockets.followed}, []
+        taken = {*sockets.by_name.values(), *sockets.followed}
         self._latecomers = [late for late in self._latecomers if not late.is_over]
-        for listener in self.current:
+        for listener in [*self.current]:
             name = listener.name
             stays = name in by_name and _speaks_alike(by_name[name], listener.settings)
             sock = listener.acceptor.sock
@@ -66,12 +66,10 @@ class ListenerSet:
             if sock is not None and sock in sockets.followed:
                 on_accepted = self._accept_late if self._accepts else None
                 self._latecomers.append(Latecomers(sock, self._reactor, on_accepted))
-            if stays:
-                staying.append(listener)
-            else:
-                listener.drain()
+            if not stays:
+                self.current.remove(listener)  # Undoing a failed reload cannot undo a drain.
                 self._retired.append(listener)
-        self.current = staying
+                listener.drain()
 
     def place(
         self,

@@ -27,6 +27,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.node.config.reloading import WAITING_MAX, Reloader
 from meshlb.node.overrides import AppliedOverrides
 from meshlb.node.serving import Serving
+from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.discovery.service_discovery import PodDiscovery
 from meshlb.workers.supervisor import Supervisor
@@ -361,3 +362,19 @@ async def test_partly_applied_credentials_are_reported_until_a_reload(tmp_path: 
         assert "partly applied" in scene.faults()[0]
         await scene.reloader.reload()
         assert scene.reloader.last_failure is None
+
+
+@pytest.mark.plants_bug
+async def test_a_listener_whose_drain_has_failed_is_restored_in_full(tmp_path, monkeypatch) -> None:
+    async with running(tmp_path) as scene:
+        scene.reloader.begin()
+        address = str(scene.plane.addresses["web"])
+        text = FILE.replace("127.0.0.1:0", address)
+        scene.path.write_text(text)
+        await scene.reloader.reload()
+        scene.path.write_text(text.replace('"web"', '"renamed"'))
+        monkeypatch.setattr(ListenerClients, "drain", Mock(side_effect=KeyError))
+        with pytest.raises(ConfigError, match=r"internal error \(KeyError"):
+            await scene.reloader.reload()
+        (listener,) = scene.plane.listeners.current
+        assert (str(scene.plane.addresses["web"]), listener.clients.draining) == (address, False)
