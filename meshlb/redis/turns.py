@@ -78,15 +78,12 @@ class Turns:
 
     async def run(self) -> None:
         """Continue the waiting work, turn after turn, until cancelled."""
+        self._due.set()  # A call that has failed may have left jobs.
         while True:
             await self._due.wait()
             self._due = trio.Event()
             self._left, self._left_s = STEPS_PER_TURN, TURN_S_MAX
-            try:
-                self._work()
-            except Exception:
-                self._due.set()  # The next call of `run` continues.
-                raise
+            self._work()
 
     def _work(self) -> None:
         began = time.thread_time()

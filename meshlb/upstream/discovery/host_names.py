@@ -136,9 +136,7 @@ class BackendResolver:
             with trio.CancelScope() as watch.scope:
                 while True:
                     if not await self._look_up_in_time(backend, watch):
-                        await self._look_up(
-                            backend, watch
-                        )  # The answer is used however late it comes.
+                        await self._look_up(backend, watch)  # Even a late answer is used.
                     await trio.sleep(LOOK_UP_EVERY_S * random.uniform(0.8, 1.2))
         except Exception:
             watch.fault = "an internal error"
