@@ -68,7 +68,7 @@ class RedisService:
         from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 
         self.ports, self._address = (port,), str(address_of(port))
-        self._may_begin, self._has_rules = trio.Event(), trio.Event()
+        self._may_begin = trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
         self._gate = gate
@@ -100,7 +100,6 @@ class RedisService:
         """Serve clients from the call of `open` until cancelled."""
         if self._server is not None:
             await self._may_begin.wait()
-            await self._has_rules.wait()  # If `use` has failed, the server lacks its password.
             if self.ports[0].fileno() >= 0:  # `close` may have come first.
                 await self._server.run(*self.ports)
 
@@ -119,12 +118,13 @@ class RedisService:
 
     def use(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
         """Apply the settings and the secrets, also to connected clients."""
-        if self._server is not None and settings is not None:
+        if (server := self._server) is not None and settings is not None:
+            server.finish_change = lambda: self.use(settings, secrets)
             self._gate.apply(settings)
-            self._server.review_addresses()
-            self._server.use_password(secrets.redis_password, secrets.earlier_password)
-            self._server.use_tls(secrets.redis_tls)
-            self._has_rules.set()
+            server.review_addresses()
+            server.use_tls(secrets.redis_tls)
+            server.use_password(secrets.redis_password, secrets.earlier_password)
+            server.finish_change = None
 
     async def rest(
         self, abilities: Collection[str], *, timeout_s: float

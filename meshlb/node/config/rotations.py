@@ -382,7 +382,8 @@ class CredentialRotator:
         try:
             with errors_as_faults():
                 after = await in_own_thread(write, file, rotations)
-            if after != file and not is_trial:
+            # A failed attempt may have changed `file` without reaching the Redis port.
+            if (after != file or label in self.faults) and not is_trial:
                 if not await self._reloader.use_files(settings, {file.path: after.content}):
                     return "the node is being reloaded, upgraded or stopped; try again"
                 log.info("credential rotated", credential=label, overlap=bool(after.earlier))

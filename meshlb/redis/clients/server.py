@@ -8,7 +8,7 @@ another process.
 import contextlib
 import math
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
@@ -107,6 +107,8 @@ class RedisServer:
     Attributes:
         counters: the number of clients, and what they do.
         keyspace: the shared values as clients see them; None without any.
+        finish_change: repeats a change of the access rules that a bug has interrupted. No client is
+            admitted until that succeeds, as a mix of old and new rules may admit more than either.
     """
 
     def __init__(
@@ -124,6 +126,7 @@ class RedisServer:
         clients may come from everywhere, and are not logged.
         """
         self._gate = gate
+        self.finish_change: Callable[[], None] | None = None
         self._hub, self._reactor, self._password = hub, reactor, password
         self._earlier: bytes | None = None
         self.keyspace = None if values is None else Keyspace(Commits(values), hub)
@@ -362,6 +365,14 @@ class RedisServer:
         if (password, earlier) == (self._password, self._earlier):
             return
         self._password, self._earlier = password, earlier
+        try:
+            self._review_passwords()
+        except Exception:
+            for connection in self._connections:  # Any of them may still use the former password.
+                connection.abort()
+            raise
+
+    def _review_passwords(self) -> None:
         digests = self._password_digests
         for connection in self._connections:
             connection.use_passwords(digests)
@@ -496,6 +507,8 @@ class RedisServer:
     async def _serve_stream(
         self, stream: trio.SocketStream, state: dict[str, Any] | None = None
     ) -> None:
+        if self.finish_change is not None:
+            self.finish_change()
         address = _address_of(stream)
         if reason := self._refusal(address, stream.socket.fileno(), is_new=state is None):
             self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))

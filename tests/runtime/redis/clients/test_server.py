@@ -6,12 +6,14 @@ import time
 from collections import Counter
 from contextlib import closing
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from meshlb.model import NodeName
 from meshlb.net.sockets.tcp import address_of, bind_tcp
+from meshlb.node.redis_service import RedisService
 from meshlb.redis.clients import connection, server
 from meshlb.redis.clients.connection import ARGUMENTS_MAX, UNAUTHENTICATED_BYTES_MAX
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect, array, bulk
@@ -530,4 +532,35 @@ async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for(
             gone.ask_to_go(server.ClientExit.ALONG)
             gone.go_at_pause()
             assert gone.parked is None
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.plants_bug
+@pytest.mark.parametrize(
+    ("owner", "step"),
+    [(server.RedisServer, "review_addresses"), (connection.Connection, "use_passwords")],
+)
+async def test_a_bug_does_not_keep_a_former_password_valid(monkeypatch, owner, step) -> None:
+    def use(password: str) -> None:
+        redis.use(Mock(), Mock(redis_password=password, earlier_password=None, redis_tls=None))
+
+    with bind_tcp(FREE) as sock, closing(patient_reactor()) as reactor:
+        redis = RedisService(Mock(), Mock(), sock, None, reactor, gate=Mock())
+        use("old")
+        redis.open()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(reactor.run)
+            nursery.start_soon(redis.run)
+            await until(lambda: redis.is_serving)
+            async with connected(address_of(sock)) as first:
+                assert await first.ask("AUTH", "old") == b"+OK\r\n"
+                monkeypatch.setattr(owner, step, Mock(side_effect=KeyError))
+                with pytest.raises(KeyError):
+                    use("new")
+                monkeypatch.undo()
+                async with connected(address_of(sock)) as later:
+                    await later.stream.send_all(request("AUTH", "old"))
+                    assert (await later.read_until(b"\r\n")).startswith(b"-WRONGPASS")
+                    assert await later.ask("AUTH", "new") == b"+OK\r\n"
+                await until(lambda: not redis.staying)
             nursery.cancel_scope.cancel()

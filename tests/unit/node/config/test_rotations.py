@@ -325,3 +325,19 @@ def test_a_rotation_keeps_the_fields_of_a_later_release() -> None:
     finished = begun._replace(is_finished=True)
     after = repacked((finished, other), msgpack.packb([[*begun, {"made-up": 1}]]))
     assert msgpack.unpackb(after) == [[*finished, {"made-up": 1}], [*other]]
+
+
+async def test_a_partly_applied_rotation_is_a_fault_until_it_is_applied(config: Path) -> None:
+    def fail_late(*_: object) -> None:
+        node.credentials = NodeSecrets.read(load(config))
+        raise ConfigError(["partly applied"])
+
+    node = node_with_rotations(config, "redis-password")
+    node.use_files, node.broadcast_token = AsyncMock(side_effect=fail_late), Mock()
+    rotator = CredentialRotator(node, node, values=node, reloader=node)
+    for _ in range(2):
+        await node.follow_rotations()
+        assert rotator.faults == {"redis-password": "partly applied"}
+    node.use_files = AsyncMock()
+    await node.follow_rotations()
+    assert (rotator.faults, node.use_files.await_count) == ({}, 1)
