@@ -294,7 +294,7 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
 }
 
 /* Writes `value` behind the text in `scratch`. */
-static int
+static inline Py_ALWAYS_INLINE int
 write_value(Scratch *scratch, Span value, Escape escape)
 {
     Writer *to = &scratch->text;
@@ -333,6 +333,13 @@ fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, F
         PyObject *piece = PyTuple_GET_ITEM(template, i);
         PyObject *escape = PyTuple_GET_ITEM(piece, PIECE_ESCAPE);
         Fact fact = integer_at(piece, PIECE_FACT);
+        if (fact == FACT_TEXT && PyLong_Check(escape) && PyLong_AsLong(escape) == ESCAPE_NONE) {
+            Span text = span_at(piece, PIECE_ARGUMENT); /* Every second piece is such a constant. */
+            if (text.size && text.size <= room_left(&scratch->text)) {
+                append(&scratch->text, text);
+                continue;
+            }
+        }
         Span value = NO_SPAN, otherwise = span_at(piece, PIECE_DEFAULT);
         Writer room = writer_of(scratch->value);
         done = read_fact(scratch, &room, facts, ending, fact,
