@@ -152,7 +152,8 @@ async def _run(
                     redis_clients=() if inheritance is None else inheritance.redis_clients,
                 )
                 async with trio.open_nursery() as as_node:
-                    as_node.start_soon(keep_running, "watchdog", feed_watchdog)
+                    is_handing_over = partial(_is_handing_over, parts)
+                    as_node.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
                     as_node.start_soon(keep_running, "Kubernetes", kubernetes.run)
                     heir, lingers = await _live(kept_if_needed(settings), parts)
                     as_node.cancel_scope.cancel()
@@ -161,6 +162,12 @@ async def _run(
             if heir is not None:
                 await stack.aclose()
                 heir.stand_in()
+
+
+def _is_handing_over(parts: ProcessParts) -> bool:
+    """Return whether a new process is taking over, or has failed and this one has yet to resume."""
+    is_paused = parts.serving is not None and parts.serving.is_paused
+    return is_paused or parts.upgrader.successor is not None
 
 
 async def _wait_to_start(settings: Settings) -> bool:

@@ -153,7 +153,15 @@ def test_a_frozen_node_is_restarted_also_after_an_upgrade(
     first = main_process(machine)
     machine.meshlb("upgrade")
     wait_until(lambda: main_process(machine) != first, "systemd knows the new process")
-    frozen = main_process(machine)
+    wait_until(lambda: not machine.path(f"/proc/{first}").exists(), "the old process has gone")
+    frozen, fed_at = main_process(machine), set()
+
+    def is_fed() -> bool:
+        fed_at.add(machine.says("systemctl", "show", "-pWatchdogTimestampMonotonic", "meshlb"))
+        return len(fed_at) > 2
+
+    wait_until(is_fed, "the new process feeds the watchdog")
+    assert main_process(machine) == frozen
     machine.says("systemctl", "kill", "--signal=STOP", "meshlb")
     wait_until(lambda: main_process(machine) not in (0, frozen), "systemd starts it again")
     wait_until(lambda: machine.tries("systemctl", "is-active", "meshlb"), "it is ready")

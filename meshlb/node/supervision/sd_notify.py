@@ -15,7 +15,12 @@ from typing import Final
 import trio
 
 from meshlb.net.containment import Contained, keep_running
-from meshlb.net.start_progress import connect_to_supervisor, end_extending, has_supervisor
+from meshlb.net.start_progress import (
+    connect_to_supervisor,
+    end_extending,
+    has_start_ended,
+    has_supervisor,
+)
 
 WATCHDOG: Final = "WATCHDOG_USEC"
 """The variable with the watchdog interval of the supervisor, in microseconds."""
@@ -30,8 +35,11 @@ _waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
 
 def tell_ready() -> None:
     """Report that the node serves clients, or has reloaded its configuration."""
+    was_starting = not has_start_ended()
     end_extending()
     _tell("READY=1")
+    if was_starting and watchdog_timeout_s():
+        _tell(f"{WATCHDOG}={os.environ[WATCHDOG]}")  # A downgrade may have turned it off.
 
 
 def tell_waiting(reason: str, *, again_s: float) -> None:

@@ -2,16 +2,19 @@
 
 The event loop feeds it. But on a machine with little CPU, one step of that loop, such as a large
 reload, can outlast the watchdog. So a thread feeds it too while the loop computes or waits for a
-CPU, until the step has used so much CPU time that it must be an endless loop.
+CPU, until the step has used so much CPU time that it must be an endless loop. It also feeds it
+during a handover, in which the loop waits for the disk to close and open the stores.
 
 `WATCHDOG_PID` is ignored, because it still names the first process after an upgrade.
 """
 
 import faulthandler
+import os
 import signal
 import socket
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -35,10 +38,14 @@ STEP_FRACTION_MAX: Final = 0.5
 BUSY_FRACTION_MIN: Final = 0.5
 """The part of the time in which a slow event loop wants a CPU; a polling wait stays below it."""
 
+HANDOVER_TIMEOUTS_MAX: Final = 7
+"""For how many timeouts one step of a handover may block the event loop."""
+
+_SCHEDSTAT_BYTES: Final = 128
 _ALIVE: Final = b"WATCHDOG=1"
 
 
-async def feed_watchdog() -> None:
+async def feed_watchdog(is_handing_over: Callable[[], bool]) -> None:
     """Feed the watchdog from the end of the start until cancelled; return if there is none."""
     timeout_s = watchdog_timeout_s()
     if not timeout_s:
@@ -49,16 +56,20 @@ async def feed_watchdog() -> None:
     while True:
         # The socket stays open, because an overloaded node may have no descriptor to spare.
         with suppress(OSError), connect_to_supervisor() as sock:
-            await _Feeder(sock, timeout_s).run()
+            await _Feeder(sock, timeout_s, is_handing_over).run()
         await trio.sleep(FEED_FRACTION * timeout_s)
 
 
 class _Feeder:
     """Sends the messages of the event loop and of the thread through one socket."""
 
-    def __init__(self, sock: socket.socket, timeout_s: float) -> None:
+    def __init__(
+        self, sock: socket.socket, timeout_s: float, is_handing_over: Callable[[], bool]
+    ) -> None:
         self._sock, self._timeout_s = sock, timeout_s
-        self._fed_at_cpu_s = 0.0
+        self._is_handing_over = is_handing_over
+        self._fed_at = self._fed_at_cpu_s = self._busy_s = 0.0
+        self._schedstat: int | None = None
         self._has_ended = threading.Event()
 
     async def run(self) -> None:
@@ -66,29 +77,42 @@ class _Feeder:
         # The first message would start systemd's timer, and a start has its own time limit.
         while not has_start_ended():  # noqa: ASYNC110 - it is an event for threads
             await trio.sleep(pause_s)
-        with suppress(RuntimeError):  # No thread can be started right now.
-            threading.Thread(target=self._feed_while_slow, name="watchdog", daemon=True).start()
+        has_thread = False
         try:
             while True:
-                self._fed_at_cpu_s = time.thread_time()
+                self._fed_at, self._fed_at_cpu_s = time.monotonic(), time.thread_time()
+                has_thread = has_thread or self._start_thread()
                 await send_when_possible(self._sock, _ALIVE)
                 await trio.sleep(pause_s)
         finally:
             self._has_ended.set()
 
+    def _start_thread(self) -> bool:
+        with suppress(RuntimeError):  # No thread can be started right now.
+            threading.Thread(target=self._feed_while_slow, name="watchdog", daemon=True).start()
+            return True
+        return False
+
     def _feed_while_slow(self) -> None:
-        pause_s, busy_s = LOOK_FRACTION * self._timeout_s, 0.0
-        while not self._has_ended.wait(pause_s):
+        pause_s = LOOK_FRACTION * self._timeout_s
+        while not self._has_ended.is_set():
             with Contained("watchdog"), suppress(OSError):
-                cpu_s, queued_s = _main_thread_times_s()
-                before_s, busy_s = busy_s, cpu_s + queued_s
-                is_endless = cpu_s - self._fed_at_cpu_s > STEP_FRACTION_MAX * self._timeout_s
-                if busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not is_endless:
+                if self._may_block() or self._has_computed(pause_s):
                     self._sock.send(_ALIVE)
+            self._has_ended.wait(pause_s)
+        if self._schedstat is not None:
+            os.close(self._schedstat)
 
+    def _may_block(self) -> bool:
+        blocked_s = time.monotonic() - self._fed_at
+        return self._is_handing_over() and blocked_s < HANDOVER_TIMEOUTS_MAX * self._timeout_s
 
-def _main_thread_times_s() -> tuple[float, float]:
-    """Return how long the main thread has used a CPU, and how long it has waited for one."""
-    with open("/proc/self/schedstat", "rb") as file:
-        running_ns, queued_ns = map(int, file.read().split()[:2])
-    return running_ns / 1e9, queued_ns / 1e9
+    def _has_computed(self, pause_s: float) -> bool:
+        """Return whether the event loop has wanted a CPU since the last call, and not endlessly."""
+        if self._schedstat is None:  # It stays open, like the socket.
+            self._schedstat = os.open("/proc/self/schedstat", os.O_RDONLY)
+        times_ns = os.pread(self._schedstat, _SCHEDSTAT_BYTES, 0).split()[:2]
+        cpu_s, queued_s = (int(each) / 1e9 for each in times_ns)
+        before_s, self._busy_s = self._busy_s, cpu_s + queued_s
+        is_endless = cpu_s - self._fed_at_cpu_s > STEP_FRACTION_MAX * self._timeout_s
+        return self._busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not is_endless

@@ -106,15 +106,20 @@ class Machine(Child):
             subprocess.run([*self.entry(), *write], stdin=file, check=True)
 
     def output(self) -> str:
-        """Its log, and while it runs that of the node."""
+        """Its log, and that of the node."""
         log = super().output()
         if self.is_running and self._first() is not None:
-            log += self.execute("journalctl", "--no-pager", "--output=cat", "--unit=meshlb").stdout
+            log += self._journal()
         return log
 
+    def _journal(self) -> str:
+        return self.execute("journalctl", "--no-pager", "--output=cat", "--unit=meshlb").stdout
+
     def kill(self) -> None:
-        """Switch it off."""
+        """Switch it off; the journal moves to its log, which is searched for contained bugs."""
         if self.is_running and (first := self._first()) is not None:
+            with self.log.open("a") as log:
+                log.write(f"\n{self._journal()}")
             os.kill(first, signal.SIGKILL)
             self.wait()
         super().kill()

@@ -14,7 +14,7 @@ import pytest
 ALIVE, MARK = b"WATCHDOG=1", b"STATUS=mark"
 
 PROGRAM = """
-import resource, time, trio
+import os, resource, threading, time, trio
 from meshlb.node.supervision import watchdog
 from meshlb.node.supervision.sd_notify import tell_ready, tell_status, tell_stopping
 
@@ -23,13 +23,26 @@ def compute(cpu_s):
     while time.thread_time() < until:
         pass
 
+async def use_up_descriptors():
+    def is_open(name):
+        return any(name in os.path.realpath(each) for each in os.scandir("/proc/self/fd"))
+    while not is_open("schedstat"):
+        await trio.sleep(0.02)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+
+def refuse_once(thread, start=threading.Thread.start):
+    threading.Thread.start = start
+    raise RuntimeError("can't start new thread")
+
 async def node():
+    is_handing_over = False
+    threading.Thread.start = refuse_once
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(watchdog.feed_watchdog)
+        nursery.start_soon(watchdog.feed_watchdog, lambda: is_handing_over)
         await trio.sleep(0.05)
         tell_ready()
-        for _ in range(3):
+        for _ in range(6):
             await trio.sleep(0.02)
         {then}
 
@@ -59,7 +72,7 @@ def until(last: bytes, heard: socket.socket) -> list[bytes]:
 def test_the_watchdog_runs_only_between_the_start_and_the_stop(tmp_path: Path) -> None:
     with supervised("tell_stopping()", tmp_path) as (heard, _):
         assert until(b"READY=1", heard) == []
-        assert ALIVE in until(b"STOPPING=1", heard)
+        assert {ALIVE, b"WATCHDOG_USEC=200000"} <= set(until(b"STOPPING=1", heard))
         assert b"WATCHDOG_USEC=0" in (heard.recv(100) for _ in range(100))
 
 
@@ -68,8 +81,10 @@ def test_the_watchdog_runs_only_between_the_start_and_the_stop(tmp_path: Path) -
     [
         "resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))",
         "watchdog.STEP_FRACTION_MAX = 1e6; compute(600)",
+        "watchdog.STEP_FRACTION_MAX = 1e6; await use_up_descriptors(); compute(600)",
+        "watchdog.HANDOVER_TIMEOUTS_MAX = 1e6; is_handing_over = True; time.sleep(600)",
     ],
-    ids=["no descriptors", "one long step"],
+    ids=["no descriptors", "one long step", "both", "a slow disk in a handover"],
 )
 def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> None:
     if not Path("/proc/self/schedstat").exists():
@@ -80,7 +95,12 @@ def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("hang", "number"), [("compute", signal.SIGALRM), ("time.sleep", signal.SIGABRT)]
+    ("hang", "number"),
+    [
+        ("compute", signal.SIGALRM),
+        ("time.sleep", signal.SIGABRT),
+        ("is_handing_over = True; time.sleep", signal.SIGALRM),
+    ],
 )
 def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stacks(
     hang: str, number: int, tmp_path: Path
