@@ -145,9 +145,11 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
 
 def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
     """Return whether `location` may do anything but pass the path `asked` on as `sent`."""
-    if any(map(refuses, location.all("if"))):
-        return True
-    path, mark, query = asked.partition("?")
+    for each in location.all("if"):
+        if refuses(each) or (any(each.all("rewrite")) and _is_diverted(each, asked, sent)):
+            return True
+    # nginx neither decodes the path of an `auth_request` nor splits off its query.
+    path = asked.replace("%", "%25")
     for each in location.all("rewrite", "return"):
         if each.name == "return" or len(each.words) < 2:
             return True
@@ -159,9 +161,8 @@ def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
             target = each.words[1]
             for number, group in enumerate(groups[:9], 1):
                 target = target.replace(f"${number}", group.decode(errors="replace"))
-            target = target[:-1] if target.endswith("?") else target + mark + query
             # After `break`, nginx sends the new path, whichever one `proxy_pass` names.
-            return each.words[2:] != ("break",) or target != sent
+            return each.words[2:] != ("break",) or target.removesuffix("?") != sent
     return False
 
 

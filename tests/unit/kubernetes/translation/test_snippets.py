@@ -270,6 +270,7 @@ def test_an_object_is_rejected_if_a_part_of_its_login_is_left_out(line: str) -> 
         ("rewrite ^/old /new; return 401;", "503"),
         ("return 401; rewrite ^ /check/a break;", "503"),
         ("rewrite ^ /check/a last;", "503"),
+        ("if ($http_role) { rewrite ^ /other break; } rewrite ^ /check/a break;", "503"),
         ("rewrite ^ /check/a?role=admin break;", "503"),
         ("rewrite ^/(?!b) /other break;", "503"),
     ],
@@ -278,6 +279,13 @@ def test_a_login_is_served_if_its_rewrites_change_nothing(line: str, answer: str
     location = f"location = /a {{ internal; {line} proxy_pass http://b.example/check/a; }}"
     says = {"server-snippet": f"auth_request /a; {location}"}
     assert answers(translated(ingress("app", "/", says), allows_snippets=True), "/") == [answer]
+
+
+@pytest.mark.parametrize(("asked", "pattern"), [("/a?admin", "admin"), ("/a%41", "%41")])
+def test_a_rewrite_sees_the_path_of_a_login_as_it_is_written(asked: str, pattern: str) -> None:
+    lines = f"internal; rewrite {pattern} /strict break; proxy_pass http://b.example;"
+    says = {"server-snippet": f"auth_request {asked}; location /a {{ {lines} }}"}
+    assert answers(translated(ingress("app", "/", says), allows_snippets=True), "/") == ["503"]
 
 
 @pytest.mark.parametrize("name", ["configuration-snippet", "server-snippet"])
