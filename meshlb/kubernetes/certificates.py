@@ -111,12 +111,12 @@ class CertificateChecks:
         if path not in self.lifetimes and path not in self.faults:
             self._due[path] = secret
 
-    def check(self, count: int) -> list[Name]:
-        """Check up to `count` files, and return the Secrets among them that are faulty."""
+    def check(self, count: int) -> Iterator[Name]:
+        """Check up to `count` files, and yield the Secrets among them that are faulty."""
         from meshlb.config.certificates.loading import read_site_certificate
         from meshlb.config.certificates.trust_reading import issuers_of
 
-        lifetimes, faulty = dict(self.lifetimes), []
+        lifetimes = dict(self.lifetimes)
         for _ in range(min(count, len(self._due))):
             path, secret = self._due.popitem()
             try:
@@ -128,9 +128,11 @@ class CertificateChecks:
                 reason = str(error).removeprefix(f"{path}: ").replace(str(path), "tls.crt")
                 expected = f"expected a certificate and its key in the Secret {secret}"
                 self.faults[path] = f"{expected}: {reason}"
-                faulty.append(secret)
+                yield secret
+            except Exception:  # This file is checked again after all others.
+                self.lifetimes, self._due = lifetimes, {path: secret, **self._due}
+                raise
         self.lifetimes = lifetimes
-        return faulty
 
     def check_trust(self, sites: Sites) -> None:
         """Read the new CAs and revocation lists of `sites`, and forget those no longer in use."""

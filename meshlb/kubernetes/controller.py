@@ -11,6 +11,7 @@ tried again after a growing pause, and other changes do not wait for that.
 import math
 import random
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -25,10 +26,11 @@ from meshlb.files.disk_threads import in_own_thread
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.failures import PART
 from meshlb.kubernetes.gateway.backend_tls import unlisted_in
-from meshlb.kubernetes.gateway.objects import ObjectId
+from meshlb.kubernetes.gateway.objects import ROUTE_KINDS, ObjectId
+from meshlb.kubernetes.gateway.sites import bypassed_guard
 from meshlb.kubernetes.gateway.summary import GatewaySummary
-from meshlb.kubernetes.hosts import HostTranslator
-from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator, hosts_in
+from meshlb.kubernetes.hosts import HostTranslator, login_secrets
+from meshlb.kubernetes.ingresses import ChangedObjects, IngressFindings, IngressTranslator
 from meshlb.kubernetes.kinds import (
     BACKEND_TLS_POLICIES,
     GATEWAY_KINDS,
@@ -134,6 +136,8 @@ class IngressController:
         self.applied, self._changed = trio.Event(), trio.Event()
         self._fault = self._default_fault = self._refusal = ""
         self._in_force: IngressRoutes | None = None
+        self._pending: dict[tuple[Kind, Name], Object | None] = {}
+        """The objects that have changed since the last round that left nothing undone."""
         self._held: set[str] = set()
         """The sites that are held back because of their translation."""
         self._unappliable: set[str] = set()
@@ -193,6 +197,7 @@ class IngressController:
             self._noted.ingresses.update(name for name, _ in self._mirror.all(INGRESSES))
         elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
             return
+        self._pending[kind, name] = new
         self._changed.set()
 
     def _note_unlisted(self) -> None:
@@ -240,10 +245,11 @@ class IngressController:
             take(SECRETS, name, objects.secrets, changed.secrets)
         self._noted = ChangedObjects()
         for kind, name in list(self._noted_for_gateways):
-            about = ObjectId(kind.name, name)
+            about, kept = ObjectId(kind.name, name), self._mirror.get(kind, name)
             retry = partial(self._noted_for_gateways.add, (kind, name))
-            with self._translator.failed.contained(("take", about), retry):
-                self._translator.gateway.put(about, self._mirror.get(kind, name))
+            sites = partial(self._translator.sites_named_by, {about: kept} if kept else {})
+            with self._translator.failed.contained(("take", about), retry, sites):
+                self._translator.gateway.put(about, kept)
         self._noted_for_gateways.clear()
 
     def _take_config(self) -> None:
@@ -305,25 +311,25 @@ class IngressController:
                 if (began_at := trio.current_time()) >= retry_at:
                     self._translator.failed.retry()
                     pause_s, retry_at = min(2 * pause_s, PAUSE_S_MAX), math.inf
+                self._changed = trio.Event()
                 try:
                     is_complete = await self._round(apply)
                 except OSError as error:
                     self._fail(f"cannot apply the Ingress objects: {error}")
                     await trio.sleep(RETRY_S)
                     continue
-                if self._fault:
+                if is_complete and self._translator.is_behind:
+                    await pause_after_step(began_at)
+                    self._changed.set()
+                with Contained(PART) as tidying:
+                    if is_complete and not self._translator.is_behind:
+                        await self._tidy_up()
+                if self._fault or tidying.has_failed:
                     retry_at = min(retry_at, trio.current_time() + pause_s)
                 else:
                     pause_s, retry_at = PAUSE_S_MIN, math.inf
-                if not is_complete:
-                    await trio.sleep_until(retry_at)
-                elif self._translator.is_behind:
-                    await pause_after_step(began_at)
-                else:
-                    with Contained(PART):
-                        await self._tidy_up()
-                    with trio.move_on_at(retry_at):
-                        await self._changed.wait()
+                with trio.move_on_at(retry_at):
+                    await self._changed.wait()
 
     async def _round(self, apply: Callable[[], Awaitable[None]]) -> bool:
         """Translate and apply the changes; return False if the whole round has failed."""
@@ -331,7 +337,7 @@ class IngressController:
         # A site that is released must not be served from a half-done translation.
         is_whole = self._in_force is None or bool(self._held)
         step = "translate", "the latest changes"
-        with failed.contained(step, retry=lambda: None, sites=self._changed_hosts):
+        with failed.contained(step, retry=lambda: None, sites=self._changed_sites):
             await self.translate(math.inf if is_whole else ROUND_ROUTES_MAX)
         is_complete, self._held = not failed.has_failed(step), failed.held
         if is_complete or self.applied.is_set():
@@ -341,34 +347,65 @@ class IngressController:
             self.applied.set()
         if is_complete and not failed and not self._unappliable:
             self._fault = self._refusal = ""
+            if not translator.is_behind and not self._changed.is_set():
+                self._pending.clear()
         else:
             names = summarize(sorted(failed.subjects | self._unappliable)) or "the latest changes"
             self._fail(f"cannot apply {names}: {self._refusal or 'a bug in meshlb'}")
         return is_complete
 
-    def _changed_hosts(self) -> set[str]:
-        """Return the sites of the objects that have changed since the last good round."""
-        changed = differing(self.findings.objects, self._translator.objects.ingresses)
-        keys = {host for each in changed.values() for host in hosts_in(each)}
+    def _changed_objects(self) -> dict[ObjectId, Object]:
+        """Return the pending routes and Ingresses, and the Ingresses whose logins are pending."""
+        known, own_class = self._translator.objects.ingresses, self._settings.ingress_class
+        found = {
+            ObjectId(INGRESSES.name, name): kept
+            for name, kept in known.items()
+            for secret in login_secrets(kept["annotations"])
+            if (SECRETS, Name(name.namespace, secret)) in self._pending
+        }
+        for (kind, name), kept in self._pending.items():
+            is_own = kind is INGRESSES and kept and (name in known or kept["class"] == own_class)
+            if kept and (is_own or kind.name in ROUTE_KINDS):
+                found[ObjectId(kind.name, name)] = kept
+        return found
+
+    def _may_restrict_all(self) -> bool:
+        """Return whether the controller's ConfigMap is pending, and has an access rule."""
+        return any(
+            kind is config_map_named(name.name) and bypassed_guard((), ControllerConfig.of(kept))
+            for (kind, name), kept in self._pending.items()
+            if str(name) == self._settings.config_map
+        )
+
+    def _changed_sites(self) -> set[str]:
+        """Return the sites that the pending objects may restrict or add; if in doubt, all."""
         with Contained(PART):
-            keys.update(self._translator.gateway.guarded_sites(only_changed=True))
+            if not self._may_restrict_all():
+                return self._translator.sites_named_by(self._changed_objects())
+        return set(self.routes.sites.hosts)
+
+    async def _restricted_among(self, keys: set[str]) -> set[str]:
+        """Return those of the sites that may have got a stricter access rule; if in doubt, all."""
+        with Contained(PART), suppress(OSError):
+            if keys and not self._may_restrict_all():
+                changed = self._changed_objects()
+                return await in_own_thread(self._translator.guarded_among, keys, changed)
         return keys
 
     async def _apply_usable(
         self, wanted: IngressRoutes, apply: Callable[[], Awaitable[None]]
     ) -> bool:
         """Apply `wanted` but for its faulty sites; return False if even that fails."""
-        good, guarded = self.routes, set[str]()
+        good = self.routes
 
         async def apply_without(keys: set[str]) -> bool:
             return await self._try(wanted.holding_back(self._held | keys, good, guarded), apply)
 
         suspects = {key for key in self._unappliable if key in wanted.sites.hosts}
-        if self._held or suspects:
-            guarded = await in_own_thread(self._translator.guarded_among, self._held | suspects)
+        guarded = await self._restricted_among(self._held | suspects)
         if not await apply_without(suspects):
             suspects |= wanted.changed_since(good)
-            guarded = await in_own_thread(self._translator.guarded_among, self._held | suspects)
+            guarded = await self._restricted_among(self._held | suspects)
             if not await apply_without(suspects):
                 return False
         self._unappliable = suspects

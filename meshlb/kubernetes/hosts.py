@@ -414,8 +414,7 @@ def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[
     if not rules and "defaultBackend" in spec:
         rules[""] = []
     annotations, fault = _annotations_of(kept, len(rules))
-    keys = [prefix + key for prefix in PREFIXES for key in ("auth-secret", "auth-tls-secret")]
-    logins = [annotations[key].strip().rpartition("/")[2] for key in keys if annotations.get(key)]
+    logins = login_secrets(annotations)
     tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).of
     for host, own in rules.items():
         tls = tls_for(host) if host else []
@@ -425,6 +424,12 @@ def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[
         found = {each: objects.services.get(Name(namespace, each)) for each, _ in services_in(part)}
         services = {service: each for service, each in found.items() if each is not None}
         yield host, HostIngress(name, annotations, part, services, secrets, fault)
+
+
+def login_secrets(annotations: Mapping[str, str]) -> list[str]:
+    """Return the names of the Secrets with the passwords and the CAs that an Ingress accepts."""
+    keys = [prefix + key for prefix in PREFIXES for key in ("auth-secret", "auth-tls-secret")]
+    return [annotations[key].strip().rpartition("/")[2] for key in keys if annotations.get(key)]
 
 
 class _TlsEntries:

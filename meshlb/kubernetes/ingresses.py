@@ -41,7 +41,7 @@ from meshlb.kubernetes.gateway import sites as gateway_sites
 from meshlb.kubernetes.gateway.attachment import ANY_HOST, host_of, hostname_of, wider_hosts
 from meshlb.kubernetes.gateway.index import GatewayIndex
 from meshlb.kubernetes.gateway.objects import Fault, GatewayFindings, ObjectId
-from meshlb.kubernetes.gateway.routes import GatewayRoute
+from meshlb.kubernetes.gateway.routes import GatewayRoute, may_restrict
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
@@ -133,6 +133,7 @@ class _Ingress:
     """An object that is served, with its part for each host."""
 
     age: Age
+    kept: Object
     parts: Mapping[str, HostIngress]
     certificates: IngressCertificates
     missing: Sequence[str]
@@ -279,23 +280,33 @@ class IngressTranslator:
         with self.failed.contained(("publish", "the findings"), retry=lambda: None):
             self._publish_findings()
 
-    def guarded_among(self, keys: set[str]) -> set[str]:
-        """Return those of the sites whose objects may have access rules; if in doubt, all."""
-        with Contained(PART):
-            if not gateway_sites.bypassed_guard((), self._translator.config):
-                guarded = set(self.gateway.guarded_sites())
-                guarded.update([hostname_of(each) for each in guarded])
-                for name, kept in self.objects.ingresses.items():
-                    if (hosts := keys & hosts_in(kept)) and _may_restrict(name, kept):
-                        guarded |= hosts
-                return keys & guarded
+    def sites_named_by(self, objects: Mapping[ObjectId, Object]) -> set[str]:
+        """Return the sites that Ingress objects and routes ask for, without translating them."""
+        keys = set[str]()
+        for name, kept in objects.items():
+            is_ingress = name.kind == _INGRESS
+            keys |= _hosts_in(kept) if is_ingress else self.gateway.sites_asked_by(name, kept)
         return keys
+
+    def guarded_among(self, keys: set[str], objects: Mapping[ObjectId, Object]) -> set[str]:
+        """Return those of the sites at which one of the objects may have an access rule."""
+        guards_all = gateway_sites.bypassed_guard((), self._translator.config)
+        guarding = {
+            name: kept
+            for name, kept in objects.items()
+            if guards_all
+            or (_may_restrict(name.name, kept) if name.kind == _INGRESS else may_restrict(kept))
+        }
+        sites = self.sites_named_by(guarding)
+        return keys & sites.union(map(hostname_of, sites))
 
     def check_certificates(self, count: int) -> None:
         """Check up to `count` certificates, and add the notes on them to `findings`."""
-        if faulty := self.checks.check(count):
-            for name in self._secrets.keys_of(faulty):
+        faulty: Name | None = None
+        for faulty in self.checks.check(count):
+            for name in self._secrets.keys_of([faulty]):
                 self._note_object(name)
+        if faulty:
             self._publish_findings()
 
     def remove_leftovers(self) -> None:
@@ -336,7 +347,7 @@ class IngressTranslator:
             self._limit(namespace)
         for name in list(changed.ingresses):
             retry = partial(changed.ingresses.add, name)
-            sites = partial(hosts_in, self.objects.ingresses.get(name))
+            sites = partial(_hosts_in, self.objects.ingresses.get(name))
             with self.failed.contained(("read", name), retry, sites):
                 self._read_ingress(name)
             changed.ingresses.remove(name)
@@ -397,7 +408,7 @@ class IngressTranslator:
             if new is None:
                 services.asked.update(self._services.values.get(name, ()))
                 secrets.asked.update(self._secrets.values.get(name, ()))
-                new = _substitute(name, kept, old)
+                new = _substitute(name, kept, old, self.objects.secrets)
             self._ingresses[name] = new
         else:
             self._ingresses.pop(name, None)
@@ -418,7 +429,9 @@ class IngressTranslator:
         certificates = IngressCertificates.of(name, kept, files, objects.secrets.get)
         for path, (secret, _) in certificates.files.items():
             self.checks.add(path, secret)
-        return _Ingress((kept["created"], name), parts, certificates, _missing(parts.values()))
+        return _Ingress(
+            (kept["created"], name), kept, parts, certificates, _missing(parts.values())
+        )
 
     def _make_due(self, host: str, namespace: str) -> None:
         self._due.add(namespace, self._translate_host, host)
@@ -739,8 +752,10 @@ class IngressTranslator:
         with Contained(PART):
             self._translator.translate(host, [part])
             return part
-        if before and not before.fault and not gateway_sites.has_guard(part):
-            return before
+        if before and not before.fault:
+            is_unchanged = replace(part, services=before.services) == before
+            if is_unchanged or not gateway_sites.has_guard(part):
+                return before
         return replace(part, fault=BUG_REASON)
 
     def _owner_of(self, key: str) -> str:
@@ -871,7 +886,7 @@ class IngressTranslator:
         self.findings = found
 
 
-def hosts_in(ingress: Object | None) -> set[str]:
+def _hosts_in(ingress: Object | None) -> set[str]:
     """Return the hosts and aliases that an Ingress names, without translating it."""
     hosts = set[str]()
     if ingress is not None:
@@ -890,14 +905,19 @@ def _may_restrict(name: Name, kept: Object) -> bool:
     return gateway_sites.has_guard(HostIngress(name, kept["annotations"], kept["spec"], {}, {}))
 
 
-def _substitute(name: Name, kept: Object, old: _Ingress | None) -> _Ingress:
+def _substitute(
+    name: Name, kept: Object, old: _Ingress | None, secrets: Mapping[Name, Object]
+) -> _Ingress:
     """Return the last good version of an Ingress if that is safe, or else a rejected version."""
-    if old is not None and not _may_restrict(name, kept):
-        return old
+    if old is not None:
+        used = (each for part in old.parts.values() for each in part.secrets.items())
+        has_same_secrets = all(secrets.get(Name(name.namespace, n)) is was for n, was in used)
+        if (kept is old.kept and has_same_secrets) or not _may_restrict(name, kept):
+            return old
     parts = parts_of(name, kept, ClusterObjects())
     rejected = {host: replace(part, fault=BUG_REASON) for host, part in parts}
     certificates = old.certificates if old else IngressCertificates()
-    return _Ingress((kept["created"], name), rejected, certificates, ())
+    return _Ingress((kept["created"], name), kept, rejected, certificates, ())
 
 
 def _missing(parts: Iterable[HostIngress]) -> list[str]:

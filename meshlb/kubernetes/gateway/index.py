@@ -199,10 +199,10 @@ class GatewayIndex:
         fault = Fault("UnsupportedValue", BUG_REASON)
         return self._store(name, closed_route(name, attachment, fault))
 
-    def sites_asked_by(self, name: ObjectId) -> set[str]:
+    def sites_asked_by(self, name: ObjectId, kept: Object | None = None) -> set[str]:
         """Return the sites that a route has or may get, without relying on `attach`."""
         keys, lookup = set(self.sites_of.values.get(name, ())), Lookup(self._objects)
-        spec = (lookup.get(*name) or {}).get("spec", {})
+        spec = (kept or lookup.get(*name) or {}).get("spec", {})
         with suppress(AttributeError, TypeError):  # Its form is unknown, so it names no site.
             parents = {
                 Name(each.get("namespace") or name.name.namespace, each.get("name"))
@@ -214,15 +214,6 @@ class GatewayIndex:
                     if admits(each, gateway, name.name.namespace, lookup):
                         keys.update(site_key(scope, host) for host in shared_hosts(each, hosts))
         return keys
-
-    def guarded_sites(self, *, only_changed: bool = False) -> Iterator[str]:
-        """Yield the sites of routes that may keep clients out; `only_changed` since `findings`."""
-        for (kind, namespace), known in self._objects.items():
-            for name, kept in known.items() if kind in ROUTE_KINDS else ():
-                route = ObjectId(kind, Name(namespace, name))
-                old = self._findings.routes.get(route) if only_changed else None
-                if may_restrict(kept) and (old is None or old.kept["spec"] != kept["spec"]):
-                    yield from self.sites_asked_by(route)
 
     def _store(self, name: ObjectId, new: GatewayRoute | None) -> set[str]:
         old = self.routes.get(name)

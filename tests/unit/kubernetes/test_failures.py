@@ -2,6 +2,7 @@
 
 import itertools
 import pkgutil
+from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,14 +15,19 @@ from meshlb.config.schema import KubernetesSettings
 from meshlb.errors import ConfigError
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.controller import SEARCH_STEPS_MAX, IngressController
-from meshlb.kubernetes.kinds import SLICES
+from meshlb.kubernetes.kinds import SLICES, Name
 from meshlb.kubernetes.mirror import Mirror
 from meshlb.net.containment import PAUSE_S_MAX, keep_running
+from tests.fakes.certificates import Authority
 from tests.peers.harness import gateways
 
 pytestmark = [pytest.mark.plants_bug, pytest.mark.usefixtures("no_threads")]
 
 GUARD = {"nginx.ingress.kubernetes.io/whitelist-source-range": "10.0.0.0/8"}
+LOGIN = {
+    "nginx.ingress.kubernetes.io/auth-type": "basic",
+    "nginx.ingress.kubernetes.io/auth-secret": "users",
+}
 
 
 class Cluster:
@@ -36,6 +42,7 @@ class Cluster:
         self.refused: set[str] = set()
         self.put("gatewayclasses", gateways.gateway_class())
         self.put("gateways", gateways.gateway("shop/own", gateways.listener()))
+        self.add("configmaps", "config", data={})
         for name in ("old", "new"):
             self.add("services", name, spec={"ports": [{"port": 80}]})
 
@@ -50,12 +57,14 @@ class Cluster:
         metadata = {"namespace": "shop", "name": name, "annotations": says or {}}
         self.put(plural, {"metadata": metadata, **parts})
 
-    def ingress(self, place: str, service: str, *, is_guarded: bool = False) -> None:
+    def ingress(
+        self, place: str, service: str, says: Object | None = None, *, is_guarded: bool = False
+    ) -> None:
         host, _, path = place.partition("/")
         backend = {"service": {"name": service, "port": {"number": 80}}}
         paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
         spec = {"ingressClassName": "nginx", "rules": [{"host": host, "http": {"paths": paths}}]}
-        self.add("ingresses", host + path, GUARD if is_guarded else {}, spec=spec)
+        self.add("ingresses", host + path, GUARD if is_guarded else says, spec=spec)
 
     def route(self, place: str, service: str, *, is_guarded: bool = False) -> None:
         host, _, path = place.partition("/")
@@ -98,7 +107,10 @@ class Cluster:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         own = KubernetesSettings(
-            ingress_class="nginx", gateway_controller=gateways.CONTROLLER, gateway="shop/own"
+            ingress_class="nginx",
+            gateway_controller=gateways.CONTROLLER,
+            gateway="shop/own",
+            config_map="shop/config",
         )
         node = SimpleNamespace(name="node", bind=None)
         settings = SimpleNamespace(
@@ -179,6 +191,86 @@ async def test_an_object_that_fails_at_the_start_closes_only_its_own_paths(
     getattr(cluster, kind)("shop.test/faulty", "new", is_guarded=True)
     async with cluster.running():
         assert cluster.answers("shop.test", "shop.test/faulty") == ["old", 503]
+
+
+@pytest.mark.parametrize(
+    ("kind", "function"),
+    [
+        ("ingress", "controller._places"),
+        ("ingress", "mirror.Mirror.get"),
+        ("route", "controller._is_served"),
+        ("route", "gateway.index.GatewayIndex.put"),
+    ],
+)
+async def test_a_new_access_rule_closes_its_host_at_once_while_rounds_fail(
+    autojump_clock, cluster, monkeypatch, kind, function
+):
+    put, hosts = getattr(cluster, kind), ("unchanged.test", "changed.test")
+    put(hosts[0], "old", is_guarded=True)
+    put(hosts[1], "old")
+    async with cluster.running():
+        (cause := plant(monkeypatch, function)).append("")
+        cluster.ingress("other.test", "new")
+        await trio.sleep(10)
+        put(hosts[1], "new", is_guarded=True)
+        await trio.sleep(1)
+        assert cluster.answers(*hosts) == ["old", 503]
+        cause.clear()
+        await trio.sleep(PAUSE_S_MAX)
+        assert cluster.answers(*hosts) == ["old", "new"]
+
+
+@pytest.mark.parametrize(
+    "function", ["mirror.Mirror.unlisted", "ingresses._missing", "hosts._route_of"]
+)
+async def test_an_unchanged_ingress_keeps_its_routes_until_its_passwords_change(
+    autojump_clock, cluster, monkeypatch, function
+):
+    def set_user(name: str) -> None:
+        line = f"{name}:{{SHA}}{'A' * 27}="
+        cluster.add("secrets", "users", data={"auth": b64encode(line.encode()).decode()})
+
+    set_user("ann")
+    cluster.ingress("shop.test", "old")
+    cluster.ingress("shop.test/staff", "old", LOGIN)
+    async with cluster.running():
+        plant(monkeypatch, function).append("")
+        cluster.ingress("shop.test", "new")
+        cluster.add("services", "old", spec={"ports": [{"port": 80}, {"port": 81}]})
+        await trio.sleep(1)
+        assert cluster.answers("shop.test", "shop.test/staff") == ["old", "old"]
+        set_user("bob")
+        await trio.sleep(1)
+        assert cluster.answers("shop.test/staff") == [503]
+
+
+async def test_a_new_access_rule_for_all_hosts_closes_them_while_rounds_fail(
+    autojump_clock, cluster, monkeypatch
+):
+    cluster.ingress("shop.test", "old")
+    async with cluster.running():
+        plant(monkeypatch, "mirror.Mirror.unlisted").append("")
+        cluster.add("configmaps", "config", data={"whitelist-source-range": "10.0.0.0/8"})
+        await trio.sleep(1)
+        assert cluster.answers("shop.test") == [503]
+
+
+async def test_a_failed_check_of_a_certificate_loses_no_dates_and_is_repeated(
+    autojump_clock, cluster, monkeypatch, tmp_path
+):
+    cause = plant(monkeypatch, "certificates.Lifetime")
+    pair = Authority(tmp_path).sign("shop.test")
+    async with cluster.running():
+        checks = cluster.controller.certificates
+        for name in ("first", "faulty", "last"):
+            (tmp_path / name).write_bytes(pair.cert.read_bytes() + pair.key.read_bytes())
+            checks.add(tmp_path / name, Name("shop", name))
+        cluster.ingress("shop.test", "old")
+        await trio.sleep(1)
+        assert {path.name for path in checks.lifetimes} == {"first", "last"}
+        cause.clear()
+        await trio.sleep(PAUSE_S_MAX)
+        assert len(checks.lifetimes) == 3
 
 
 async def test_a_good_site_is_found_among_more_faulty_ones_than_one_round_tries(
