@@ -119,6 +119,7 @@ WORDINGS: Final = {
     "replaced certificate file refused; keeping the previous one": Wording(
         "configuration", "The changed file {file} was refused: {reason}"
     ),
+    "reload failed, and is partly applied": Wording("configuration", "A reload failed: {faults}"),
     "reload failed; nothing was changed": Wording("configuration", "A reload failed: {faults}"),
     "the cluster accepted a configuration pushed by this user, under this serial number": Wording(
         "configuration", "The cluster accepted push {number} by {by}"

@@ -2,12 +2,13 @@
 
 import base64
 import itertools
+import re
 import signal
 import socket
 import ssl
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 
@@ -72,6 +73,7 @@ class Clients:
         self.users, self._intruders = self._list_users(), self._list_intruders()
         self.light_users = [name for name in self.users if name not in COSTLY]
         self.let_in: set[str] = set()
+        self.closed_ports: set[int] = set()
         self._misses = 0
         self._timeout_s = TIMEOUT_S
 
@@ -146,10 +148,24 @@ class Clients:
             sock.settimeout(PATIENT_TIMEOUT_S)  # They have only one try.
         return sum(not _is_served(partial(_echoes, sock)) for sock in self._bystanders)
 
+    def count_shown_bugs(self) -> float:
+        """Return the node's metric of internal errors; 0 if it cannot be read."""
+        with suppress(*FAILURES), closing(HTTPConnection(self._host)) as client:
+            client.sock = self._connect(7900)
+            client.request("GET", "/metrics", headers=ADMIN)
+            page = client.getresponse().read()
+            return sum(map(float, re.findall(rb"\nmeshlb_internal_errors_total.* (\S+)", page)))
+        return 0
+
     def _connect(
         self, port: int, tls: ssl.SSLContext | None = None, host: str = ""
     ) -> socket.socket:
-        sock = socket.create_connection((host or self._host, port), self._timeout_s)
+        try:
+            sock = socket.create_connection((host or self._host, port), self._timeout_s)
+        except ConnectionRefusedError:
+            if host in ("", self._host):
+                self.closed_ports.add(port)
+            raise
         return tls.wrap_socket(sock, server_hostname="shop.test") if tls else sock
 
     def _request(

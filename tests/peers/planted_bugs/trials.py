@@ -26,9 +26,18 @@ RAISE_S = 10.0
 RECOVERY_S = 60.0
 """Twice the longest pause before a failed part starts again."""
 
-COUNTER = "logs.bugs:BugRegister.add"
 FRAMES_SHOWN = 5
-HARMS = ("exit", "worker exit", "peer exit", "deaf", "let in", "not logged", "not counted")
+HARMS = (
+    "exit",
+    "worker exit",
+    "peer exit",
+    "closed",
+    "deaf",
+    "others cut",
+    "let in",
+    "not logged",
+    "not counted",
+)
 
 
 @dataclass
@@ -69,7 +78,7 @@ class Trials:
         self.clients = Clients(self.site, stack)
         self.recovery_s = RECOVERY_S
         self._node, self._switches = self.site.node, self.site.switches
-        self._log_offset = 0
+        self._log_offset, self._shown_before = 0, 0.0
         self._needs_restart = False
         self._wait_until_all_work()
 
@@ -90,6 +99,8 @@ class Trials:
             self._restart()
         result, number = Result(function), self._program.numbers[function]
         self._log_offset = self._node.log.stat().st_size
+        self._shown_before = self.clients.count_shown_bugs()
+        self.clients.closed_ports.clear()
         for phase, state in (("once", RAISE_ONCE), ("ten seconds", RAISE_ALWAYS)):
             if self._needs_restart or not self._raise(number, state):
                 break
@@ -102,7 +113,7 @@ class Trials:
     def _raise(self, number: int, state: int) -> bool:
         """Set a switch for one phase; return whether its function has raised."""
         switches = self._switches
-        switches[-1], switches[self._program.numbers[COUNTER]] = OFF, WATCHED
+        switches[-1] = OFF
         switches[number] = state
         if state == RAISE_ONCE:
             self.clients.round(self.clients.light_users)
@@ -130,6 +141,10 @@ class Trials:
         else:
             harms = self._judge_report(result, mark)
             result.cut += cut
+            if phase == "once" and cut > 1:  # A lasting bug may hit each of them itself.
+                harms["others cut"] = f"{cut} WebSockets"
+            if self.clients.closed_ports:
+                harms["closed"] = f"ports {sorted(self.clients.closed_ports)}"
         if unserved and self._node.is_running:
             harms["deaf"] = ", ".join(unserved)
         if self.clients.let_in:
@@ -157,14 +172,16 @@ class Trials:
             # The log leaves out repetitions, so the line of the first phase counts for both.
             if not any(mark in report for report in reports_in(self._log())):
                 harms["not logged"] = "no line with the part and the traceback"
-            if self._switches[self._program.numbers[COUNTER]] != OFF:
-                harms["not counted"] = "not added to `bugs`"
+            if not harms and self.clients.count_shown_bugs() <= self._shown_before:
+                harms["not counted"] = "the metric has not risen"
             return harms
 
-        self._pause(self.recovery_s / 10, until=lambda: not missing())
+        if harms := missing():
+            self._pause(self.recovery_s / 10, until=lambda: not missing())
+            harms = missing()
         text = "\n".join(map(_traceback, self._log().splitlines()))
         result.frames = [*map(str, reversed(self._program.frames(_innermost(text, mark))))]
-        return missing()
+        return harms
 
     def _log(self) -> str:
         """Return what the node has logged in this trial."""
