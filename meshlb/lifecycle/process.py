@@ -34,6 +34,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import ListeningSockets
 from meshlb.node.serving import workers_wanted
+from meshlb.node.supervision.sd_notify import turn_watchdog_off
 from meshlb.node.supervision.signals import SuccessorProcess, Supervision
 from meshlb.node.supervision.watchdog import feed_watchdog
 from meshlb.node.upgrade.handoff import NodeState
@@ -270,6 +271,8 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
         parcel, line = parts.supervision.lend()
         if await _hand_over(successor, parcel, settings, parts):
             parcel.close()
+            if not successor.keeps_watchdog:
+                await turn_watchdog_off()
             heir = await parts.supervision.finish_handover(successor.program, line)
             return heir, successor.knows_earlier
         parts.supervision.take_back()

@@ -149,7 +149,20 @@ def test_the_unit_has_all_rights_that_a_node_needs(network: Network, machine: Ma
 def test_a_frozen_node_is_restarted_also_after_an_upgrade(
     network: Network, machine: Machine
 ) -> None:
-    assert "=40s" in machine.says("systemctl", "show", "--property=WatchdogUSec", "meshlb")
+    timeout = "systemctl", "show", "--property=WatchdogUSec", "meshlb"
+    assert "=40s" in machine.says(*timeout)
+
+    # A downgrade, to a program that introduces itself as 0.6.0 does.
+    (module,) = machine.path("/usr/lib/meshlb/lib").glob("*/*/meshlb/node/upgrade/upgrading.py")
+    for bytecode in module.parent.glob("__pycache__/upgrading.*"):
+        bytecode.unlink()
+    source, started = module.read_text(), main_process(machine)
+    module.write_text(source.replace('"watchdog": True,', ""))
+    machine.meshlb("upgrade")
+    wait_until(lambda: main_process(machine) != started, "systemd knows the older program")
+    assert "=40s" not in machine.says(*timeout)
+    module.write_text(source)
+
     first = main_process(machine)
     machine.meshlb("upgrade")
     wait_until(lambda: main_process(machine) != first, "systemd knows the new process")

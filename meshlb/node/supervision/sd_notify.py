@@ -2,7 +2,7 @@
 
 Each is an sd_notify(3) datagram to the socket that the environment names. Without a supervisor,
 nothing is sent. If the supervisor is busy and its socket is full, messages are queued in order, and
-only `tell_main_process` waits for them.
+only the async functions wait for them.
 """
 
 import contextlib
@@ -80,6 +80,13 @@ async def tell_main_process(pid: int) -> None:
     """
     with contextlib.suppress(OSError), connect_to_supervisor() as sock:
         await send_when_possible(sock, b"MAINPID=%d" % pid)
+
+
+async def turn_watchdog_off() -> None:
+    """Turn the watchdog off until a restart, or until a new process calls `tell_ready`."""
+    if watchdog_timeout_s():
+        with contextlib.suppress(OSError), connect_to_supervisor() as sock:
+            await send_when_possible(sock, f"{WATCHDOG}=0".encode())
 
 
 def watchdog_timeout_s() -> float:

@@ -191,6 +191,7 @@ async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
             successor.redis_abilities = {each for each in ABILITIES if hello.facts.get(each)}
             successor.knows_earlier = earlier_line.VERSION in hello.facts.get("earlier", ())
             successor.takes_flows = successor.knows_earlier and "flows" in hello.facts
+            successor.keeps_watchdog = "watchdog" in hello.facts
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.facts)
         if hello.what != "hello" or hello.facts["conversation"] != CONVERSATION:
@@ -227,6 +228,7 @@ class Successor:
         redis_abilities: what it can take over of Redis clients; see `redis_service.ABILITIES`.
         knows_earlier: whether it can look after processes that keep their connections.
         takes_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
+        keeps_watchdog: whether it feeds the watchdog under load; releases up to 0.6.0 may not.
     """
 
     def __init__(self, program: NewProgram, service: ParcelService) -> None:
@@ -234,7 +236,7 @@ class Successor:
         self._service = service
         self.admin: str | None = None
         self.redis_abilities: set[str] = set()
-        self.knows_earlier = self.takes_flows = False
+        self.knows_earlier = self.takes_flows = self.keeps_watchdog = False
         self._its_lines: list[socket.socket] = []
 
     @property
@@ -439,6 +441,7 @@ class NodeHandoff:
             **dict.fromkeys(ABILITIES, True),
             "named": True,
             "flows": True,
+            "watchdog": True,
             "earlier": [earlier_line.VERSION],
         }
         await self._service.send(Parcel("hello", hello))
