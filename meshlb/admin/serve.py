@@ -7,7 +7,7 @@ connections are limited in number and in duration.
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
@@ -68,13 +68,14 @@ class _AdminConnection:
         app: ASGIApp,
         strangers: Strangers,
         token: Callable[[], str | None],
+        scope: "own_time.Timeout",
     ) -> None:
         self._stream, self._app, self._strangers, self._token = stream, app, strangers, token
         self._operator_requests = 0
         self._places: list[Callable[[], None]] = [self.close]
         """The connection's entries in `Strangers`, one per descriptor; TLS needs a second one."""
         self._secure: TlsStream | None = None
-        self.scope = own_time.move_on_after(STRANGER_S)
+        self.scope = scope
         self._renew()
 
     async def open(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
@@ -170,9 +171,7 @@ async def serve(
     config.include_server_header = False
     strangers, throttle = Strangers(STRANGERS_MAX), LogThrottle(LOG_EVERY_S)
 
-    async def converse(stream: trio.SocketStream) -> None:
-        CONNECTION.set(stream.socket)
-        connection = _AdminConnection(stream, app, strangers, token)
+    async def answer(stream: trio.SocketStream, connection: _AdminConnection) -> None:
         guarded = Guard(
             connection.answer,
             token=token,
@@ -181,19 +180,24 @@ async def serve(
         )
         reporting = partial(_report_bugs, connection.behind(tls, guarded))
         wrapped = ASGIWrapper(cast("ASGIFramework", reporting))
+        if (opened := await connection.open(tls())) is not None:
+            # In spite of its annotation, Hypercorn takes any stream that has a socket.
+            http = cast("trio.SSLStream[trio.SocketStream]", opened)
+            await TCPServer(wrapped, config, context, ConnectionState({}), http)
+
+    async def converse(stream: trio.SocketStream) -> None:
+        CONNECTION.set(stream.socket)
         try:
-            with connection.scope:
-                if (opened := await connection.open(tls())) is not None:
-                    # In spite of its annotation, Hypercorn takes any stream that has a socket.
-                    http = cast("trio.SSLStream[trio.SocketStream]", opened)
-                    await TCPServer(wrapped, config, context, ConnectionState({}), http)
+            with (
+                own_time.move_on_after(STRANGER_S) as scope,
+                closing(_AdminConnection(stream, app, strangers, token, scope)) as connection,
+            ):
+                await answer(stream, connection)
         except Exception as error:
             if _is_bug(error):
                 report_bug("admin API", "internal error on a connection; closing it", kind="admin")
             elif throttle.due(trio.current_time(), "admin"):
                 log.exception("internal error on a connection; closing it", kind="admin")
-        finally:
-            connection.close()
 
     with ExitStack() as stack:
         doors = [door]

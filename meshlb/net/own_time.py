@@ -11,13 +11,12 @@ slow, still uses up a step, so a real failure is found.
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
-from types import TracebackType
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final, Self
 
 import trio
 
-from meshlb.net.containment import call_each, keep_running
+from meshlb.net.containment import keep_running
 
 STEPS: Final = 10
 """How many steps a time-out has at least: enough for the round trips of a TLS handshake."""
@@ -63,25 +62,21 @@ class Timeout:
         """Cancel the block now."""
         self._scope.cancel()
 
-    def __enter__(self) -> Self:
-        self._clock.plan_for(self)
-        self._clock.running.setdefault(trio.lowlevel.current_task(), []).append(self)
-        self._scope.__enter__()  # This is last: a scope that is never left breaks its task.
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool:
+    @contextmanager
+    def applied(self) -> Iterator[Self]:
+        """Run the block under this time-out."""
         running, task = self._clock.running, trio.lowlevel.current_task()
-        running[task].remove(self)
-        if not running[task]:
-            del running[task]
-            if not running:
-                call_each("time-outs", [self._clock.rest])
-        return bool(self._scope.__exit__(kind, error, traceback))
+        running.setdefault(task, []).append(self)
+        try:
+            with self._scope:
+                self._clock.plan_for(self)
+                yield self
+        finally:
+            running[task].remove(self)
+            if not running[task]:
+                del running[task]
+                if not running:
+                    self._clock.rest()
 
 
 class _Clock:
@@ -144,14 +139,14 @@ def current_time() -> float:
     return _clock().now()
 
 
-def move_on_at(deadline: float) -> Timeout:
+def move_on_at(deadline: float) -> AbstractContextManager[Timeout]:
     """Cancel the block at `deadline`, on the clock of `current_time`."""
-    return Timeout(deadline)
+    return Timeout(deadline).applied()
 
 
-def move_on_after(seconds: float) -> Timeout:
+def move_on_after(seconds: float) -> AbstractContextManager[Timeout]:
     """Cancel the block after `seconds`, not counting stalls of this process."""
-    return Timeout(current_time() + seconds)
+    return Timeout(current_time() + seconds).applied()
 
 
 @contextmanager

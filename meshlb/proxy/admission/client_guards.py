@@ -275,7 +275,12 @@ class Guards:
                         await trio.sleep(BUSY_S)
             self._context.reactor.catch_up()
             if check.has_failed or not verdict:
-                refuse()
+                with Contained("access rules") as refusal:
+                    refuse()
+                if refusal.has_failed:  # Try the other clients first.
+                    self._undecided[admission, refuse] = self._undecided.pop((admission, refuse))
+                    await trio.sleep(BUSY_S)
+                    continue
             del self._undecided[admission, refuse]
 
     def _judge_request(self, admission: Admission) -> bool | PasswordCheck:
