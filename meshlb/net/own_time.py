@@ -12,7 +12,7 @@ slow, still uses up a step, so a real failure is found.
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, Self
+from typing import Final, Self, cast
 
 import trio
 
@@ -139,14 +139,14 @@ def current_time() -> float:
     return _clock().now()
 
 
-def move_on_at(deadline: float) -> AbstractContextManager[Timeout]:
+def move_on_at(deadline: float) -> AbstractContextManager[Timeout, bool]:
     """Cancel the block at `deadline`, on the clock of `current_time`."""
-    return Timeout(deadline).applied()
+    return cast("AbstractContextManager[Timeout, bool]", Timeout(deadline).applied())
 
 
-def move_on_after(seconds: float) -> AbstractContextManager[Timeout]:
+def move_on_after(seconds: float) -> AbstractContextManager[Timeout, bool]:
     """Cancel the block after `seconds`, not counting stalls of this process."""
-    return Timeout(current_time() + seconds).applied()
+    return move_on_at(current_time() + seconds)
 
 
 @contextmanager

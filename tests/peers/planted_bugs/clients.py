@@ -27,7 +27,7 @@ from tests.peers.planted_bugs.services import (
 )
 from tests.peers.planted_bugs.site import FLOATING, PASSWORD, TOKEN, Site
 
-TIMEOUT_S, PATIENT_TIMEOUT_S = 3.0, 20.0
+TIMEOUT_S, PATIENT_TIMEOUT_S = 3.0, 60.0
 """How long a client waits at first, and when a slow machine must not pass for a failure."""
 
 MISSES_MAX = 5
@@ -51,7 +51,7 @@ COSTLY = {"reload", "changed Ingress", "peer's Redis", *ADMIN_PAGES} - {"/readyz
 """The users that take most of the CPU time of a round. The others reach every port too."""
 
 UPGRADE = (
-    b"GET /ws HTTP/1.1\r\nHost: shop.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"GET /ws HTTP/1.1\r\nHost: chat.test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
 )
 

@@ -67,6 +67,7 @@ class Services:
                 login = f"http://{self.host}:{HTTP_PORT}/auth"
                 return [
                     self._ingress("news", "news.test", f"/{self.edition}", {}),
+                    self._ingress("chat", "chat.test", "/", {"proxy-body-size": "1m"}),
                     # This one would get the requests of the next two, if they were left out.
                     self._ingress("open", "shop.test", "/", {"affinity": "cookie"}),
                     self._ingress("staff", "shop.test", "/staff", {"auth-url": login}),
@@ -81,7 +82,7 @@ class Services:
         return {"namespace": "shop", "name": name, "uid": name, **times, **more}
 
     def _ingress(self, name: str, host: str, path: str, options: dict[str, str]) -> dict[str, Any]:
-        options = options | {"proxy-body-size": f"{1 + self.edition % 2}m"}
+        options = {"proxy-body-size": f"{1 + self.edition % 2}m"} | options
         annotations = {ANNOTATION + key: value for key, value in options.items()}
         backend = {"service": {"name": "app", "port": {"name": "http"}}}
         paths = [{"path": path, "pathType": "Prefix", "backend": backend}]
