@@ -23,10 +23,11 @@ find_client(Client *client, int fd, PyObject *connection, PyObject *context, PyO
 }
 
 Exchange *
-begin_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
+begin_request(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
+              Outgoing *outgoing)
 {
     const Request *request = &outgoing->request;
-    Exchange *exchange = outgoing->exchange = new_exchange(self, client->fd, outgoing->head);
+    Exchange *exchange = outgoing->exchange = new_exchange(self, reserved, client->fd);
     exchange->body_bytes = request->body.size;
     exchange->rest = request->rest;
     exchange->is_last = request->is_last;
@@ -43,10 +44,12 @@ begin_request(FastPath *self, const Client *client, PyObject *session, Outgoing 
 }
 
 void
-begin_exchange(FastPath *self, const Client *client, PyObject *session, PyObject *upstream,
-               int upstream_fd, Outgoing *outgoing)
+begin_exchange(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
+               PyObject *upstream, int upstream_fd, Outgoing *outgoing)
 {
     if (outgoing->exchange == NULL)
-        begin_request(self, client, session, outgoing);
+        begin_request(self, reserved, client, session, outgoing);
+    else
+        recycle_exchange(self, reserved);
     attach_upstream(self, outgoing->exchange, upstream, upstream_fd);
 }

@@ -39,14 +39,14 @@ typedef struct {
         answer_body_bytes; /* If this node answers, `unsent` is the response, with such a body. */
 } Outgoing;
 
-/* Begins the exchange of `outgoing`, after `reserve_exchange`. */
-Exchange *begin_request(FastPath *self, const Client *client, PyObject *session,
+/* Begins the exchange of `outgoing` in `reserved`, the result of `reserve_exchange`. */
+Exchange *begin_request(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
                         Outgoing *outgoing);
 
 /* Gives `outgoing` the reference to `upstream`, after `reserve_exchange`. If it has waited in a
- * queue, it has an exchange already. */
-void begin_exchange(FastPath *self, const Client *client, PyObject *session, PyObject *upstream,
-                    int upstream_fd, Outgoing *outgoing);
+ * queue, it has an exchange already, and `reserved` is recycled. */
+void begin_exchange(FastPath *self, Exchange *reserved, const Client *client, PyObject *session,
+                    PyObject *upstream, int upstream_fd, Outgoing *outgoing);
 
 /* What one read has brought of a response. */
 typedef struct {

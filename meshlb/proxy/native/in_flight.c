@@ -62,30 +62,40 @@ reserve_head(FastPath *self, size_t head_bytes)
     return 1;
 }
 
-int
-reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes)
+Exchange *
+reserve_exchange(FastPath *self, int client_fd, int upstream_fd, Span head)
 {
-    return make_room(self, Py_MAX(client_fd, upstream_fd)) == 0 && reserve_head(self, head_bytes);
+    if (make_room(self, Py_MAX(client_fd, upstream_fd)) < 0 || !reserve_head(self, head.size))
+        return NULL;
+    Exchange *reserved = self->unused;
+    self->unused = reserved->next;
+    memcpy(reserved->head, head.at, head.size);
+    reserved->head_bytes = head.size;
+    return reserved;
+}
+
+void
+recycle_exchange(FastPath *self, Exchange *exchange)
+{
+    if (exchange == NULL)
+        return;
+    exchange->next = self->unused;
+    self->unused = exchange;
 }
 
 Exchange *
-new_exchange(FastPath *self, int client_fd, Span head)
+new_exchange(FastPath *self, Exchange *exchange, int client_fd)
 {
     assert((size_t)client_fd < self->room);
-    /* Python may have run since the reservation, and have changed which exchange is used next. */
-    if (!reserve_head(self, head.size))
-        Py_FatalError("no memory for an exchange");
-    Exchange *exchange = self->unused, *earlier = self->exchanges[client_fd];
-    self->unused = exchange->next;
+    Exchange *earlier = self->exchanges[client_fd];
     *exchange = (Exchange){.asked_at = self->now_s,
                            .progress_at = self->now_s,
                            .client_fd = client_fd,
                            .upstream_fd = -1,
                            .head = exchange->head,
-                           .head_bytes = head.size,
+                           .head_bytes = exchange->head_bytes,
                            .room_bytes = exchange->room_bytes,
                            .next = earlier};
-    memcpy(exchange->head, head.at, head.size);
     if (earlier != NULL)
         earlier->previous = exchange;
     return self->exchanges[client_fd] = exchange;
@@ -173,8 +183,7 @@ release_exchange(FastPath *self, Exchange *exchange)
         forget_stall(self, exchange);
     PyMem_Free((void *)exchange->waiting.held.at);
     clear_facts(&exchange->facts);
-    exchange->next = self->unused;
-    self->unused = exchange;
+    recycle_exchange(self, exchange);
 }
 
 int

@@ -145,12 +145,15 @@ exchange_at(FastPath *self, long fd)
     return (size_t)fd < self->room ? self->exchanges[fd] : NULL;
 }
 
-/* Makes sure that `new_exchange` cannot fail for these descriptors and a head of `head_bytes`; 0:
- * there is no memory. */
-int reserve_exchange(FastPath *self, int client_fd, int upstream_fd, size_t head_bytes);
+/* Returns the memory for an exchange at these descriptors, with a copy of `head`; NULL if there is
+ * none. The caller owns it, even while Python runs, until `new_exchange` or `recycle_exchange`. */
+Exchange *reserve_exchange(FastPath *self, int client_fd, int upstream_fd, Span head);
 
-/* Returns a new exchange with a copy of `head`. Call `reserve_exchange` first. */
-Exchange *new_exchange(FastPath *self, int client_fd, Span head);
+/* Keeps the memory of `exchange`, which may be NULL, for a later reservation. */
+void recycle_exchange(FastPath *self, Exchange *exchange);
+
+/* Puts a reserved `exchange` in flight, and returns it. This cannot fail. */
+Exchange *new_exchange(FastPath *self, Exchange *exchange, int client_fd);
 
 /* Gives `exchange` its backend's connection, and the reference to that. */
 void attach_upstream(FastPath *self, Exchange *exchange, PyObject *upstream, int upstream_fd);

@@ -284,11 +284,30 @@ drop_last(PyObject *list)
  * exception. */
 PyObject *look_up(PyObject *by_bytes, const char *at, size_t size);
 
-static inline long
+/* Does as `PyLong_AsLong`, without a call for a small int. A plan has dozens for each request. */
+static inline Py_ALWAYS_INLINE long
+integer_of(PyObject *object)
+{
+    if (__builtin_expect(PyLong_Check(object), 1)) {
+        PyLongObject *integer = (PyLongObject *)object;
+#if PY_VERSION_HEX >= 0x030C0000
+        if (PyUnstable_Long_IsCompact(integer))
+            return PyUnstable_Long_CompactValue(integer);
+#else
+        if (Py_SIZE(integer) == 0)
+            return 0;
+        if (Py_SIZE(integer) == 1)
+            return integer->ob_digit[0];
+#endif
+    }
+    return PyLong_AsLong(object);
+}
+
+static inline Py_ALWAYS_INLINE long
 integer_at(PyObject *tuple, int index)
 {
     assert(index >= 0 && index < PyTuple_GET_SIZE(tuple));
-    return PyLong_AsLong(PyTuple_GET_ITEM(tuple, index));
+    return integer_of(PyTuple_GET_ITEM(tuple, index));
 }
 
 static inline Span

@@ -16,12 +16,16 @@ begin_bare_exchange(FastPath *self, const Client *client, PyObject *session, Out
     HttpClient *owned = (HttpClient *)client->connection;
     Span request = outgoing->unsent;
     char *held = NULL;
-    if (!reserve_exchange(self, client->fd, bare.fd, outgoing->head.size))
+    Exchange *reserved = reserve_exchange(self, client->fd, bare.fd, outgoing->head);
+    if (reserved == NULL)
         return 0;
     ssize_t sent = send(bare.fd, request.at, request.size, MSG_NOSIGNAL);
-    if (sent != (ssize_t)request.size && (!is_early(sent) || !(held = PyMem_Malloc(request.size))))
+    if (sent != (ssize_t)request.size &&
+        (!is_early(sent) || !(held = PyMem_Malloc(request.size)))) {
+        recycle_exchange(self, reserved);
         return 0;
-    Exchange *exchange = begin_request(self, client, session, outgoing);
+    }
+    Exchange *exchange = begin_request(self, reserved, client, session, outgoing);
     exchange->bare = bare;
     exchange->batch = self->batch;
     Py_INCREF(bare.plan);

@@ -53,6 +53,16 @@ leave_backend(FastPath *self, PyObject *backend, int status)
     return result;
 }
 
+int
+leave_backend_after_error(FastPath *self, PyObject *backend)
+{
+    PyObject *kind, *error, *traceback;
+    PyErr_Fetch(&kind, &error, &traceback);
+    leave_backend(self, backend, 0);
+    PyErr_Restore(kind, error, traceback);
+    return -1;
+}
+
 /* Returns the idle connections whose PROXY header has named the client of `connection`. */
 static inline PyObject *
 announced_of(PyObject *connection)

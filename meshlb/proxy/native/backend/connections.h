@@ -19,6 +19,9 @@ int has_room(FastPath *self, PyObject *whole);
  * health and wakes the requests that wait, so it is called if there is such work. */
 int leave_backend(FastPath *self, PyObject *backend, int status);
 
+/* Leaves `backend` although an exception is set, and keeps that exception; returns -1. */
+int leave_backend_after_error(FastPath *self, PyObject *backend);
+
 /* Returns a new reference to a connection of HTTP/1.1 to the backend of `session`, which counts as
  * in use and may still be connecting; NULL: for Python, or an exception. For `has_waited`, see
  * `reuse.take_idle`. */

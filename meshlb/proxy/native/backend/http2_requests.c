@@ -240,8 +240,7 @@ send_in_place(FastPath *self, const Client *client, PyObject *key, PyObject *ses
     PyObject *shared = own != NULL ? own : GET(place, shared, idle);
     int fd = (int)INTEGER(stream, fd, shared);
     RequestFields list;
-    if (!takes_bodies(shared) || !list_fields_for(shared, outgoing, &list) ||
-        !reserve_exchange(self, client->fd, fd, outgoing->head.size))
+    if (!takes_bodies(shared) || !list_fields_for(shared, outgoing, &list))
         return 0;
     char room[REQUEST_BLOCK_ROOM];
     Writer fields = ARRAY_WRITER(room);
@@ -249,10 +248,15 @@ send_in_place(FastPath *self, const Client *client, PyObject *key, PyObject *ses
     encode_fields(&fields, list.fields, list.count);
     if (fields.has_overflowed)
         return 0;
+    Exchange *reserved = reserve_exchange(self, client->fd, fd, outgoing->head);
+    if (reserved == NULL)
+        return 0;
     PyObject *place = own != NULL ? join_connection(self, own) : take_idle_place(backend, key);
-    if (place == NULL)
+    if (place == NULL) {
+        recycle_exchange(self, reserved);
         return -1;
-    begin_exchange(self, client, session, place, fd, outgoing);
+    }
+    begin_exchange(self, reserved, client, session, place, fd, outgoing);
     return begin_backend_stream(self, &list, &fields, outgoing) < 0 ? -1 : 1;
 }
 

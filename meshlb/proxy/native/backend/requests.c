@@ -51,7 +51,8 @@ send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing 
     int upstream_fd = (int)INTEGER(stream, fd, upstream), result = 1;
     Span held = {NULL, 0};
     size_t sent = 0;
-    if (!reserve_exchange(self, client->fd, upstream_fd, outgoing->head.size) ||
+    Exchange *reserved = reserve_exchange(self, client->fd, upstream_fd, outgoing->head);
+    if (reserved == NULL ||
         !((sent = send_start(self, upstream, outgoing->unsent)) || hold(&held, outgoing->unsent)))
         result = call(self, upstream, "close", NULL) < 0
                      ? -1
@@ -59,11 +60,12 @@ send_by_http1(FastPath *self, const Client *client, PyObject *session, Outgoing 
     else if (!sent && call(self, upstream, "await_writable", NULL) < 0)
         result = -1;
     if (result <= 0) {
+        recycle_exchange(self, reserved);
         PyMem_Free((void *)held.at);
         Py_DECREF(upstream);
         return result;
     }
-    begin_exchange(self, client, session, upstream, upstream_fd, outgoing);
+    begin_exchange(self, reserved, client, session, upstream, upstream_fd, outgoing);
     outgoing->exchange->waiting.held = held;
     outgoing->unsent = without_first(outgoing->unsent, sent + held.size);
     return 1;
@@ -118,18 +120,21 @@ join_queue(FastPath *self, const Client *client, PyObject *session, Outgoing *ou
     PyObject *connection = as_python(self, client->connection);
     if (connection == NULL || sync_reactor(self) < 0)
         return -1;
-    if (!reserve_exchange(self, client->fd, -1, outgoing->head.size) ||
-        !hold(&waiting.held, outgoing->unsent))
+    Exchange *reserved = reserve_exchange(self, client->fd, -1, outgoing->head);
+    if (reserved == NULL || !hold(&waiting.held, outgoing->unsent)) {
+        recycle_exchange(self, reserved);
         return 0;
+    }
     waiting.turn =
         call_method(PyTuple_GET_ITEM(session, CONNECTOR), "join_queue", "OONO",
                     PyTuple_GET_ITEM(session, BACKEND), PyTuple_GET_ITEM(session, DECISION),
                     get_attribute((PyObject *)self, "_after_queue"), connection);
     if (waiting.turn == NULL || waiting.turn == Py_None) {
         PyMem_Free((void *)waiting.held.at);
+        recycle_exchange(self, reserved);
         return succeeded(waiting.turn);
     }
-    begin_request(self, client, session, outgoing)->waiting = waiting;
+    begin_request(self, reserved, client, session, outgoing)->waiting = waiting;
     outgoing->unsent.size = 0;
     return 1;
 }
@@ -138,10 +143,12 @@ Exchange *
 hold_request(FastPath *self, const Client *client, PyObject *session, Outgoing *outgoing)
 {
     Waiting waiting = {.is_repeatable = outgoing->request.is_repeatable};
-    if (!reserve_exchange(self, client->fd, -1, outgoing->head.size) ||
-        !hold(&waiting.held, outgoing->unsent))
+    Exchange *reserved = reserve_exchange(self, client->fd, -1, outgoing->head);
+    if (reserved == NULL || !hold(&waiting.held, outgoing->unsent)) {
+        recycle_exchange(self, reserved);
         return NULL;
-    begin_request(self, client, session, outgoing)->waiting = waiting;
+    }
+    begin_request(self, reserved, client, session, outgoing)->waiting = waiting;
     outgoing->unsent.size = 0;
     return outgoing->exchange;
 }

@@ -168,12 +168,12 @@ end_exchange(FastPath *self, Exchange *exchange, PyObject *counts)
                  log_exchange(self, exchange) < 0;
     note_progress(self, connection);
     release_exchange(self, exchange);
-    failed = failed ||
-             (is_place ? release_place(self, backend, upstream)
-                       : release(self, connection, upstream, &response)) < 0 ||
-             leave_backend(self, backend, response.status) < 0;
+    failed = failed || (is_place ? release_place(self, backend, upstream)
+                                 : release(self, connection, upstream, &response)) < 0;
+    int result = failed ? leave_backend_after_error(self, backend)
+                        : leave_backend(self, backend, response.status);
     Py_DECREF(backend);
     Py_DECREF(upstream);
     Py_DECREF(connection);
-    return failed ? -1 : 0;
+    return result;
 }

@@ -155,11 +155,13 @@ end_relay(FastPath *self, Relay *relay, int resets)
 {
     disown(&relay->owned);
     count_open(relay->plan, -1);
-    int failed = close_end(self, &relay->ends[CLIENT_END], resets) < 0 ||
-                 close_end(self, &relay->ends[BACKEND_END], resets) < 0 ||
-                 count_evidence(self, relay) < 0 || leave_room(self, relay) < 0 ||
-                 leave_backend(self, relay->plan->backend, 0) < 0;
-    return failed ? -1 : relay->plan->is_logged ? log_later(self, relay) : 0;
+    if (close_end(self, &relay->ends[CLIENT_END], resets) < 0 ||
+        close_end(self, &relay->ends[BACKEND_END], resets) < 0 || leave_room(self, relay) < 0 ||
+        count_evidence(self, relay) < 0)
+        return leave_backend_after_error(self, relay->plan->backend);
+    if (leave_backend(self, relay->plan->backend, 0) < 0)
+        return -1;
+    return relay->plan->is_logged ? log_later(self, relay) : 0;
 }
 
 static int

@@ -23,7 +23,7 @@ stop_connecting(FastPath *self, Relay *relay)
 {
     disown(&relay->owned);
     return close_end(self, &relay->ends[BACKEND_END], 0) < 0
-               ? -1
+               ? leave_backend_after_error(self, relay->plan->backend)
                : leave_backend(self, relay->plan->backend, 0);
 }
 

@@ -64,8 +64,9 @@ end_flow_by(FastPath *self, Flow *flow, int has_timed_out)
     int port = flow->received == 1 && flow->sent == 1 ? 0 : local_port(flow->fd);
     int result =
         has_timed_out ? keep_socket(self, udp->spares, flow->fd) : drop_socket(self, flow->fd);
-    if (result < 0 || PyObject_DelItem(udp->flows, flow->ends) < 0 ||
-        leave_backend(self, flow->plan->backend, 0) < 0 ||
+    if (result < 0 || PyObject_DelItem(udp->flows, flow->ends) < 0)
+        return leave_backend_after_error(self, flow->plan->backend);
+    if (leave_backend(self, flow->plan->backend, 0) < 0 ||
         (port && succeeded(call_method(udp->ports, "rest", "i", port)) < 0))
         return -1;
     if (!udp->is_logged)

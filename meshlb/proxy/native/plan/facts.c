@@ -333,7 +333,7 @@ fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, F
         PyObject *piece = PyTuple_GET_ITEM(template, i);
         PyObject *escape = PyTuple_GET_ITEM(piece, PIECE_ESCAPE);
         Fact fact = integer_at(piece, PIECE_FACT);
-        if (fact == FACT_TEXT && PyLong_Check(escape) && PyLong_AsLong(escape) == ESCAPE_NONE) {
+        if (fact == FACT_TEXT && PyLong_Check(escape) && integer_of(escape) == ESCAPE_NONE) {
             Span text = span_at(piece, PIECE_ARGUMENT); /* Every second piece is such a constant. */
             if (text.size && text.size <= room_left(&scratch->text)) {
                 append(&scratch->text, text);
@@ -352,7 +352,7 @@ fill(Scratch *scratch, Facts *facts, const Ending *ending, PyObject *template, F
         if (!value.size && otherwise.size)
             done = write_value(scratch, otherwise, ESCAPE_NONE);
         else if (PyLong_Check(escape))
-            done = write_value(scratch, value, PyLong_AsLong(escape));
+            done = write_value(scratch, value, integer_of(escape));
         else if ((done = read_result(scratch,
                                      PyObject_CallFunction(escape, "y#", value.size ? value.at : "",
                                                            (Py_ssize_t)value.size),

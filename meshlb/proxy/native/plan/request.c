@@ -258,7 +258,7 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
     int done;
     switch ((Do)integer_at(step, STEP_DO)) {
     case DO_LEAVE:
-        return count(facts, PyLong_AsLong(first));
+        return count(facts, integer_of(first));
     case DO_TRACE:
         return begin_trace(&self->scratch, facts, first);
     case DO_ANSWER:
@@ -274,12 +274,12 @@ take_request_step(FastPath *self, Passage *passage, PyObject *step)
     case DO_LOG_IN:
         return log_in(self, facts, first);
     case DO_LEAVE_UNLESS:
-        return leave_unless(self, facts, first, PyLong_AsLong(second));
+        return leave_unless(self, facts, first, integer_of(second));
     case DO_LOOK_FOR_FILE:
         return look_for_file(facts);
     case DO_LEAVE_IF_LINE_HAS:
         done = request->opens_websocket || !line_has(facts->head, first);
-        return done ? 1 : count(facts, PyLong_AsLong(second));
+        return done ? 1 : count(facts, integer_of(second));
     case DO_ASK_IF_COOKIES_REPEAT:
         passage->head.is_for_python |= may_repeat_cookie(facts->head);
         return 1;

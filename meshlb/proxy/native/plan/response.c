@@ -38,7 +38,7 @@ take_response_steps(FastPath *self, Exchange *exchange, Head *head, PyObject *st
                 begins_in_lower_case(response->kind, span_of(EVENT_STREAM_OBJECT));
             done = !exchange->awaits_first_event ||
                    (response->rest.is_chunked && !response->is_coded &&
-                    response->status == PyLong_AsLong(first));
+                    response->status == integer_of(first));
             break;
         case DO_LEAVE_IF_STREAM:
             exchange->is_buffered = !response->is_events;

@@ -269,3 +269,17 @@ async def test_a_bug_after_a_failed_connect_closes_the_client(tmp_path, monkeypa
             await rig.connect_now().broken()
         await part(*pair)
         await rig.settled()
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, monkeypatch):
+    async with tcp(tmp_path) as rig:
+        pair = await connected(rig)
+        owned = rig.plane.tunnels.owned
+        (tunnel,) = owned.where(bool)
+        with capture_logs(), monkeypatch.context() as patch:
+            patch.setitem(owned.in_rooms, tunnel, None)
+            patch.setattr(TcpTunnelPlan, "leave_room", lambda *_: 1 / 0)
+            await part(*pair)
+            await eventually(lambda: not owned.count)
+        assert rig.backend().connections == 0
