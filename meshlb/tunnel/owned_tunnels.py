@@ -18,7 +18,7 @@ from meshlb.native import c_struct
 from meshlb.net.containment import Contained, end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
-from meshlb.net.stream import READ_BYTES
+from meshlb.net.stream import READ_BYTES, ReactorStream
 from meshlb.outcomes import WAITED_S
 from meshlb.tunnel.opening import CLOSING, WAS_BRIEF, is_cut_short, judge
 from meshlb.tunnel.room_register import RoomPlace, RoomRegister
@@ -64,6 +64,10 @@ class Registry(Protocol):
     rooms: RoomRegister
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None: ...
+
+    def __len__(self) -> int:
+        """Return the number of open tunnels."""
+        ...
 
     def take_over(
         self,
@@ -199,6 +203,11 @@ class TunnelPlan:
         """Remove a tunnel from the register, because it ends or goes to Python."""
         self.owner.registry.rooms.leave(tunnel)
 
+    def reset_unclaimed(self, *socks: socket.socket) -> None:
+        """Reset connections that the C code has given up, and Python has failed to take over."""
+        for sock in socks:
+            ReactorStream(self.owner.reactor, sock).abort()
+
     def adopt(
         self,
         fields: tuple[Any, ...],
@@ -217,21 +226,33 @@ class TunnelPlan:
             down, up: the socket, and whether its FIN was passed on.
             is_from_backend, pending: the side and the result of C's last read; None if handled.
         """
-        history, now = TunnelHistory(*fields), self.owner.reactor.now
-        states = [
-            TunnelState(socket_of(sock), b"", has_ended, is_shut, now - progress_at)
-            for (sock, has_ended), (_, is_shut) in ((down, up), (up, down))
-        ]
-        admission, tally = self.describe(history)
-        seen = history.seen if self.terms.place and not is_judged else None
-        tunnel = self.owner.registry.take_over(
-            self.terms, history.key, states, admission, seen=seen, renew_at=renew_at
-        )
-        tunnel.closing = history.seen & CLOSING
-        if tally is not None:
-            tally.add(history.received_bytes, history.sent_bytes, history.seen)
-            tunnel.tally = tally
+        socks = socket_of(down[0]), socket_of(up[0])
+        registry, now = self.owner.registry, self.owner.reactor.now
+        tunnels_before = len(registry)
         try:
+            history = TunnelHistory(*fields)
+            states = [
+                TunnelState(sock, b"", has_ended, is_shut, now - progress_at)
+                for sock, (_, has_ended), (_, is_shut) in (
+                    (socks[0], down, up),
+                    (socks[1], up, down),
+                )
+            ]
+            admission, tally = self.describe(history)
+            seen = history.seen if self.terms.place and not is_judged else None
+            tunnel = registry.take_over(
+                self.terms, history.key, states, admission, seen=seen, renew_at=renew_at
+            )
+        except Exception:
+            if len(registry) == tunnels_before:  # A registered tunnel does this when it ends.
+                self.reset_unclaimed(*socks)
+                self.backend.leave()
+            raise
+        try:
+            tunnel.closing = history.seen & CLOSING
+            if tally is not None:
+                tally.add(history.received_bytes, history.sent_bytes, history.seen)
+                tunnel.tally = tally
             ends = tunnel.open_ends()
             if pending is not None:
                 ends[is_from_backend].handle_read(pending)

@@ -122,13 +122,19 @@ class TcpTunnelPlan(TunnelPlan):
         asked_at: float,
         waited_s: float,
     ) -> None:
-        if self.backend is not self.backend.whole and not self.terms.ttl_s:
-            self._pool.connector.endpoints.put_back(self.backend.whole)  # The task takes a turn.
-        if isinstance(attempt, ConnectAttempt):
-            attempt.take_back(socket_of(sock), waited_s)
-        else:
-            failed = FailedAttempt(self._pool, copy(attempt), asked_at, waited_s)
-            self._retry(socket_of(sock), origin.decode(), failed)
+        client = socket_of(sock)
+        try:
+            if self.backend is not self.backend.whole and not self.terms.ttl_s:
+                # The task takes a turn.
+                self._pool.connector.endpoints.put_back(self.backend.whole)
+            if isinstance(attempt, ConnectAttempt):
+                attempt.take_back(client, waited_s)
+            else:
+                failed = FailedAttempt(self._pool, copy(attempt), asked_at, waited_s)
+                self._retry(client, origin.decode(), failed)
+        except Exception:
+            self.reset_unclaimed(client)
+            raise
 
 
 @c_struct

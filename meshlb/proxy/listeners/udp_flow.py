@@ -661,7 +661,12 @@ class UdpFlow:
 
     def take_from_c(self, pool: Pool, backend: Backend, state: FlowState) -> None:
         """Take over a flow from the C code, which has already counted it at `backend`."""
-        self._pool, self._backend, self._place = pool, backend, place_of(pool, backend)
+        # The backend and the socket come first, so that `abort` frees them if the rest fails.
+        self._pool, self._backend = pool, backend
+        if state.fd >= 0:
+            kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+            self._sock = socket.socket(type=kind, proto=0, fileno=state.fd)
+        self._place = place_of(pool, backend)
         self._decision = copy(state.decision)  # Other flows may share it.
         self._latest = None if state.latest is None else bytearray(state.latest)
         self._began_at, self.progress_at = state.began_at, state.progress_at
@@ -672,8 +677,6 @@ class UdpFlow:
         if state.fd < 0:
             self._leave_backend()
         else:
-            kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-            self._sock = socket.socket(type=kind, proto=0, fileno=state.fd)
             self._listener.reactor.hand_over(state.fd, self._on_replies)
 
     # Upgrades

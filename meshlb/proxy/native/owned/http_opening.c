@@ -90,7 +90,7 @@ static int
 join_newcomers(FastPath *self, HttpClient *client)
 {
     char *hello = self->in; /* No request is being read while a client connects. */
-    ssize_t size = recv(client->fd, hello, PEEKED_BYTES, MSG_PEEK);
+    ssize_t size = recv(client->fd, hello, Py_MIN(PEEKED_BYTES, READ_BYTES), MSG_PEEK);
     if (size <= 0 || hello[0] != HANDSHAKE_RECORD)
         return 0;
     client->has_waited = 1;

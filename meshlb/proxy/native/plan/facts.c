@@ -117,7 +117,8 @@ read_fact_of_tls(const Facts *facts, PyObject *attribute, Py_ssize_t at, Span *v
 }
 
 static int
-read_fact_of_path(Scratch *scratch, const Facts *facts, Fact fact, PyObject *argument, Span *value)
+read_fact_of_path(Scratch *scratch, Writer *room, const Facts *facts, Fact fact, PyObject *argument,
+                  Span *value)
 {
     Span path = path_of(scratch, facts);
     if (path.at == NULL)
@@ -136,11 +137,9 @@ read_fact_of_path(Scratch *scratch, const Facts *facts, Fact fact, PyObject *arg
     }
     *value = without_first(path, Py_MIN(PyLong_AsSize_t(argument), path.size));
     if (!begins_with(*value, TEXT("/"))) {
-        Writer room = writer_of(scratch->value);
-        APPEND(&room, "/");
-        append(&room, *value);
-        *value = written(&room);
-        return !room.has_overflowed;
+        APPEND(room, "/");
+        append(room, *value);
+        *value = written(room);
     }
     return 1;
 }
@@ -286,7 +285,7 @@ read_fact(Scratch *scratch, Writer *room, Facts *facts, const Ending *ending, Fa
     case FACT_PATH_BELOW:
     case FACT_STAR:
     case FACT_PLACE:
-        return read_fact_of_path(scratch, facts, fact, argument, value);
+        return read_fact_of_path(scratch, room, facts, fact, argument, value);
     default:
         return ending == NULL ? 0
                               : read_fact_of_ending(scratch, room, ending, fact, argument, value);

@@ -283,3 +283,29 @@ async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, mo
             await part(*pair)
             await eventually(lambda: not owned.count)
         assert rig.backend().connections == 0
+
+
+@pytest.mark.plants_bug
+async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkeypatch):
+    async with tcp(tmp_path) as rig:
+        pair = await connected(rig)
+        (tunnel,) = rig.plane.tunnels.owned.where(bool)
+        with capture_logs(), monkeypatch.context() as patch:
+            patch.setattr(TcpTunnelPlan, "describe", lambda *_: 1 / 0)
+            tunnel.to_python()
+        for wire in pair:
+            await wire.broken()
+        await rig.settled()
+
+
+@pytest.mark.plants_bug
+async def test_a_client_that_python_fails_to_retry_is_reset(tmp_path, monkeypatch):
+    async with tcp(tmp_path) as rig:
+        pair = await connected(rig)
+        (plan,) = rig.plane.tunnels.owned.plans
+        plan.short_of_ports_until = float("inf")
+        with capture_logs(), monkeypatch.context() as patch:
+            patch.setattr("meshlb.proxy.listeners.tcp_plan.FailedAttempt", lambda *_: 1 / 0)
+            await rig.connect_now().broken()
+        await part(*pair)
+        await rig.settled()

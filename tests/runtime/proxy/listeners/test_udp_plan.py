@@ -170,13 +170,14 @@ async def test_a_spare_socket_gets_a_new_port_and_no_late_reply(unhurried, bind,
 
 
 @pytest.mark.plants_bug
-async def test_a_flow_that_python_fails_to_take_over_leaves_nothing_behind(monkeypatch):
+@pytest.mark.parametrize("broken", ["udp_plan.UdpPlan.adopt", "udp_flow.place_of"])
+async def test_a_flow_that_python_fails_to_take_over_leaves_nothing_behind(monkeypatch, broken):
     async with running(is_probed=False) as rig:
         client = rig.client()
         await rig.exchange(client, "s1")
         descriptors = open_descriptors()
         with capture_logs(), monkeypatch.context() as patch:
-            patch.setattr("meshlb.proxy.listeners.udp_plan.UdpPlan.adopt", lambda *_: 1 / 0)
+            patch.setattr(f"meshlb.proxy.listeners.{broken}", lambda *_: 1 / 0)
             rig.plane.listeners.current[0].clients.owned[0].to_python()
         assert rig.flows == rig.backend("s1").connections == 0
         assert open_descriptors() < descriptors
