@@ -1,11 +1,12 @@
 """Finds the exceptions that meshlb has survived, in this process and in the logs of others."""
 
 import re
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from meshlb.logs.bugs import bugs
+from meshlb.net.containment import FatalError
 
 REPORT = re.compile(
     r'^\{(?=.*"part": ).*Traceback \(most recent.*'
@@ -21,6 +22,17 @@ _logs: dict[Path, tuple[int, Callable[[], bool]]] = {}
 def watch(log: Path, is_running: Callable[[], bool]) -> None:
     """Search all that is added to this log from now on."""
     _logs[log] = (_logs[log][0] if log in _logs else log.stat().st_size), is_running
+
+
+@contextmanager
+def none_contained() -> Iterator[None]:
+    """Raise an ordinary exception for any bug in the block, as simulators and fuzzers expect."""
+    before = bugs.total
+    try:
+        yield
+    except FatalError as error:
+        raise error.__cause__ from None
+    assert bugs.total == before, "\n".join(["meshlb has contained a bug", *take()])
 
 
 def reports_in(text: str) -> list[str]:

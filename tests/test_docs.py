@@ -238,6 +238,7 @@ NOT_IN_THE_SOURCE = {
     "permission denied",
     "wrong version number",
     "Not Found",
+    "Watchdog timeout",
     "if self.backlog",
     # From the files of HAProxy and nginx.
     *("balance source", "bind :::80", "cookie NAME insert", "cookie NAME prefix"),

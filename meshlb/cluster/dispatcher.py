@@ -38,8 +38,9 @@ from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership import events as swim
 from meshlb.core.membership.membership import Membership
 from meshlb.counters import MeshCounters
+from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
-from meshlb.net.containment import Contained, fatal
+from meshlb.net.containment import Contained, FatalError, fatal
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import (
     POSTED,
@@ -227,8 +228,10 @@ class Dispatcher:
             self._review_theft()
         self._renewal.step(self.links, now)
         self._check_sync()
-        with Contained("fitness checks"):
+        try:
             self.fitness.tick()
+        except Exception:
+            report_bug("fitness checks")
 
     def set_seeds(self, seeds: Seeds, *, size: int | None = None) -> None:
         """Look for members at these seeds from now on; for `size` see `Membership.set_seeds`."""
@@ -263,23 +266,29 @@ class Dispatcher:
         if has_resigned != self._membership.me.has_resigned and not self._is_witness:
             self._perform(self._membership.set_resigned(self._now(), has_resigned=has_resigned))
 
-    @fatal("the member loop")
     def _receive(self, event: swim.Event) -> None:
-        self._perform(self._membership.receive(event, self._now()))
+        try:
+            self._perform(self._membership.receive(event, self._now()))
+        except Exception as error:  # This does as `fatal`, without a further call for each probe.
+            raise FatalError("the member loop") from error
 
-    @fatal("the member loop")
     def _perform(self, effects: Sequence[swim.Effect]) -> None:
+        """Carry out effects. Losing some would split the views, so each caller is fatal."""
         is_changed = False
         for effect in effects:
             match effect:
                 case swim.SendDatagram():
-                    with Contained("cluster links"):
+                    try:
                         self._port.send(effect.to, effect.messages)
                         self.fitness.sent(effect.peer, Way.DATAGRAM, effect.messages)
+                    except Exception:
+                        report_bug("cluster links")
                 case swim.SendStream():
-                    with Contained("cluster links"):
+                    try:
                         self._send(effect.peer, effect.messages)
                         self.fitness.sent(effect.peer, Way.STREAM, effect.messages)
+                    except Exception:
+                        report_bug("cluster links")
                 case swim.MemberChanged(member, previous_state, reason):
                     is_changed = True
                     self._member_changes.changed(member, previous_state, reason)

@@ -12,6 +12,8 @@ All nodes run the same code on the same input, so a bug that ends one node ends 
     a task that lasts: a part    `keep_running`     the task, which starts again after a pause
     a step that must be done     `call_until_done`  that call, which a task then repeats
 
+Code that runs often uses `except Exception: report_bug(part)` for a block, which costs nothing.
+
 An exception in a child task or in an alarm reaches the task that owns it, and so the nearest of
 these. A part keeps its results in an object that outlives its task, and releases in `finally` what
 it must not keep without running, such as what a lease allows:

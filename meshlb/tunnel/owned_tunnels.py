@@ -13,9 +13,10 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from meshlb.counters import ProxyCounters
+from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
 from meshlb.native import c_struct
-from meshlb.net.containment import Contained, end_failed
+from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.stream import READ_BYTES, ReactorStream
@@ -333,13 +334,15 @@ class OwnedTunnels:
     def write_lines(self) -> None:
         """Log the tunnels that have ended; the C code calls this at `UNLOGGED_MAX`."""
         ended, self.unlogged = self.unlogged, []
-        with Contained("access logs"):
+        try:
             for plan, fields, ended_at in ended:
                 history = TunnelHistory(*fields)
                 _, tally = plan.describe(history)
                 if tally is not None:
                     tally.add(history.received_bytes, history.sent_bytes, history.seen)
                     tally.finish(ago_s=trio.current_time() - ended_at)
+        except Exception:
+            report_bug("access logs")
 
     def abort(self) -> None:
         """Do nothing if `write_lines` fails: only lines are lost."""

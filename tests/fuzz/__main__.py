@@ -9,6 +9,7 @@ import argparse
 import hashlib
 import importlib
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 TARGETS = (
@@ -30,7 +31,9 @@ def main() -> None:
     parser.add_argument("--replay", type=Path, help="run this input alone")
     chosen = parser.parse_args()
     if chosen.replay:
-        importlib.import_module(f"tests.fuzz.{chosen.target}").check(chosen.replay.read_bytes())
+        _strict(importlib.import_module(f"tests.fuzz.{chosen.target}").check)(
+            chosen.replay.read_bytes()
+        )
         return
     try:
         import atheris
@@ -57,8 +60,14 @@ def main() -> None:
         file = chosen.corpus / f"{chosen.target}.words"
         file.write_text("".join(f'"{escaped(word)}"\n' for word in words))
         options.append(f"-dict={file}")
-    atheris.Setup([sys.argv[0], *options, str(corpus)], target.check)
+    atheris.Setup([sys.argv[0], *options, str(corpus)], _strict(target.check))
     atheris.Fuzz()
+
+
+def _strict(check: Callable[[bytes], None]) -> Callable[[bytes], None]:
+    from tests.contained_bugs import none_contained  # Atheris has to import meshlb first.
+
+    return none_contained()(check)
 
 
 def found(target: str) -> list[bytes]:

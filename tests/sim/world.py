@@ -14,6 +14,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from tests.contained_bugs import none_contained
+
 TRACE_LINES_MAX = 4_000
 """Of a detailed trace, the last lines are kept."""
 
@@ -52,6 +54,7 @@ class World:
         """Call `call` so long from now."""
         self.at(self.now + delay_s, call, *args)
 
+    @none_contained()
     def run(self, until: float, is_over: Callable[[], bool] | None = None) -> bool:
         """Run to that time, or until `is_over`; whether it is."""
         heap = self._heap

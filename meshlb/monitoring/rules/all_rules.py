@@ -11,7 +11,7 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from meshlb.logs.bugs import bugs
+from meshlb.logs.bugs import bugs, report_bug
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.monitoring.findings.merging import by_severity
 from meshlb.monitoring.rules import (
@@ -107,8 +107,10 @@ class RuleResults:
 
     def of(self, rule: Callable[..., Iterable[Finding]], *arguments: object) -> list[Finding]:
         """Return the findings of `rule`, or its previous ones if it fails."""
-        with Contained("monitoring rules"):
+        try:
             self._latest[rule] = list(rule(*arguments))
+        except Exception:
+            report_bug("monitoring rules")
         return self._latest.get(rule, [])
 
     def with_sick_members(self, evidence: Evidence, found: list[Finding]) -> list[Finding]:

@@ -145,7 +145,7 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(NO_IDENTITY, "core.protocols.tls.client_identity") \
     OBJECT(IS_FULL, "upstream.queueing") \
     OBJECT(ROOM, "upstream.queueing") \
-    OBJECT(end_failed, "net.deadlines") \
+    OBJECT(end_failed, "net.containment") \
     OBJECT(VisitOutcome, "upstream.outcome") \
     OBJECT(BUCKETS_S, "counters") \
     OBJECT(GRPC_ERRORS, "proxy.logs.reasons") \

@@ -54,8 +54,8 @@ INBOX_MAX = 20_000
 """What waits for a process that stands still; more is lost, as in the buffers of its kernel."""
 
 
-class Killed(Exception):  # noqa: N818 - not an error, but the end of a process
-    """The process was killed here."""
+class Killed(BaseException):
+    """The process was killed here; nothing contains that."""
 
 
 class Watcher(Protocol):

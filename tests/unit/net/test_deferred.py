@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import pytest
 from structlog.testing import capture_logs
 
 from meshlb.net.deferred import CALLS_MAX, DeferredCalls
@@ -16,6 +17,7 @@ def test_calls_wait_until_the_limit_is_reached_or_they_are_run() -> None:
     assert made == list(range(CALLS_MAX + 2))
 
 
+@pytest.mark.plants_bug
 def test_a_call_that_fails_is_logged_and_the_others_are_made() -> None:
     calls, made = DeferredCalls(), list[int]()
     calls.add(partial(made.remove, 1))

@@ -19,7 +19,8 @@ class Begun(trio.abc.Instrument):
         self.by_turn = [0]
 
     def task_spawned(self, task: trio.lowlevel.Task) -> None:
-        self.by_turn[-1] += "Prober" in task.name
+        part = task.coro.cr_frame.f_locals.get("part")
+        self.by_turn[-1] += "Prober" in task.name or part == "health checks"
 
     def before_io_wait(self, timeout: float) -> None:
         self.by_turn.append(0)

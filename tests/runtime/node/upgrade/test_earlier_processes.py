@@ -38,6 +38,7 @@ async def greeted(earlier: EarlierProcesses, *, age_s: float = 0.0) -> ParcelSer
     return line
 
 
+@pytest.mark.plants_bug
 async def test_reports_count_until_one_is_malformed_and_unknown_parts_are_ignored(tmp_path):
     async with running(tmp_path) as (earlier, plane):
         backend = plane.pools["app"].backends["s1"]
