@@ -867,20 +867,20 @@ class _Command(ChangeAsked):
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
         """Resolve the value, change it, and check the limits; an error becomes the answer."""
         frame = self._values.frame
-        if stored is not self._seen or frame is not self._frame:  # Mostly, nothing has changed.
-            try:
+        try:
+            if stored is not self._seen or frame is not self._frame:  # Mostly, nothing has changed.
                 resolve = self._resolve
                 if frame.offset_ms or frame is not self._frame:
                     self._made = self._change_by_dates(stored)
                 else:
                     present = stored if stored is None or resolve is None else resolve(stored)
                     self._made = self.change(present)
-            except Exception as error:  # The exception must not reach the shared agreement.
-                return stored, error
-            self._seen = stored
-        after, _ = self._made
-        self._is_write = after is not stored
-        refusal = self._refusal(stored, after) if self._is_write else None
+                self._seen = stored
+            after, _ = self._made
+            self._is_write = after is not stored
+            refusal = self._refusal(stored, after) if self._is_write else None
+        except Exception as error:  # The exception must not reach the shared agreement.
+            return stored, error
         return self._made if refusal is None else (stored, refusal)
 
     def _change_by_dates(self, stored: Value | None) -> tuple[Value | None, Any]:
