@@ -149,8 +149,8 @@ async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send)
     try:
         await app(scope, receive, send)
     except Exception as error:
-        has_reached_routes = "app" in scope  # Starlette sets this, and has reported the error.
-        if _is_bug(error) and not has_reached_routes:
+        is_reported = any(each.startswith("starlette.") for each in frames_of(error))
+        if _is_bug(error) and not is_reported:
             report_bug("admin API")
         raise
 

@@ -84,6 +84,7 @@ class JobThread(Generic[T]):
             else:
                 return
 
+    @fatal("the commits of the stores")
     def _work(self) -> None:
         while self._jobs or not self.is_ending:
             os.read(self._jobs_fd, 8)  # Unlike `eventfd_read`, it goes on waiting after a signal.

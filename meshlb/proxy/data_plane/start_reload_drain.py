@@ -412,13 +412,15 @@ class DataPlane:
             self.samples.unmade.run()
         before, self.pools = self.pools, change.pools
         changed = pools_among(self.pools, change.among)
-        for pool in changed:
-            pool.replace(before.get(pool.name))
-        for pool in pools_among(before, change.among):
-            if pool.name not in self.pools:
-                pool.retire()
-        follow = partial(self.backend_watch.follow_pools, change.among)
-        call_until_done(self._nursery, "health checks", follow)
+        try:
+            for pool in changed:
+                pool.replace(before.get(pool.name))
+            for pool in pools_among(before, change.among):
+                if pool.name not in self.pools:
+                    pool.retire()
+        finally:  # Discovery must forget a removed pool, or it stays empty when it returns.
+            follow = partial(self.backend_watch.follow_pools, change.among)
+            call_until_done(self._nursery, "health checks", follow)
         self._settings = change.settings
         change.limits.apply()
         self._factory.buffers.settings = change.settings.node.buffers

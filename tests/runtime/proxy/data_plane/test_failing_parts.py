@@ -13,6 +13,7 @@ from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.protocol_choice import ProtocolChoice
 from meshlb.upstream.backend_watch import BackendWatch
 from meshlb.upstream.health import prober
+from meshlb.upstream.pool import Pool
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 
@@ -107,3 +108,11 @@ async def test_a_step_that_a_reload_can_do_without_is_tried_again(rig: Rig, fail
     await rig.plane.apply(rig.plane.settings)
     await eventually(lambda: not left)
     await assert_serves(rig)
+
+
+async def test_discovery_and_probes_follow_the_pools_that_a_failed_reload_leaves(rig: Rig, fail):
+    fail(Pool, "replace", KeyError())
+    with pytest.raises(KeyError):
+        await rig.plane.apply(rig.plane.settings)
+    watches = rig.plane.backend_watch.prober._watches.values()
+    assert [watch.pool for watch in watches] == [*rig.plane.pools.values()]
