@@ -137,7 +137,7 @@ class IngressController:
         self._fault = self._default_fault = self._refusal = ""
         self._in_force: IngressRoutes | None = None
         self._pending: dict[tuple[Kind, Name], Object | None] = {}
-        """The objects that have changed since the last round that left nothing undone."""
+        """The objects that have changed since the last round that applied or held back all."""
         self._held: set[str] = set()
         """The sites that are held back because of their translation."""
         self._unappliable: set[str] = set()
@@ -194,7 +194,10 @@ class IngressController:
         elif kind is INGRESSES and _without_addresses(old) != _without_addresses(new):
             self._noted.ingresses.add(name)
         elif kind is INGRESS_CLASSES:
-            self._noted.ingresses.update(name for name, _ in self._mirror.all(INGRESSES))
+            for ingress, kept in self._mirror.all(INGRESSES):
+                self._noted.ingresses.add(ingress)
+                if ingress not in self._translator.objects.ingresses:  # It may be ours now.
+                    self._pending[INGRESSES, ingress] = kept
         elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
             return
         self._pending[kind, name] = new
@@ -218,15 +221,14 @@ class IngressController:
         is_deleted = (INGRESS_CLASSES, own) in self._mirror.deleted
         return defaults == {own} if is_deleted else own in defaults
 
+    def _own_classes(self) -> set[str | None]:
+        return {self._settings.ingress_class, *([""] if self._is_default_class() else [])}
+
     def _take_changes(self) -> None:
         """Give the translator the objects that have changed; its thread is not running."""
         noted, self._changed = self._noted, trio.Event()
-        objects, changed, settings = (
-            self._translator.objects,
-            self._translator.changed,
-            self._settings,
-        )
-        classes = {settings.ingress_class, *([""] if self._is_default_class() else [])}
+        objects, changed = self._translator.objects, self._translator.changed
+        classes = self._own_classes()
 
         def take(kind: Kind, name: Name, known: dict[Name, Object], names: set[Name]) -> None:
             kept = self._mirror.get(kind, name)
@@ -339,16 +341,17 @@ class IngressController:
         step = "translate", "the latest changes"
         with failed.contained(step, retry=lambda: None, sites=self._changed_sites):
             await self.translate(math.inf if is_whole else ROUND_ROUTES_MAX)
-        is_complete, self._held = not failed.has_failed(step), failed.held
+        is_complete = not failed.has_failed(step)
+        self._held = failed.held if is_complete else failed.held | self._held
         if is_complete or self.applied.is_set():
             is_complete &= await self._apply_usable(translator.routes, apply)
         if is_complete:
             self._reports.in_force = self.findings.gateway
             self.applied.set()
+            if not translator.is_behind and not self._changed.is_set():
+                self._pending.clear()  # A site that they have closed stays so while it is held.
         if is_complete and not failed and not self._unappliable:
             self._fault = self._refusal = ""
-            if not translator.is_behind and not self._changed.is_set():
-                self._pending.clear()
         else:
             names = summarize(sorted(failed.subjects | self._unappliable)) or "the latest changes"
             self._fail(f"cannot apply {names}: {self._refusal or 'a bug in meshlb'}")
@@ -356,7 +359,7 @@ class IngressController:
 
     def _changed_objects(self) -> dict[ObjectId, Object]:
         """Return the pending routes and Ingresses, and the Ingresses whose logins are pending."""
-        known, own_class = self._translator.objects.ingresses, self._settings.ingress_class
+        known, classes = self._translator.objects.ingresses, self._own_classes()
         found = {
             ObjectId(INGRESSES.name, name): kept
             for name, kept in known.items()
@@ -364,7 +367,7 @@ class IngressController:
             if (SECRETS, Name(name.namespace, secret)) in self._pending
         }
         for (kind, name), kept in self._pending.items():
-            is_own = kind is INGRESSES and kept and (name in known or kept["class"] == own_class)
+            is_own = kind is INGRESSES and kept and (name in known or kept["class"] in classes)
             if kept and (is_own or kind.name in ROUTE_KINDS):
                 found[ObjectId(kind.name, name)] = kept
         return found

@@ -120,9 +120,14 @@ class RedisService:
         """Apply the settings and the secrets, also to connected clients."""
         if (server := self._server) is not None and settings is not None:
             server.finish_change = lambda: self.use(settings, secrets)
-            self._gate.apply(settings)
-            server.review_addresses()
-            server.use_tls(secrets.redis_tls)
+            try:
+                self._gate.apply(settings)
+                server.review_addresses()
+                server.use_tls(secrets.redis_tls)
+            except Exception:
+                if secrets.redis_password is not None:  # Its removal waits for the other rules.
+                    server.use_password(secrets.redis_password, secrets.earlier_password)
+                raise
             server.use_password(secrets.redis_password, secrets.earlier_password)
             server.finish_change = None
 

@@ -335,6 +335,10 @@ class Serving:
         self.earlier.follow_settings()
         self.rooms.review_all(change.among)
 
+    def finish_commit(self) -> None:
+        """Make the workers follow a failed `commit` that cannot be undone."""
+        self._workers.finish_reload()
+
     def _order(self, notice: Notice) -> None:
         """Apply a notice in all processes."""
         apply(self.plane, notice)

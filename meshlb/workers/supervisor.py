@@ -12,6 +12,7 @@ accepts no TCP clients.
 import pickle
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -123,6 +124,7 @@ class Supervisor:
         self._discovered: set[PoolName] = set()
         """The pools whose backends have changed since their settings were sent."""
         self._repeated_at = time.monotonic()
+        self._is_reload_unfinished = self._is_reload_due = False
         self._nursery: trio.Nursery | None = None
         self._secrets = messages.Secrets((), b"")
         self._issued = messages.Certificates(NOTHING_ISSUED)
@@ -309,10 +311,11 @@ class Supervisor:
     def reload(self, change: SitesChange | None = None) -> None:
         """Apply the settings of the member's data plane in all workers, or only this change.
 
-        If this raises, some workers may have the change, so the caller has to undo it.
+        If this raises, some workers may have the change, so undo it or call `finish_reload`.
         """
         if not self.slots:
             return
+        self._is_reload_unfinished = True
         pools, (names, fds) = self._running.pools, self._sockets(change)
         if change is None:
             settings = self._settings()
@@ -328,6 +331,11 @@ class Supervisor:
         for slot in self.slots:  # Also to those not ready yet: their setup had earlier settings.
             slot.send(messages.Reload(serial, packed, places, names, states), fds)
         self._discovered.difference_update(change.pools if change else tuple(self._discovered))
+        self._is_reload_unfinished = self._is_reload_due = False
+
+    def finish_reload(self) -> None:
+        """Send the member's settings again soon, if the last `reload` has raised."""
+        self._is_reload_due = self._is_reload_unfinished
 
     def _repair(self) -> float:
         """Send again whatever a bug, here or in a worker, may have kept from the workers."""
@@ -341,6 +349,9 @@ class Supervisor:
                 self.send(message)
             self.send(messages.ReportRooms())
             self._repeated_at = now
+        if self._is_reload_due:
+            with suppress(OSError):  # Descriptors may have run out.
+                self.reload()
         return TICK_S
 
     def _notices(self) -> tuple[messages.Message, ...]:

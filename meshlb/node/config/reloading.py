@@ -81,6 +81,10 @@ class ReloadFailure:
     at: float
     """The time of the failure, in seconds of the wall clock."""
     faults: tuple[str, ...]
+    is_of_files: bool = False
+    """Whether `use_files` has failed, so that its next success leaves nothing undone."""
+    earlier: "ReloadFailure | None" = None
+    """The failure that remains after that success."""
 
 
 class Reloader:
@@ -286,6 +290,7 @@ class Reloader:
                 self._commit(await plane.prepare(_for_full_reload(before), tries_writing=False))
                 await self._serving.caught_up()
             if self._is_partly_applied:
+                self._serving.finish_commit()
                 raise PartlyAppliedError from error
             raise
 
@@ -396,10 +401,17 @@ class Reloader:
         for follow in self.on_credentials, *followers:
             with step:
                 follow(settings)
+        if self.last_failure is not None and self.last_failure.is_of_files:
+            self.last_failure = self.last_failure.earlier
         if step.has_failed:
             # Also after a push or a rotation, whose next attempt may find nothing left to do.
             error = PartlyAppliedError()
-            self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
+            self.last_failure = ReloadFailure(
+                time.time(),
+                tuple(error.faults),
+                is_of_files=not followers,
+                earlier=None if followers else self.last_failure,
+            )
             raise error
 
     def _save_revoked(self) -> None:

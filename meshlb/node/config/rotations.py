@@ -14,6 +14,7 @@ Spec: protocol/spec/broadcast.md, B110 to B112.
 """
 
 import hmac
+import math
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -58,8 +59,8 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
-from meshlb.node.config.common_file import CommonFile
-from meshlb.node.config.reloading import Reloader, errors_as_faults
+from meshlb.node.config.common_file import AGAIN_S, CommonFile
+from meshlb.node.config.reloading import PartlyAppliedError, Reloader, errors_as_faults
 from meshlb.node.credentials import NodeSecrets
 from meshlb.views import RotationView
 from meshlb.wire.topics import PayloadCodec, Topic
@@ -195,6 +196,7 @@ class CredentialRotator:
         self._mesh, self._common, self._values, self._reloader = mesh, common, values, reloader
         self._rotations: Rotations = ()
         self._followed: object = None
+        self._retry_at = -math.inf
         self._turn = trio.Lock()
         self.faults: dict[str, str] = {}
         self._inquiry = Inquiry(
@@ -206,7 +208,7 @@ class CredentialRotator:
             feature=Feature.ROTATION,
             refusal=lambda: RotationReport(False, LOCKED_DOWN),
         )
-        common.follow_rotations = self._follow
+        common.follow_rotations = partial(self._follow, is_asked=False)
         mesh.broadcasts.handle(ROTATED, self._receive_rotated)
         mesh.best_effort.watch(opened=self._tell_rotated)
 
@@ -347,7 +349,7 @@ class CredentialRotator:
                 fault = await self._apply(rotation.label, planned, is_trial=True)
         return RotationReport(True, fault)
 
-    async def _follow(self) -> None:
+    async def _follow(self, *, is_asked: bool = True) -> None:
         """Read the value, and bring the files and the credentials in force up to date.
 
         Raises:
@@ -357,7 +359,8 @@ class CredentialRotator:
             if self._files:
                 await self._change(lambda rotations: rotations)
             state = self._rotations, self._reloader.credentials.files, self._reloader.loaded_at
-            if state == self._followed and not self.faults:
+            may_retry = is_asked or trio.current_time() >= self._retry_at
+            if state == self._followed and not (self.faults and may_retry):
                 return
             faults = {label: await self._apply(label, state[0]) for label in self._files}
             for label, fault in faults.items():
@@ -389,6 +392,8 @@ class CredentialRotator:
                 log.info("credential rotated", credential=label, overlap=bool(after.earlier))
                 self._common.broadcast_token()
         except ConfigError as error:
+            if isinstance(error, PartlyAppliedError):  # The applied part wakes `_follow` at once.
+                self._retry_at = trio.current_time() + AGAIN_S
             return "; ".join(error.faults)[:FAULT_CHARACTERS_MAX]
         return ""
 

@@ -6,6 +6,7 @@ import signal
 import socket
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -522,3 +523,26 @@ async def test_probes_are_answered_until_the_monitoring_can_start(
     async with client, working(tmp_path, workers=0):
         assert await statuses() == [200, 200]
     bugs.take()
+
+
+async def test_workers_follow_a_reload_that_cannot_be_undone(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with working(tmp_path) as team:
+        await answer(team, nursery)
+        text, pids, reloader = team.config.read_text(), team.pids, team.parts.config.reloader
+        other = f'[[listener]]\nname = "other"\nbind = "127.0.0.1:{free_port()}"\npool = "app"\n'
+        team.config.write_text(text + other)
+        await reloader.reload()
+        address = team.serving.plane.addresses["other"]
+        team.config.write_text(text)
+        with monkeypatch.context() as planted:
+            planted.setattr(supervisor_module, "contents_of", Mock(side_effect=OSError))
+            with pytest.raises(ConfigError, match="partly applied"):
+                await reloader.reload()
+        with trio.fail_after(PATIENCE_S):
+            while True:
+                if await refused(address):
+                    break
+                await trio.sleep(0.1)
+        assert ((await (await team.exchange()).message()).status, team.pids) == (200, pids)

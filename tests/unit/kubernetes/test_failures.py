@@ -40,6 +40,7 @@ class Cluster:
         self._events: list[tuple[str, Object]] = []
         self._changed = trio.Event()
         self.refused: set[str] = set()
+        self.class_field = {"ingressClassName": "nginx"}
         self.put("gatewayclasses", gateways.gateway_class())
         self.put("gateways", gateways.gateway("shop/own", gateways.listener()))
         self.add("configmaps", "config", data={})
@@ -63,7 +64,7 @@ class Cluster:
         host, _, path = place.partition("/")
         backend = {"service": {"name": service, "port": {"number": 80}}}
         paths = [{"path": f"/{path}", "pathType": "Prefix", "backend": backend}]
-        spec = {"ingressClassName": "nginx", "rules": [{"host": host, "http": {"paths": paths}}]}
+        spec = {**self.class_field, "rules": [{"host": host, "http": {"paths": paths}}]}
         self.add("ingresses", host + path, GUARD if is_guarded else says, spec=spec)
 
     def route(self, place: str, service: str, *, is_guarded: bool = False) -> None:
@@ -308,3 +309,36 @@ async def test_a_watch_that_fails_is_reported_and_loses_no_change(
         cause.clear()
         await trio.sleep(PAUSE_S_MAX)
         assert (cluster.answers("faulty.test"), cluster.mirror.fault) == (["new"], "")
+
+
+@pytest.mark.parametrize("function", ["controller._places", "mirror.Mirror.unlisted"])
+async def test_an_access_rule_that_comes_with_the_default_class_closes_a_held_host(
+    autojump_clock, cluster, monkeypatch, function
+):
+    cluster.ingress("shop.test", "old")
+    cluster.class_field = {}
+    cluster.ingress("shop.test/admin", "new", is_guarded=True)
+    async with cluster.running():
+        assert cluster.answers("shop.test/admin") == ["old"]
+        plant(monkeypatch, function).append("")
+        default = {"ingressclass.kubernetes.io/is-default-class": "true"}
+        cluster.put("ingressclasses", {"metadata": {"name": "nginx", "annotations": default}})
+        await trio.sleep(1)
+        assert cluster.answers("shop.test/admin") == [503]
+
+
+async def test_a_failed_round_after_a_lasting_failure_closes_only_outdated_hosts(
+    autojump_clock, cluster, monkeypatch
+):
+    hosts = "good.test", "faulty.test"
+    cluster.ingress("faulty.test", "old")
+    async with cluster.running():
+        cause = plant(monkeypatch, "ingresses.IngressTranslator._read_ingress")
+        for host in hosts:
+            cluster.ingress(host, "new", is_guarded=True)
+        await trio.sleep(PAUSE_S_MAX)
+        assert cluster.answers(*hosts) == ["new", 503]
+        cause.clear()
+        plant(monkeypatch, "ingresses.IngressTranslator._publish_routes").append("")
+        await trio.sleep(2 * PAUSE_S_MAX)
+        assert cluster.answers(*hosts) == ["new", 503]

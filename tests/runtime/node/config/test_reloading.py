@@ -378,3 +378,21 @@ async def test_a_listener_whose_drain_has_failed_is_restored_in_full(tmp_path, m
             await scene.reloader.reload()
         (listener,) = scene.plane.listeners.current
         assert (str(scene.plane.addresses["web"]), listener.clients.draining) == (address, False)
+
+
+@pytest.mark.plants_bug
+async def test_a_retried_rotation_clears_only_its_own_failure(tmp_path: Path) -> None:
+    async with running(tmp_path) as scene:
+        reloader = scene.reloader
+        reloader.begin()
+        reloader.on_change = Mock(side_effect=KeyError)
+        for _ in ("without a failed reload", "after one"):
+            before = reloader.last_failure
+            reloader.on_credentials = Mock(side_effect=[KeyError, KeyError, None, None])
+            for _ in range(2):
+                with pytest.raises(ConfigError):
+                    await reloader.use_files(reloader.settings, {})
+            await reloader.use_files(reloader.settings, {})
+            assert reloader.last_failure is before
+            with pytest.raises(ConfigError):
+                await reloader.reload()

@@ -557,6 +557,7 @@ async def test_a_bug_does_not_keep_a_former_password_valid(monkeypatch, owner, s
                 monkeypatch.setattr(owner, step, Mock(side_effect=KeyError))
                 with pytest.raises(KeyError):
                     use("new")
+                await until(lambda: not redis.staying)
                 monkeypatch.undo()
                 async with connected(address_of(sock)) as later:
                     await later.stream.send_all(request("AUTH", "old"))

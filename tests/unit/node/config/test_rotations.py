@@ -23,7 +23,9 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import NodeName
 from meshlb.monitoring.rules.reloads import of_changes
+from meshlb.node.config.common_file import AGAIN_S
 from meshlb.node.config.pushed_files import brought, missed, with_present_credentials
+from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.node.config.rotations import (
     OVERDUE_MS,
     CredentialRotator,
@@ -341,3 +343,13 @@ async def test_a_partly_applied_rotation_is_a_fault_until_it_is_applied(config: 
     node.use_files = AsyncMock()
     await node.follow_rotations()
     assert (rotator.faults, node.use_files.await_count) == ({}, 1)
+
+
+async def test_a_partly_applied_rotation_is_retried_with_pauses(mock_clock, config: Path) -> None:
+    node = node_with_rotations(config, "redis-password")
+    node.use_files = AsyncMock(side_effect=PartlyAppliedError)
+    CredentialRotator(node, node, values=node, reloader=node)
+    for pause_s, attempts in (0, 1), (0, 1), (AGAIN_S + 1, 2):
+        mock_clock.jump(pause_s)
+        await node.follow_rotations()
+        assert node.use_files.await_count == attempts
