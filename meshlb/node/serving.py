@@ -24,7 +24,7 @@ from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, WorkerCounters, total
 from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
-from meshlb.net.containment import keep_running, run_once
+from meshlb.net.containment import call_each, keep_running, run_once
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.loop_lag import LoopLag, own_lag
 from meshlb.node.cores import usable_cores
@@ -336,8 +336,9 @@ class Serving:
         self.rooms.review_all(change.among)
 
     def finish_commit(self) -> None:
-        """Make the workers follow a failed `commit` that cannot be undone."""
+        """Make all processes follow a failed `commit` that cannot be undone."""
         self._workers.finish_reload()
+        call_each("reloads", (self.earlier.follow_settings, self.rooms.review_all))
 
     def _order(self, notice: Notice) -> None:
         """Apply a notice in all processes."""

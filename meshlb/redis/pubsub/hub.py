@@ -238,7 +238,7 @@ class Hub:
                 for receivers in self._elsewhere.receivers(channel):
                     count += receivers
                     yield
-        finally:  # The publisher must not wait for good after an internal error.
+        finally:  # The publisher must not wait forever after an internal error.
             if delivery is not None:
                 delivery.receivers = count
                 if delivery.over is not None:
