@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from meshlb.core.pins.events import ClaimDone
 from meshlb.core.pins.replica import Replica
 from meshlb.core.protocols.tls.certificate_names import read_names
 from meshlb.errors import WireError
@@ -167,9 +166,9 @@ def test_the_target_of_scripts_notices_what_one_script_leaves_for_the_next() -> 
 
 def test_the_target_of_turns_notices_a_client_that_is_never_served() -> None:
     class Forgetful(turns.Member):
-        def _done(self, done: ClaimDone) -> None:
-            if done.pin.backend == "s1":
-                super()._done(done)
+        def _done(self, token: int) -> None:
+            if token % 2:
+                super()._done(token)
 
     assert finds_a_fault(turns, Forgetful)
 

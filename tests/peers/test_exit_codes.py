@@ -95,6 +95,13 @@ def site(tmp_path: Path, start_backends: StartBackends) -> Site:
 
 
 @contextmanager
+def missing(name: str, site: Site) -> Iterator[None]:
+    aside = (site.etc / name).rename(site.top / name)
+    yield
+    aside.rename(site.etc / name)
+
+
+@contextmanager
 def edited(name: str, old: str, new: str, site: Site) -> Iterator[None]:
     before = (path := site.etc / name).read_text()
     path.write_text(before.replace(old, new, 1))
@@ -183,12 +190,16 @@ FAILURES = [
     Row("reload @", 1, "conect_timeout", TYPO, True),
     Row("upgrade @", 1, "conect_timeout", TYPO, True),
     Row("push {etc}/node.toml @", 1, "conect_timeout", TYPO, True),
-    Row(WHOLE, 1, "conect_timeout", TYPO, True),
-    Row(WHOLE, 1, "content of node.toml", UNAPPLIED, True),
-    Row(
-        WHOLE, 1, "content of own.toml", partial(edited, "own.toml", "", 'node.zone = "a"\n'), True
+    *(
+        Row(WHOLE, 0, "without the later edits", edit)
+        for edit in (
+            TYPO,
+            UNAPPLIED,
+            partial(edited, "own.toml", "", 'node.zone = "a"\n'),
+            partial(edited, "password", "", "x"),
+        )
     ),
-    Row(WHOLE, 1, "content of password", partial(edited, "password", "", "x"), True),
+    Row(WHOLE, 1, "no backup was made", partial(missing, "password"), True),
     Row(BACKUP, 1, "would lack the configuration", keeps_files=True),
     Row("backup {top}/next --key-file {top}/lost @", 2, "name the key", keeps_files=True),
     Row(RESTORE + " --init --folder {top}/new --address 192.0.2.1", 4, "once the node runs"),

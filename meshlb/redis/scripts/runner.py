@@ -145,7 +145,7 @@ class _Budget(Pending):
             )
 
     async def _renew(self, renewed: trio.Event) -> None:
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.cancel_shielded_checkpoint()  # The budget outlives a run of trio.
         self._spent_s, self._renewed = 0.0, None
         renewed.set()
 
