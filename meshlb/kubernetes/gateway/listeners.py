@@ -305,4 +305,4 @@ def _certificate_fault(path: Path, secret: Name) -> str:
     """Return why a file is unusable, or "". Caching is safe: its name has a hash of its content."""
     checks = CertificateChecks()
     checks.add(path, secret)
-    return checks.faults[path] if checks.check(1) else ""
+    return checks.faults[path] if list(checks.check(1)) else ""
