@@ -24,9 +24,7 @@ import trio
 
 from meshlb.net.alarms import current_alarms
 from meshlb.net.containment import fatal
-from meshlb.net.sockets.tcp import OUT_OF_RESOURCES
-
-WAKE_AGAIN_S = 0.01
+from meshlb.net.fd_passing import NO_MEMORY, NO_MEMORY_PAUSE_S
 
 
 class _Ready(trio.abc.Instrument):
@@ -157,9 +155,9 @@ def _retry_wake_ups() -> None:
             try:
                 return wake_once(wakeup)
             except OSError as error:
-                if error.errno not in OUT_OF_RESOURCES:
+                if error.errno not in NO_MEMORY:
                     raise
-            time.sleep(WAKE_AGAIN_S)
+            time.sleep(NO_MEMORY_PAUSE_S)
 
     wakeup.wakeup_thread_and_signal_safe = wake  # type: ignore[method-assign]  # trio has no hook
 

@@ -9,6 +9,7 @@ sent with the header, and each further batch with an empty byte between header a
 
 import array
 import contextlib
+import errno
 import io
 import os
 import socket
@@ -29,6 +30,10 @@ PARCEL_BYTES_MAX: Final = 64 << 20
 
 DESCRIPTORS_MAX: Final = 250
 """How many descriptors are sent at a time; the kernel takes 253. A parcel may have any number."""
+
+NO_MEMORY = frozenset((errno.ENOBUFS, errno.ENOMEM))
+NO_MEMORY_PAUSE_S = 0.01
+"""A write with one of these errors is repeated after this pause: the other process is not gone."""
 
 _HEADER: Final = struct.Struct("<IH")
 _FD_BYTES: Final = array.array("i").itemsize
@@ -95,10 +100,14 @@ class ParcelService:
 
     async def _send_all(self, content: bytes, fds: "array.array[int]") -> None:
         ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fds)] if fds else []
-        sent = await self._sock.sendmsg([content], ancillary)
-        rest = memoryview(content)[sent:]
+        rest = memoryview(content)
         while rest:
-            rest = rest[await self._sock.send(rest) :]
+            try:
+                rest, ancillary = rest[await self._sock.sendmsg([rest], ancillary) :], []
+            except OSError as error:
+                if error.errno not in NO_MEMORY:
+                    raise
+                await trio.sleep(NO_MEMORY_PAUSE_S)
 
     async def receive(self) -> Parcel:
         """Return the next parcel; the caller owns its sockets."""

@@ -20,6 +20,7 @@ from typing import Final
 import trio
 
 from meshlb.errors import WorkerError, WorkerGoneError
+from meshlb.net.fd_passing import NO_MEMORY, NO_MEMORY_PAUSE_S
 from meshlb.workers.messages import Message, decode, encode
 
 OUTBOX_BYTES_MAX: Final = 16 << 20
@@ -100,12 +101,16 @@ class Channel:
         while True:
             await self._work.wait()
             self._work = trio.Event()
-            while self._send_some():
-                await trio.lowlevel.wait_writable(self._sock)
+            try:
+                while self._send_some():
+                    await trio.lowlevel.wait_writable(self._sock)
+            except OSError:  # The kernel lacks memory.
+                self._work.set()
+                await trio.sleep(NO_MEMORY_PAUSE_S)
 
     def flush(self) -> None:
         """Send as much as the kernel accepts at once, as this process is about to end."""
-        with contextlib.suppress(WorkerGoneError):
+        with contextlib.suppress(WorkerGoneError, OSError):
             self._send_some()
 
     def _send_some(self) -> bool:
@@ -118,6 +123,8 @@ class Channel:
             except BlockingIOError:
                 return True
             except OSError as error:
+                if error.errno in NO_MEMORY:
+                    raise
                 raise WorkerGoneError("the other process is gone") from error
             self._sending = self._sending[sent:]
         return False

@@ -133,8 +133,10 @@ class WorkerTable:
             if answer.pin is None:
                 on_done(NoQuorumError(answer.reason))
             else:
-                self._note_local_pin(key, answer.pin)
-                on_done(answer.pin)
+                try:
+                    self._note_local_pin(key, answer.pin)
+                finally:  # The client has its answer, even if the store cannot be read.
+                    on_done(answer.pin)
         except Exception:
             end_owner(on_done)
 

@@ -1,3 +1,4 @@
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -173,3 +174,15 @@ def test_a_message_whose_descriptors_cannot_all_be_copied_keeps_none(pair) -> No
         with passed, pytest.raises(OSError, match="Bad file descriptor"):
             pair[0].put(Ready(), [passed.fileno(), -1])
         assert peer.recv(1, socket.MSG_DONTWAIT) == b""
+
+
+async def test_a_message_waits_while_the_kernel_has_no_memory(pair, nursery, monkeypatch) -> None:
+    def fail_once(*_):
+        monkeypatch.undo()
+        raise OSError(errno.ENOBUFS, "planted")
+
+    here, there = pair
+    monkeypatch.setattr(socket.socket, "send", fail_once)
+    here.put(Applied(1))
+    nursery.start_soon(here.send_all)
+    assert await receive(there, 1) == [Applied(1)]
