@@ -188,7 +188,7 @@ def headline(error: BaseException) -> str:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
-    """Drop what a failed test has left open here: found later, it would blame another test."""
+    """Collect what a test has left open here: found later, it would blame another test."""
     yield
     if item.stash.get(HAS_FAILED, False):
         for name in ("last_type", "last_value", "last_traceback", "last_exc"):
@@ -198,6 +198,8 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
             gc.collect()
         finally:
             sys.unraisablehook = hook
+    elif item.nodeid.startswith("tests/peers/"):  # Transports of asyncio are in reference cycles.
+        gc.collect()
 
 
 @pytest.fixture(autouse=True)
