@@ -309,7 +309,11 @@ def _leave(mesh: Mesh) -> None:
 def slow_start(cell: Cell) -> Story:
     cell.pool["slow_start"] = "1h"
     yield
-    expect("warm backends", set(cell.new_sessions()), {"s1", "s2"})
+    (pool,) = (each for each in cell.node.ask("/v1/pools")[1]["pools"] if each["name"] == cell.name)
+    expect("the warmth", [each["warmth"] for each in pool["backends"]], [1, 1])
+    # Sessions need not alternate: if a busy peer answers late, the hash of the key decides.
+    first = cell.visit()
+    assert any(cell.visit() != first for _ in range(20)), f"only {first} got new sessions"
     cell.set_state("s2", "maintenance")
     cell.set_state("s2", "up")
     yield
