@@ -12,7 +12,6 @@ accepts no TCP clients.
 import pickle
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -125,6 +124,7 @@ class Supervisor:
         """The pools whose backends have changed since their settings were sent."""
         self._repeated_at = time.monotonic()
         self._is_reload_unfinished = self._is_reload_due = False
+        self._reload_fault: str | None = None
         self._nursery: trio.Nursery | None = None
         self._secrets = messages.Secrets((), b"")
         self._issued = messages.Certificates(NOTHING_ISSUED)
@@ -335,7 +335,7 @@ class Supervisor:
 
     def finish_reload(self) -> None:
         """Send the member's settings again soon, if the last `reload` has raised."""
-        self._is_reload_due = self._is_reload_unfinished
+        self._is_reload_due, self._reload_fault = self._is_reload_unfinished, None
 
     def _repair(self) -> float:
         """Send again whatever a bug, here or in a worker, may have kept from the workers."""
@@ -350,8 +350,12 @@ class Supervisor:
             self.send(messages.ReportRooms())
             self._repeated_at = now
         if self._is_reload_due:
-            with suppress(OSError):  # Descriptors may have run out.
+            try:
                 self.reload()
+            except OSError as error:  # Descriptors may have run out.
+                if str(error) != self._reload_fault:
+                    log.error("cannot send the settings to workers; retrying", reason=str(error))
+                self._reload_fault = str(error)
         return TICK_S
 
     def _notices(self) -> tuple[messages.Message, ...]:

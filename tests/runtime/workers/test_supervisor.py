@@ -536,13 +536,42 @@ async def test_workers_follow_a_reload_that_cannot_be_undone(
         await reloader.reload()
         address = team.serving.plane.addresses["other"]
         team.config.write_text(text)
-        with monkeypatch.context() as planted:
-            planted.setattr(supervisor_module, "contents_of", Mock(side_effect=OSError))
+        with monkeypatch.context() as planted, capture_logs() as logs:
+            planted.setattr(supervisor_module, "contents_of", failing := Mock(side_effect=OSError))
             with pytest.raises(ConfigError, match="partly applied"):
                 await reloader.reload()
+            failing.reset_mock()
+            await eventually(lambda: failing.call_count > 1)
+        assert sum("cannot send the settings" in each["event"] for each in logs) == 1
         with trio.fail_after(PATIENCE_S):
             while True:
                 if await refused(address):
                     break
                 await trio.sleep(0.1)
         assert ((await (await team.exchange()).message()).status, team.pids) == (200, pids)
+
+
+@pytest.mark.parametrize("step", ["use_secrets", "_set_up_listener", "contents_of"])
+async def test_workers_keep_their_access_rules_if_a_reload_and_its_undo_fail(
+    step: str, tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def statuses() -> set[int]:
+        return {(await (await team.exchange()).message()).status for _ in range(8)}
+
+    async with working(tmp_path) as team:
+        await answer(team, nursery)
+        text, reloader = team.config.read_text(), team.parts.config.reloader
+        closed = "routes = [{ refuse = 403 }]"
+        team.config.write_text(text.replace('pool = "app"', closed))
+        await reloader.reload()
+        team.config.write_text(text)
+        owner = supervisor_module if step == "contents_of" else team.serving.plane
+        with monkeypatch.context() as planted:
+            planted.setattr(owner, step, Mock(side_effect=OSError))
+            with pytest.raises(ConfigError, match="partly applied"):
+                await reloader.reload()
+        await trio.sleep(2 * supervisor_module.TICK_S)
+        await team.serving.caught_up()
+        assert await statuses() == {403}
+        await reloader.reload()
+        assert await statuses() == {200}
