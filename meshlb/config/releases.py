@@ -48,6 +48,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.5.0": ("cluster.on_sickness", *_SINCE_0_5_1),
     "0.5.1": _SINCE_0_5_1,
     "0.6.0": (),
+    "0.6.1": (),
 }
 
 
