@@ -8,7 +8,7 @@ listener without its certificate is commented out.
 
 import functools
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import field
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +25,7 @@ from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, REFUSALS,
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
 from meshlb.core.protocols.http.path_patterns import is_pattern
-from meshlb.foreign_config.notes import NOT_STICKY, Notes
+from meshlb.foreign_config.notes import NOT_STICKY, Notes, SourceText
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import Address
 from meshlb.records import dataclass
@@ -83,12 +83,16 @@ class Row:
         options: its options, with the names of the schema.
         title: a comment, written above the first of consecutive rows that share it.
         is_open: whether the row is a route that lets clients in; set when the draft is finished.
+        position: a route's index among those that the reader has added; also set then.
+        closed_by: the lost access rules, if the row is a refusal that stands in for them.
     """
 
     place: SourceLine
     options: Options
     title: str = ""
     is_open: bool = False
+    position: int = 0
+    closed_by: list[SourceLine] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -149,6 +153,7 @@ class ListenerDraft:
         main: the route that became the listener's own `pool`.
         waits_for: what is missing, if the listener has to be written as a comment; otherwise empty.
         is_open: whether any of it lets clients in; set when the draft is finished.
+        closed_by: the lost access rules for which a listener without routes refuses everybody.
     """
 
     place: SourceLine
@@ -161,12 +166,23 @@ class ListenerDraft:
     main: Row | None = None
     waits_for: str = ""
     is_open: bool = False
+    closed_by: list[SourceLine] = field(default_factory=list)
     _shown: set[tuple[str, str]] = field(default_factory=set)
 
     @property
     def protocol(self) -> str:
         """`http`, `tcp`, `udp` or `forward`."""
         return str(self.options.get("protocol", "http"))
+
+    @property
+    def all_routes(self) -> list[Row]:
+        """The routes, including `main`."""
+        return [*self.routes, *([self.main] if self.main else [])]
+
+    @property
+    def has_target(self) -> bool:
+        """Whether the listener passes clients on without a route."""
+        return bool(self.options.keys() & {"access", "pool", "split", "sni"})
 
     def wait_for_client(self, seconds: float, *, only_tunnels: bool = False) -> None:
         """Allow connections and tunnels to be idle this long, but never less than by default.
@@ -189,6 +205,29 @@ class ListenerDraft:
             self.certificates.append(Row(place, {"cert": cert, "key": key}, advice))
 
 
+@dataclass(frozen=True, slots=True)
+class Requests:
+    """The requests that meet the `conditions` of a route, and match no route before `position`."""
+
+    listener: ListenerDraft
+    conditions: Options
+    position: int = 0
+
+
+Places = Callable[[], Iterable[Row | ListenerDraft | Requests]]
+"""A function that returns where a rule applied, once the draft is finished."""
+
+
+@dataclass(frozen=True, slots=True)
+class LostRule:
+    """An option that may have refused clients, and was not converted exactly; see `Notes.add`."""
+
+    place: SourceLine
+    what: str
+    instead: str
+    places: Places
+
+
 @dataclass(slots=True)
 class Draft:
     """The whole new configuration, and the notes on what it lacks.
@@ -201,6 +240,7 @@ class Draft:
         defaults: the advice for each default of the old proxy that meshlb does not share.
         mapped: the IPv4 addresses whose clients the old proxy accepts on an IPv6 socket.
         is_part: it is for an Ingress snippet, so route options must not move to the listener.
+        lost: the access rules whose places `closing` will close.
     """
 
     has_files: bool = False
@@ -213,6 +253,11 @@ class Draft:
     defaults: dict[str, str] = field(default_factory=dict)
     mapped: set[Address] = field(default_factory=set)
     is_part: bool = False
+    lost: list[LostRule] = field(default_factory=list)
+
+    def close(self, line: SourceText, instead: str, places: Places) -> None:
+        """Have `places` closed, because `line` may have refused clients there and is lost."""
+        self.lost.append(LostRule(line.place, line.text, instead, places))
 
     def add_listener(
         self, place: SourceLine, name: str, bind: Address, title: str, **options: Any
@@ -248,9 +293,7 @@ class Draft:
             if not listener.routes[1:]:
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
-            if not (
-                listener.routes or listener.options.keys() & {"access", "pool", "split", "sni"}
-            ):
+            if not (listener.routes or listener.has_target):
                 if self.is_part:
                     continue
                 self.notes.add(
@@ -293,11 +336,10 @@ class Draft:
         """Mark the routes and the listeners that let clients in, for the notes."""
         for listener in self.listeners:
             if not listener.waits_for:
-                rows = [*listener.routes, *([listener.main] if listener.main else [])]
+                rows = listener.all_routes
                 for row in rows:
                     row.is_open = bool(row.options.keys() & TARGETS)
-                is_led = bool(listener.options.keys() & {"access", "pool", "split", "sni"})
-                listener.is_open = is_led or any(row.is_open for row in rows)
+                listener.is_open = listener.has_target or any(row.is_open for row in rows)
         self.notes.is_open = any(listener.is_open for listener in self.listeners)
 
     def _finish_sticky(self, pool: PoolDraft) -> None:
@@ -365,13 +407,11 @@ class Draft:
     def _finish_routes(self, listener: ListenerDraft) -> None:
         kept: dict[tuple[object, ...], Row] = {}
         without_backend = 0
-        for route in listener.routes:
-            options = route.options
+        for position, route in enumerate(listener.routes):
+            options, route.position = route.options, position
             faulty = next((key for key in _TYPED if not _is_valid_if_set(options, key)), None)
             if faulty is not None:
-                instead = f"is not a valid `{faulty}` of a route; left out"
-                exposes = "refuse" in options
-                self.notes.add(route.place, str(options[faulty]), instead, exposes=exposes)
+                self._note_invalid(listener, route, faulty)
                 continue
             without_backend += self._close_without_backend(route)
             options = route.options
@@ -411,6 +451,20 @@ class Draft:
             listener.routes.clear()
             for option in ("headers", "error_pages"):
                 listener.options.pop(option, None)
+
+    def _note_invalid(self, listener: ListenerDraft, route: Row, faulty: str) -> None:
+        """Note a route that is left out. If it kept clients out, later routes must not get them."""
+        options = route.options
+        what, instead = str(options[faulty]), f"is not a valid `{faulty}` of a route; left out"
+        if options.keys().isdisjoint(("refuse", "users_file", "auth", "require_certificate")):
+            self.notes.add(route.place, what, instead)
+            return
+        valid = {key: options[key] for key in CONDITIONS if key in options}
+        for key, *others in (("host",), ("path", "exact")):
+            if not _is_valid_if_set(options, key):
+                valid = {each: valid[each] for each in valid if each not in (key, *others)}
+        place = Requests(listener, valid, route.position)
+        self.lost.append(LostRule(route.place, what, instead, lambda: [place]))
 
     def _close_without_backend(self, route: Row) -> bool:
         """Make a route answer 503, and return True, if its pool or login service has no backend."""

@@ -1,6 +1,6 @@
 """Collects notes on what an import could not convert, printed as `FILE:LINE: OPTION: ADVICE`.
 
-`OPEN NOW` marks a lost access rule, and `NOT STICKY` lost session affinity.
+`CLOSED NOW` and `OPEN NOW` mark a lost access rule, and `NOT STICKY` lost session affinity.
 """
 
 import re
@@ -18,6 +18,9 @@ FILE_SHOWN_MAX: Final = 4_096
 """The most line numbers, options, and characters of the advice and the file name in one note."""
 
 _EXPOSED: Final = "OPEN NOW: "
+
+CLOSED: Final = "CLOSED NOW: "
+"""The prefix of the advice for a lost access rule whose place refuses everybody."""
 
 NOT_STICKY: Final = "NOT STICKY: "
 """The prefix of the advice for a line whose session affinity is lost."""
@@ -42,6 +45,25 @@ class SourceText(Protocol):
     @property
     def text(self) -> str:
         """The text of the piece."""
+
+
+class Usage:
+    """Records which lines the translators have carried over, and for which places.
+
+    Lines and places are compared by identity, because one file may be included in several places.
+    """
+
+    def __init__(self) -> None:
+        self._used: dict[tuple[int, int], object] = {}
+
+    def mark(self, *lines: object, at: object = None) -> None:
+        """Record that `lines` are converted with all their arguments, or have a note."""
+        for line in lines:
+            self._used[id(line), id(at)] = line, at  # This keeps their ids from being reused.
+
+    def has(self, line: object, at: object = None) -> bool:
+        """Return whether a line was marked for this place, or for all places."""
+        return (id(line), id(at)) in self._used or (id(line), id(None)) in self._used
 
 
 @dataclass(slots=True)
@@ -72,7 +94,7 @@ class Notes:
             exposes: whether the old proxy used the option to refuse requests that meshlb lets
                 through; or a function that returns this once the new file is complete.
         """
-        if _ONLY_STICKS.match(what):
+        if _ONLY_STICKS.match(what) and not instead.startswith(CLOSED):
             instead = NOT_STICKY + instead.removeprefix(NOT_STICKY)
         what, instead = printable(what), printable(instead, INSTEAD_SHOWN_MAX)
         self._added.setdefault((place, what, instead, exposes))
@@ -86,8 +108,9 @@ class Notes:
         self.about(line, NOT_STICKY + instead)
 
     def urgent(self) -> Iterator[str]:
-        """Yield the notes that say `NOT STICKY` or `OPEN NOW`."""
-        return (line for line in self.lines() if NOT_STICKY in line or _EXPOSED in line)
+        """Yield the notes that say `CLOSED NOW`, `NOT STICKY` or `OPEN NOW`."""
+        marks = (CLOSED, NOT_STICKY, _EXPOSED)
+        return (line for line in self.lines() if any(mark in line for mark in marks))
 
     def warnings(self) -> Iterator[str]:
         """Yield the `OPEN NOW` notes: meshlb admits requests that the old proxy refused."""
@@ -108,8 +131,9 @@ class Notes:
         for place, what, instead, exposes in self._added:
             is_open = self.is_open and (exposes() if callable(exposes) else exposes)
             key = (_EXPOSED, place.file, instead, what) if is_open else ("", place.file, instead)
-            if instead.startswith(NOT_STICKY) and not is_open:
-                key = (NOT_STICKY, place.file, instead.removeprefix(NOT_STICKY), what)
+            for mark in (CLOSED, NOT_STICKY):
+                if instead.startswith(mark) and not is_open:
+                    key = (mark, place.file, instead.removeprefix(mark), what)
             note = found.setdefault(key, Note())
             note.lines.setdefault(place.line)
             note.options.setdefault(what)

@@ -5,7 +5,7 @@ left out. Text from the old file is escaped, so it cannot break out of a string 
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.config.schema.table import Table
 from meshlb.config.values.kinds import ValueKind
 from meshlb.foreign_config.draft import HASHED_TTL_S, Draft, ListenerDraft, PoolDraft, Row
-from meshlb.foreign_config.source import printable
+from meshlb.foreign_config.source import SourceLine, printable
 
 _BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 _ESCAPES: Final = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\t": "\\t"}
@@ -50,8 +50,18 @@ def _listener(listener: ListenerDraft) -> Iterator[str]:
     yield _from(listener)
     if listener.waits_for:
         yield f"# This listener needs {listener.waits_for}: then remove the `#` from these lines."
-    for line in ("[[listener]]", *_lines(ListenerSettings, options)):
+    closing = []
+    if listener.closed_by:
+        others = [f"    {_string(each)}," for each in options.pop("not_from", ())]
+        everybody = [_how_to_open(listener.closed_by), '    "0.0.0.0/0", "::/0",']
+        closing = ["not_from = [", *everybody, *others, "]"]
+    for line in ("[[listener]]", *_lines(ListenerSettings, options), *closing):
         yield f"# {line}" if listener.waits_for else line
+
+
+def _how_to_open(rules: Sequence[SourceLine]) -> str:
+    lines = ", ".join(f"{Path(each.file).name}:{each.line}" for each in sorted(set(rules)))
+    return f"    # CLOSED NOW: replace the rule of {printable(lines)}, then remove the next line."
 
 
 def _pool(pool: PoolDraft) -> Iterator[str]:
@@ -75,7 +85,9 @@ def _lines(table: type[Table], options: Mapping[str, Any]) -> Iterator[str]:
             yield f"{key} = ["
             title = ""
             for row in value:
-                if row.title != title:
+                if row.closed_by:
+                    yield _how_to_open(row.closed_by)
+                elif row.title != title:
                     title = row.title
                     yield f"    # {printable(title)}" if title else ""
                 yield f"    {_value(kind, row.options)},"

@@ -14,6 +14,7 @@ from meshlb.config.loader import parse
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.foreign_config import keepalived, toml_text
+from meshlb.foreign_config.closing import close_places
 from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.haproxy import sections as haproxy
 from meshlb.foreign_config.nginx import http as nginx
@@ -63,6 +64,7 @@ def convert(
     secrets: PurePath = ingress.SECRETS,
     more: Sequence[Path] = (),
     has_files: bool = False,
+    leave_open: bool = False,
 ) -> Conversion:
     """Convert the file at `path` into a configuration that will be saved in `directory`.
 
@@ -75,6 +77,7 @@ def convert(
         more: further files that HAProxy reads after the first one; a `keepalived.conf` may
             accompany any file.
         has_files: whether other files can be written into `directory`.
+        leave_open: whether places stay open although their access rules are lost.
 
     Raises:
         UnreadableError: the file is of no known kind, or meshlb can serve nothing in it; the
@@ -92,6 +95,7 @@ def convert(
         secrets=secrets,
         more=[*others],
         has_files=has_files,
+        leave_open=leave_open,
     )
 
 
@@ -114,6 +118,7 @@ def convert_text(
     secrets: PurePath,
     more: Sequence[tuple[str, str]] = (),
     has_files: bool = False,
+    leave_open: bool = False,
 ) -> Conversion:
     """Convert `text`, the content of the file called `name`, as `convert` does.
 
@@ -141,6 +146,7 @@ def convert_text(
         raise UnreadableError(f"{name}: its blocks are nested too deeply") from None
     draft.finish(directory)
     share_sessions(draft)
+    close_places(draft, leave_open=leave_open)
     if not draft.listeners:
         hint = "; it looks like a template: render it first" if "{{" in text else ""
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())

@@ -3,13 +3,22 @@
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
+from meshlb.cli.exit_codes import (
+    CommandUsageError,
+    IncompleteChangeError,
+    NodeRefusedError,
+    echo,
+    print_error,
+)
 from meshlb.cli.setup.node_files import PUBLIC, PUSHED, SECRET, write_files
 from meshlb.files.foreign_paths import target_to_write
+
+if TYPE_CHECKING:
+    from meshlb.migration.convert import Conversion
 
 KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
 
@@ -42,6 +51,16 @@ SHOWN_MAX: Final = 5
     metavar="DIR",
     help="Where the TLS Secrets of an Ingress are mounted, each in a folder named after it.",
 )
+@click.option(
+    "--strict",
+    is_flag=True,
+    help="Exit with 4 if a line was not carried over. The file is still written.",
+)
+@click.option(
+    "--leave-open",
+    is_flag=True,
+    help="Do not close the routes and listeners whose access rules could not be carried over.",
+)
 def import_(
     file: Path,
     more: tuple[Path, ...],
@@ -49,6 +68,8 @@ def import_(
     output: Path | None,
     force: bool,
     secrets: Path,
+    strict: bool,
+    leave_open: bool,
 ) -> None:
     """Convert the configuration of another proxy for meshlb.
 
@@ -56,6 +77,7 @@ def import_(
     objects in YAML or JSON; `-` is stdin. MORE are further files and folders for HAProxy, in the
     order of its -f options, and a keepalived.conf that goes with any of these.
     What could not be carried over is listed on stderr, with its line and what to do instead.
+    If such a line may have refused clients, its route or listener refuses everybody.
 
     Run it with HAProxy's environment variables. With Ingress objects, include their Services;
     sessions stick to pods only through headless ones.
@@ -74,6 +96,7 @@ def import_(
             secrets=secrets,
             more=more,
             has_files=output is not None,
+            leave_open=leave_open,
         )
     except UnreadableError as error:
         raise CommandUsageError(str(error)) from None
@@ -84,6 +107,12 @@ def import_(
         if taken := [path for path in others if os.path.exists(path) and not force]:
             raise CommandUsageError(f"{taken[0]} exists; --force overwrites it")
         _write(output, converted.text, converted.files)
+    _print_notes(converted)
+    if strict and converted.notes:
+        raise IncompleteChangeError("some lines were not carried over; see the notes above")
+
+
+def _print_notes(converted: "Conversion") -> None:
     if converted.notes:
         print_error("not carried over:")
         for line in converted.notes.lines():

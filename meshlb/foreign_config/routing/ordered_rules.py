@@ -73,6 +73,10 @@ class OrderedRules(Generic[Target]):
                 if len(self.routes) > self._cases_max:
                     raise TooManyCasesError
 
+    def untaken(self, condition: Condition) -> Condition:
+        """Return the cases of `condition` whose requests may get past the routes so far."""
+        return tuple(each for each in condition if not self._is_taken(each))
+
     def _is_taken(self, case: Case) -> bool:
         """Return whether an earlier route takes all requests of a case."""
         host, path, is_exact = _place_of(case)

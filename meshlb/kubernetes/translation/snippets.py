@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
+from meshlb.foreign_config.closing import close_places
 from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.source import SourceLine, UnreadableError
@@ -195,6 +196,7 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
         listener.options.pop("tls", None)
         listener.certificates.clear()
     draft.finish(Path())
+    close_places(draft, leave_open=True)
     return draft
 
 
