@@ -58,6 +58,7 @@ NO_EFFECT: Final = {
             stats (timeout|maxconn|refresh|hide-version|show-\S+); fullconn; filter-sequence;
             timeout (queue|tarpit); external-check$; lua-\S+; unique-id-format %\[uuid(\(4?\))?\];
             \S+-re\w+ (\w+ )?(do-log|sc-\S+|set-log-level|set-retries|(un)?set-var\S*);
+            \S+-re\w+ (\w+ )?track-sc\S+; tcp-response inspect-delay; stick-table;
             server: (agent-(addr|inter|port|send)|error-limit|log-\S+|resolve-\S+|shard|usesrc)""",
         LABEL: r"description; guid; id; node; localpeer; (bind|server): (guid\S*|id|label|name)",
     },

@@ -25,7 +25,7 @@ from meshlb.foreign_config.haproxy.fields import EXPRESSIONS
 from meshlb.foreign_config.haproxy.rules import EVERYBODY, RuleLogin, Target
 from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.haproxy.users import User
-from meshlb.foreign_config.notes import IsOpen, Notes
+from meshlb.foreign_config.notes import Notes, Usage
 
 _CODES: Final = ("status", "deny_status")
 _REFUSALS: Final = {
@@ -47,13 +47,13 @@ _SITE: Final = re.compile(r"\w+://[^/]+/?")
 def own_status(line: Line) -> int | None:
     """Return the status with which HAProxy itself answers by this rule; None if it does not."""
     match line.words:
-        case ("block", *_):
+        case ("block", *_) | ("stats", "http-request", "deny", *_):
             return 403
-        case ("http-request", "auth", *_):
+        case ("http-request", "auth", *_) | ("stats", "http-request", "auth", *_):
             return 401
         case ("http-request", "use-service", "prometheus-exporter", *_):
             return 200
-        case ("tcp-request", "connection" | "content" | "session", "reject", *_):
+        case ("tcp-request", "connection" | "content" | "session", "reject" | "silent-drop", *_):
             return NO_ANSWER
         case ("http-request", verb, *rest) if verb in _REFUSALS:
             code = next((code for key, code in pairwise(rest) if key in _CODES), "")
@@ -64,7 +64,7 @@ def own_status(line: Line) -> int | None:
 def answer_options(line: Line) -> Options:
     """Return the options of a route for a rule that answers; empty if its text is in a file."""
     status = own_status(line) or 0
-    if status >= 400:
+    if status >= 400 or line.value in ("deny", "tarpit"):
         return refusal(status)
     if line.words[1:2] == ("use-service",):
         return {"status_page": METRICS}
@@ -82,11 +82,10 @@ def is_for_tls(line: Line, client: ClientContext) -> bool:
     return not client.has_tls and any(map(_BY_TLS.match, line.words))
 
 
-def redirection_by(line: Line, notes: Notes, *, exposes: IsOpen) -> Options:
+def redirection_by(line: Line, notes: Notes) -> Options:
     """Return the options of a route for a line such as `redirect scheme https code 301`.
 
-    If a route cannot do that, the result is empty, and a note says so; `exposes` is whether meshlb
-    then lets through requests that HAProxy redirected.
+    If a route cannot do that, the result is empty.
     """
     words = line.words[line.words.index("redirect") + 1 :]
     given = dict(pairwise(words))
@@ -104,10 +103,6 @@ def redirection_by(line: Line, notes: Notes, *, exposes: IsOpen) -> Options:
         site = f"{site.rstrip('/')}/"
     site = re.sub(r"\?%\[query\]$", QUERY, site)
     if not fits("listener.*.routes.*.redirect", site):
-        instead = (
-            "a route keeps the path of the request, or redirects to one fixed address; left out"
-        )
-        notes.about(line, instead, exposes=exposes)
         return {}
     for word in ("append-slash", "clear-cookie", "drop-query", "set-cookie"):
         if word in words and (word != "drop-query" or kind != "location"):
@@ -127,7 +122,7 @@ _NOT_ABOUT_PAGE: Final = frozenset(("socket", "timeout", "maxconn", "bind-proces
 """Words after `stats` that do not ask for a page."""
 
 
-def page_of(lines: Sequence[Line], notes: Notes) -> tuple[str, Target] | None:
+def page_of(lines: Sequence[Line], notes: Notes, used: Usage) -> tuple[str, Target] | None:
     """Return the path of the statistics page of a section, and the rule for it.
 
     None means that the section has no page. `notes` get what is left out.
@@ -148,6 +143,9 @@ def page_of(lines: Sequence[Line], notes: Notes) -> tuple[str, Target] | None:
                 users.add(User(name, password, is_plain=True, place=line.place))
             case ("admin", *_):
                 notes.about(line, "the page is read-only here: use `meshlb drain` instead")
+            case other if other != ("enable",):
+                continue
+        used.mark(line, at=lines)
     place = stats[0].place
     if not fits("listener.*.routes.*.path", path):
         notes.add(place, "stats uri", "is not a valid path of a route; left out")

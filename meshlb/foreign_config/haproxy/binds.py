@@ -6,18 +6,17 @@
 import os
 import re
 from collections.abc import Iterator, Sequence
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.addresses import listener_addresses
-from meshlb.foreign_config.draft import Draft, ListenerDraft, fits, parse_number
+from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, fits, parse_number
 from meshlb.foreign_config.haproxy.keywords import BIND, BIND_OPENING, BIND_WITH_VALUE, advice_for
 from meshlb.foreign_config.haproxy.limits import StickTables
 from meshlb.foreign_config.haproxy.syntax import Line, Section, words_of
 from meshlb.foreign_config.haproxy.users import UserLists
-from meshlb.foreign_config.notes import NO_HTTP3
+from meshlb.foreign_config.notes import NO_HTTP3, Usage
 from meshlb.foreign_config.source import UnreadableError, read_text
 from meshlb.model import Address
 
@@ -44,10 +43,12 @@ class Globals:
         stored: the certificate and key files of sections `crt-store`, by the name that `crt` uses.
         resolvers: the name servers of each section `resolvers`.
         lines: those of the sections `global`.
+        used: the lines that have been converted; the place of a rule is its section's lines.
     """
 
     def __init__(self, directory: Path, sections: Sequence[Section] = ()) -> None:
         """Read what `sections` have in common; relative file names refer to `directory`."""
+        self.used = Usage()
         self.root = ""
         self.certificates = self.authorities = directory
         self.verifies = True
@@ -86,6 +87,9 @@ class Globals:
                 self.connections = parse_number(most) or 0
             case ("tune.bufsize", size, *_):
                 self.head_bytes = parse_number(size) or 0
+            case _:
+                return
+        self.used.mark(line)
 
     def _read_store(self, store: Section) -> None:
         certificates, keys = self.certificates, self.certificates
@@ -130,7 +134,7 @@ class BindReader:
     """Reads the options after the address of a `bind` into its listener."""
 
     def __init__(self, draft: Draft, known: Globals, *, is_http: bool) -> None:
-        self._notes = draft.notes
+        self._notes, self._lost = draft.notes, draft.lost
         self._known = known
         self._is_http = is_http
 
@@ -141,52 +145,56 @@ class BindReader:
         rest = iter([*(self._known.bind_options if has_tls else ()), *line.words[2:]])
         for word in rest:
             value = next(rest, "") if word in BIND_WITH_VALUE else ""
-            options[word] = value
             if word in ("crt", "default-crt"):
                 self._add_certificates(line, listener, value)
             elif word == "crt-list":
                 self._read_list(line, listener, value)
-            self._note(line, word, value, listener)
+            elif word not in ("ssl", "v4v6", "v6only"):
+                options[word] = value
         if has_tls and not listener.certificates:
             listener.waits_for = "a certificate"
             listener.options["tls"] = {"cert": "tls/cert.pem", "key": "tls/key.pem"}
             self._notes.add(line.place, line.text, "set `cert` and `key` of the listener")
-        protocols = ",".join(options.get(name, "") for name in ("alpn", "npn", "proto"))
+        protocols = ",".join(options.pop(name, "") for name in ("alpn", "npn", "proto"))
         if "h2" in protocols.split(",") and self._is_http:
             listener.options["http2"] = True
-        if "accept-proxy" in options:
+        if options.pop("accept-proxy", None) is not None:
             listener.options["proxy_protocol"] = True
-        if (most := parse_number(options.get("maxconn", ""))) is not None and most > 0:
+        if (most := parse_number(options.pop("maxconn", ""))) is not None and most > 0:
             listener.options["max_connections"] = most
-        if has_tls:
-            self._read_tls(line, listener, options)
+        self._read_tls(line, listener, options)
+        for word, value in options.items():
+            self._note(line, word, value, listener)
 
     def _read_tls(self, line: Line, listener: ListenerDraft, options: dict[str, str]) -> None:
-        if options.keys() & _ONLY_TLS_1_3 or options.get("ssl-min-ver") == "TLSv1.3":
+        """Move the versions of TLS, and the demands on clients, from `options` to the listener."""
+        has_tls = "ssl" in line.words
+        flags = [options.pop(word) for word in options.keys() & _ONLY_TLS_1_3]
+        if (options.pop("ssl-min-ver", "") == "TLSv1.3" or flags) and has_tls:
             listener.options.setdefault("tls", {})["min_version"] = "1.3"
-        named = [options[word] for word in ("ca-file", "ca-verify-file") if word in options]
-        if not named:
+        named = [options.pop(word) for word in ("ca-file", "ca-verify-file") if word in options]
+        verify, revoked = options.pop("verify", "none"), options.pop("crl-file", "")
+        if verify == "none" or not has_tls:
             return
-        if options.get("verify") not in ("required", "optional"):
+        if not named:
+            self._note(line, "verify", verify, listener)
             return
         authority, tls = self._known.authorities / named[0], listener.options.setdefault("tls", {})
         tls["client_ca"] = str(authority)
-        if options["verify"] == "optional":
+        if verify == "optional":
             tls["client_verify"] = "optional"
-        if "crl-file" in options:
-            tls["client_crl"] = str(self._known.authorities / options["crl-file"])
+        if revoked:
+            tls["client_crl"] = str(self._known.authorities / revoked)
         if named[1:]:
             instead = f"add its certificates to {authority}"
             self._notes.add(line.place, f"ca-verify-file {named[1]}", instead)
 
     def _note(self, line: Line, word: str, value: str, listener: ListenerDraft) -> None:
         what = f"bind {line.words[1]} {word} {value}".rstrip()
-        if (opening := BIND_OPENING.get(word)) is not None:
-            # An interface does not matter if the listener is bound to one of its addresses.
-            is_kept = word == "interface" and listener.bind.host not in ("0.0.0.0", "::")
-            is_open = not is_kept and partial(getattr, listener, "is_open")
-            self._notes.add(line.place, what, opening, exposes=is_open)
-        elif instead := advice_for(BIND, word, f"bind: {word} {value}"):
+        instead = BIND_OPENING.get(word) or advice_for(BIND, word, f"bind: {word} {value}")
+        if instead and word not in BIND:
+            self._lost.append(LostRule(line.place, what, instead, lambda: [listener]))
+        elif instead:
             self._notes.add(line.place, what, instead)
 
     def _add_certificates(self, line: Line, listener: ListenerDraft, text: str) -> None:
@@ -214,14 +222,17 @@ class BindReader:
         try:
             text = read_text(self._known.certificates / name)
         except UnreadableError as error:
-            self._notes.add(line.place, f"crt-list {name}", f"{error}; put the file there")
+            instead = f"{error}; put the file there"
+            self._lost.append(LostRule(line.place, f"crt-list {name}", instead, lambda: [listener]))
             return
         for raw in text.split("\n"):
             words = words_of(raw)
             if not words:
                 continue
             self._add_certificates(line, listener, words[0])
-            if re.search(r"\[.*\bverify (?:required|optional)\b.*\]", raw):
+            if re.search(
+                r"\[.*(?:verify\s+(?:required|optional)|-file|min-ver\s+TLSv1.3).*\]", raw
+            ):
                 instead = "list these names with their `client_ca` in `hosts` of `tls`"
-                is_open = partial(getattr, listener, "is_open")
-                self._notes.add(line.place, f"crt-list {name}: {raw}", instead, exposes=is_open)
+                what = f"crt-list {name}: {raw}"
+                self._lost.append(LostRule(line.place, what, instead, lambda: [listener]))

@@ -8,7 +8,15 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.foreign_config.haproxy.syntax import VARIABLE, Line, filled_in, words_of
+from meshlb.foreign_config.haproxy.access import may_refuse
+from meshlb.foreign_config.haproxy.syntax import (
+    DOUBTFUL,
+    SECTIONS,
+    VARIABLE,
+    Line,
+    filled_in,
+    words_of,
+)
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
@@ -26,6 +34,9 @@ _REDUCED: Final = (
 """Rewrites that evaluate a condition such as `1&&!0`; earlier ones bind tighter."""
 
 _LOOKS_AT_VARIABLES: Final = re.compile(r"\$|defined\(|streq\(|strneq\(|strstr\(")
+_GUESSED: Final = (
+    "HAProxy may have used this line: remove the `.if` around it, or the line, and import again"
+)
 
 
 _is_code: Final = re.compile(
@@ -48,11 +59,13 @@ class _Block:
         was_active: whether those of any branch so far were.
         left_out: the condition of the current branch, if it depends on the environment and did not
             hold.
+        is_guess: whether HAProxy may have taken another branch, within the same section.
     """
 
     is_active: bool
     was_active: bool
     left_out: Line | None = None
+    is_guess: bool = False
 
 
 def lines_of(
@@ -86,6 +99,9 @@ def lines_of(
             yield Line(line.place, filled, comment)
         else:
             _note_left_out(blocks, notes)
+            blocks[-1].is_guess &= words[0] not in SECTIONS
+            if all(each.is_active or each.is_guess for each in blocks) and may_refuse(line):
+                yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
 
 
 def _enter(blocks: list[_Block], line: Line, raw: str, variables: Mapping[str, str]) -> None:
@@ -102,6 +118,8 @@ def _enter(blocks: list[_Block], line: Line, raw: str, variables: Mapping[str, s
     test = VARIABLE.sub(lambda each: each["default"] or "", " ".join(line.words[1:]))
     block.is_active = not block.was_active and (kind == ".else" or holds(test, variables))
     block.was_active |= block.is_active
+    names = re.findall(r"(?:defined\(|\$\{?)(\w+)", raw)
+    block.is_guess |= bool(names - variables.keys() or re.search("version|feature|enabled", raw))
     looks = not block.was_active and _LOOKS_AT_VARIABLES.search(raw) is not None
     block.left_out = line if looks else None
 

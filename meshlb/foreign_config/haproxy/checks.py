@@ -82,6 +82,12 @@ def _is_rule(line: Line) -> bool:
     )
 
 
+def is_of_checks(line: Line) -> bool:
+    """Return whether `read_checks` converts a line, or notes it, if any server is checked."""
+    kinds = ("httpchk", "mysql-check", "redis-check", "smtpchk", "ssl-hello-chk")
+    return _is_rule(line) or (_is_check(line) and line.value in kinds)
+
+
 def read_checks(
     lines: Sequence[Line], servers: Sequence[ServerCheck], pool: PoolDraft, notes: Notes
 ) -> None:

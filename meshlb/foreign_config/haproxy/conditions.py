@@ -3,10 +3,14 @@
 Tests that have the same result for all clients of a listener, such as its port and whether it uses
 TLS, are evaluated here. A test that no route can express becomes an `unknown` criterion, whose
 value is the advice for a note.
+
+Routing uses patterns that are easy to read, and may differ in case. Where access depends on a test,
+it becomes a regular expression instead, or `unknown`.
 """
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import takewhile
 from operator import eq, ge, gt, le, lt
 from pathlib import Path
@@ -14,9 +18,10 @@ from typing import Final
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.core.protocols.http.path_patterns import is_pattern
-from meshlb.foreign_config.draft import parse_number
-from meshlb.foreign_config.haproxy.syntax import Line, patterns_in
+from meshlb.foreign_config.draft import fits, parse_number
+from meshlb.foreign_config.haproxy.syntax import Line, patterns_in, unset_in
 from meshlb.foreign_config.haproxy.users import UserLists
+from meshlb.foreign_config.notes import unset
 from meshlb.foreign_config.routing.client_certificates import (
     HAS_CERTIFICATE,
     OF_HAPROXY,
@@ -42,7 +47,7 @@ from meshlb.records import dataclass
 
 _SAMPLE: Final = re.compile(
     r"(?:req[._])?(?P<what>path|url|(?:ssl_fc|ssl)_sni|f?hdr|cook|url_param|urlp)"
-    r"(?:_(?P<method>str|beg|end|dom|dir|reg|sub))?(?:\((?P<name>[^(),]*)(?:,-?1)?\))?",
+    r"(?:_(?P<method>str|beg|end|dom|dir|reg|sub))?(?:\((?P<name>[^(),]*)(?:,(?P<index>-?1))?\))?",
     re.IGNORECASE,
 )
 """Matches a sample: what a test examines, and how it compares that unless `-m` is given."""
@@ -78,7 +83,7 @@ _ALWAYS_WORDS: Final = frozenset({"TRUE", "HTTP", "WAIT_END"})
 _METHODS: Final = ("CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT", "TRACE")
 _is_method = re.compile(r"[A-Z][A-Z_-]{0,31}", re.ASCII).fullmatch
 _PREDEFINED: Final = {
-    "LOCALHOST": ("src", "127.0.0.1/8"),
+    "LOCALHOST": ("src", "127.0.0.1/8", "::1"),
     **{f"METH_{name}": ("method", name) for name in _METHODS},
     "METH_GET": ("method", "GET", "HEAD"),
 }
@@ -91,8 +96,29 @@ _IDENTIFIES_CLIENT: Final = re.compile(
 )
 """Matches tests that identify a client."""
 
+_OF_ADDRESS: Final = re.compile(r"src\b|\S*hdr_ip|\S*(?:-for|-ip|country)\b", re.IGNORECASE)
+
+_OF_PLACE: Final = re.compile(
+    r"url(?!p|_param)|base|query|method|dst|rand|http(?:_[\d.]+)?$|ssl_fc(?!_has_crt)|"
+    r"req.(?:ssl|len)|\S*(?:host|path|uri|payload|agent|accept|upgrade|proto|scheme|visitor)",
+    re.IGNORECASE,
+)
+"""Matches tests of what is asked for, and how. Any other test may be about who asks."""
+
+_OF_LOAD: Final = re.compile(
+    r"(?:(?P<spare>nbsrv|srv_is_up|connslots)|"
+    r"(?:src,table_|sc\d?_|src_|[bf]e_|srv_|dst_|avg_|(?=queue))\w*?(?:rate|cur|cnt|conn|queue))"
+    r"\S*(?: -m int)?(?P<below> l[te] | (?:eq )?0$)?"
+)
+"""Matches tests of rates, counters and the state of servers."""
+
 _OF_REQUESTS: Final = re.compile(r"(?:req\.)?(?:cook|f?hdr|method|path|ur[il])")
-"""Matches tests of HTTP requests, which never hold where HAProxy only passes bytes on."""
+"""Matches tests of HTTP requests, which a TCP listener cannot make."""
+
+_SEMICOLONS: Final = (
+    "HAProxy also finds a parameter after `;`, and routes do not: that is safe unless the "
+    "application does so too"
+)
 
 _WIDE: Final = "::ffff:0:0/96"
 """The IPv4-mapped range. In HAProxy, unlike meshlb, a network that covers it matches IPv4 too."""
@@ -117,12 +143,26 @@ class ClientContext:
     """Whether the address is still the client's own: no rule has replaced it."""
     is_http: bool = True
     """Whether there are HTTP requests, rather than only TCP connections."""
+    is_exact: bool = False
+    """Whether access may depend on the tests, so that they must not be approximated."""
+    bias: int = 0
+    """1 if a match refuses, so that a test may match more; -1 if a match admits; else 0."""
+    changed: str = ""
+    """A regular expression for the tests whose results earlier rules may have changed."""
+    counts_rates: bool = False
+    """Whether rates are tested; general counters then flag the clients above a rate."""
+
+    @property
+    def opposite(self) -> "ClientContext":
+        """The context for a negated test."""
+        return replace(self, bias=-self.bias)
 
 
 def condition_of(words: Sequence[str], acls: Acls, client: ClientContext) -> Condition:
     """Return the condition of a rule: `if A B or !C`, `unless A`, or none, which always holds."""
     if not words:
         return ALWAYS
+    client = client.opposite if words[0] == "unless" else client
     found = any_of(all_of(_terms(each, acls, client)) for each in _alternatives(words[1:]))
     return negated(found) if words[0] == "unless" else found
 
@@ -156,8 +196,10 @@ def tests_in(lines: Iterable[Line], acls: Acls) -> Iterator[Sequence[str]]:
 
 def _alternatives(words: Sequence[str]) -> list[list[str]]:
     found: list[list[str]] = [[]]
+    in_braces = False
     for word in words:
-        if word in ("or", "||"):
+        in_braces = word != "}" if in_braces else word.lstrip("!") == "{"
+        if word.lower() in ("or", "||") and not in_braces:
             found.append([])
         else:
             found[-1].append(word)
@@ -173,14 +215,17 @@ def _terms(words: list[str], acls: Acls, client: ClientContext) -> Iterator[Cond
             word = word[1:]
         if not word:
             continue
+        own = client.opposite if is_negated else client
         if word == "{":
-            term = _test([*takewhile("}".__ne__, rest)], client)
+            term = _test([*takewhile("}".__ne__, rest)], own)
         elif word in acls:
-            term = any_of(_test(line.words[2:], client) for line in acls[word])
+            term = any_of(_test(line.words[2:], own) for line in acls[word])
+        elif word == "HTTP" and client.bias and not client.is_http:
+            term = unknown(word, own)
         elif word in _ALWAYS_WORDS or word == "FALSE":
             term = NEVER if word == "FALSE" else ALWAYS
         else:
-            term = _unknown(word)
+            term = unknown(word, own)
         yield negated(term) if is_negated else term
         is_negated = False
 
@@ -188,23 +233,35 @@ def _terms(words: list[str], acls: Acls, client: ClientContext) -> Iterator[Cond
 def _test(words: Sequence[str], client: ClientContext) -> Condition:
     """Return the condition of one test, such as `hdr(host) -i shop.example` or `ssl_fc`."""
     shown = " ".join(words)
+    if names := unset_in(words):
+        return unknown(shown, client, unset("HAProxy", *names))
+    if client.changed and re.search(client.changed, shown, re.IGNORECASE):
+        instead = f"`{shown}` tests the request after a change, but routes match what clients send"
+        return unknown(shown, client, instead)
     try:
         found = _known(words, client)
     except UnreadableError as error:
-        instead = f"{error}; put the file there, and import again"
-        return one_of([Criterion("unknown", instead, name="missing")])
-    return _unknown(shown) if found is None else found
+        return unknown(shown, client, f"{error}; put the file there, and import again")
+    return unknown(shown, client) if found is None else found
 
 
-def _unknown(test: str) -> Condition:
-    """Return the criterion for a test that routes cannot express."""
-    unknown = f"routes cannot test `{test}`; left out"
+def unknown(test: str, client: ClientContext, instead: str = "") -> Condition:
+    """Return the criterion for a test that routes cannot express.
+
+    Its name says what it is about: `address`, `who`, or `load`, which holds only in overload or
+    failure. The bias follows, so that a test does not cancel out its negation in another rule.
+    """
+    usual = f"routes cannot test `{test}`; left out"
     if re.search(r"\bx-forwarded-|\bforwarded\)", test, re.IGNORECASE):
-        unknown = (
+        usual = (
             f"list the proxies in front in `trusted_proxies` instead of testing `{test}`; left out"
         )
-    is_who = _IDENTIFIES_CLIENT.match(test) is not None
-    return one_of([Criterion("unknown", unknown, name="who" if is_who else "")])
+    kind = "address" if _OF_ADDRESS.match(test) else "" if _OF_PLACE.match(test) else "who"
+    holds = True
+    load = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
+    if load and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):  # These always hold.
+        kind, holds = "load", bool(load["spare"]) == bool(load["below"])
+    return one_of([Criterion("unknown", instead or usual, f"{kind} {client.bias}", holds=holds)])
 
 
 def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
@@ -219,20 +276,24 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
         return one_of([Criterion("over", text)])
     sample, *converters = re.findall(r"(?:[^,(]|\([^)]*\))+", words[0]) or [""]
     if not client.is_http and _OF_REQUESTS.match(sample):
-        return NEVER
+        return None if client.is_exact else NEVER
     arguments = arguments_of(words[1:])
-    if arguments is None:
-        return None
-    if sample == "ssl_fc" and not converters:
-        return ALWAYS if client.has_tls else NEVER
+    if arguments is None or (client.bias < 0 and re.search(" -f .* -[im]( |$)", text)):
+        return None  # A flag does not apply to the files before it.
+    if text in ("ssl_fc", "ssl_fc,not"):
+        return ALWAYS if client.has_tls != bool(converters) else NEVER
     values = arguments.values
     if client.users is not None and (admitted := client.users.taken_by(words)) is not None:
         return one_of([Criterion("login", admitted)])
-    if sample == "dst_port" and values and all(value.isdigit() for value in values):
-        return ALWAYS if str(client.port) in values else NEVER
-    if sample in ("always_true", "always_false"):
+    if text in ("always_true", "always_false"):
         return ALWAYS if sample == "always_true" else NEVER
     values += [value for file in arguments.files for value in patterns_in(file, client.directory)]
+    if arguments.files and not values:
+        return NEVER
+    if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
+        return ALWAYS if str(client.port) in values else NEVER
+    if sample.startswith(("ssl_c_verify", "ssl_fc_sni")) and client.bias and not client.has_tls:
+        return NEVER
     if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and client.is_http:
         return _of_certificate(words[0].lower(), arguments)
     if sample == "src":
@@ -242,26 +303,110 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
     if sample == "method":
         return None if converters else _methods(arguments)
     match = _SAMPLE.fullmatch(sample)
-    if match is None:
-        return None
-    what, name = match["what"], (match["name"] or "").lower()
+    return None if match is None else _of_text(match, converters, arguments, client)
+
+
+def _of_text(
+    match: re.Match[str], converters: list[str], arguments: "AclArguments", client: ClientContext
+) -> Condition | None:
+    """Return the condition of a test of the host, the path, or a named value; see `_SAMPLE`."""
+    what, name, values = match["what"], (match["name"] or "").lower(), arguments.values
     method = arguments.method or match["method"] or "str"
+    ignores_case = arguments.ignores_case or "lower" in converters
+    is_exact = client.is_exact and client.is_http
+    if client.bias < 0 and ignores_case and not arguments.ignores_case:
+        values = [each for each in values if not re.search(r"(?<!\\)[A-Z]", each)]
+    if "sni" in what and client.bias:
+        return None  # A client may send another name in its request.
     if "sni" in what or (what == "hdr" and name == "host"):
-        return _hosts(method, values) if _SAME_HOST.issuperset(converters) else None
-    if what == "path" or (what == "url" and match["method"] == "beg"):
-        ignores_case = arguments.ignores_case or "lower" in converters
-        is_same = _SAME_PATH.issuperset(converters)
-        return _paths(method, values, ignores_case=ignores_case) if is_same else None
-    if converters or not name or name.startswith(("x-forwarded", "forwarded")):
-        return None
+        is_same = _SAME_HOST.issuperset(converters)
+        found = _hosts(method, values, is_exact=is_exact) if is_same else None
+        has_port = {*converters} <= {"lower"}
+        if not (has_port and (client.bias < 0 or (client.bias and found is None))):
+            return found
+    if what == "path" or (what == "url" and (method == "beg" or (method == "str" and client.bias))):
+        if not _SAME_PATH.issuperset(converters):
+            return None
+        if not is_exact:
+            return _paths(method, values, ignores_case=ignores_case)
+        return any_of(
+            _exact_path(what, method, v, client, ignores_case=ignores_case) for v in values
+        )
     option = _OPTION_OF_SAMPLE.get(what, "")
-    if option and method == "reg":
-        ignores_case = arguments.ignores_case
-        return _any(values_of(option, match["name"], v, ignores_case=ignores_case) for v in values)
-    is_secret = _IDENTIFIES_CLIENT.match(text) is not None and method != "found"
-    if is_secret and not arguments.ignores_case:
-        return None  # Routes ignore case, and would also accept other spellings of the secret.
-    return _named_values(option, match["name"], method, values)
+    if (
+        {*converters} - {"lower"}
+        or not (option and name)
+        or name.startswith(("x-forwarded", "forwarded"))
+    ):
+        return None
+    is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
+    if method == "found" or not (is_exact or is_secret or method == "reg"):
+        found = _named_values(option, match["name"], method, values)
+    else:
+        found = _any(
+            _exact_value(match, method, v, client, ignores_case=ignores_case) for v in values
+        )
+    if found and option == "query" and client.bias > 0:
+        return any_of([found, unknown("", client, _SEMICOLONS)])
+    return found
+
+
+def _expression(method: str, value: str, start: str = "^", end: str = "$") -> str:
+    """Return a regular expression for a comparison, with these anchors; empty if there is none."""
+    if method == "reg":
+        anchors = {"^": start, "$": end}
+        return re.sub(r"\\.|\[\^?.[^]]*\]|[$^]", lambda at: anchors.get(at[0], at[0]), value)
+    text = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", value)
+    forms = {"str": start + text + end, "beg": start + text, "end": text + end, "sub": text}
+    forms["dir"] = f"(?:{start}|[/?]){text.strip('/')}(?:[/?]|{end})"
+    forms["dom"] = f"(?:{start}|[/?.:]){re.escape(value.strip('/?.:'))}(?:[/?.:]|{end})"
+    return forms.get(method, "")
+
+
+def _exact_path(
+    what: str, method: str, value: str, client: ClientContext, *, ignores_case: bool
+) -> Condition:
+    """Return the condition that the `path` or `url` matches one value."""
+    doubt = unknown(f"{what} -m {method} {value}", client)
+    if what == "url" and ("?" in value or method == "str"):
+        path = _exact_path(
+            "path", "str", value.partition("?")[0], client, ignores_case=ignores_case
+        )
+        return all_of([path, doubt])
+    text = _expression(method, value)
+    # Routes see the path without dot segments and escapes.
+    is_normalised = re.search(r"\\\.(?:\\\.|\{2|\+|/)", text.replace("[.]", r"\."))
+    if not text or is_normalised or (what == "url" and not value.startswith("/")):
+        return doubt
+    is_plain = method in ("str", "beg") and fits("listener.*.routes.*.path", value)
+    if is_plain and not (ignores_case and value != "/") and not re.search(r"\*|//", value):
+        return _paths(method, [value], ignores_case=False) or doubt
+    if "%" in value and (client.bias or method in ("dir", "end", "sub")):
+        return doubt
+    return paths_of(text, ignores_case=ignores_case) or doubt
+
+
+def _exact_value(
+    match: re.Match[str], method: str, value: str, client: ClientContext, *, ignores_case: bool
+) -> Condition | None:
+    """Return the condition that a header, a cookie or a parameter matches one value.
+
+    `hdr` tests each element of a list. Routes also see a repeated header as a list.
+    """
+    option, name, index = _OPTION_OF_SAMPLE[match["what"]], match["name"], match["index"]
+    text = _expression(method, value)
+    is_list = client.bias > 0 or (client.is_exact and match["what"] == "hdr")
+    if option == "header" and is_list and name.lower() != "host":
+        start, end = "^" if index == "1" else r"(?:^|,\s*)", "$" if index == "-1" else r"(?:\s*,|$)"
+        text = _expression(method, value, start, end)
+        if client.bias < 0 and ((index and method != "str") or (method != "reg" and "," in value)):
+            return None
+    elif option == "cookie" and client.bias > 0 and text:  # A comma also ends a cookie.
+        start = rf"(?:^|[;,])\s*{re.escape(name)}\s*=\s*"
+        text = _expression(method, value, start, r"\s*(?:[;,]|$)")
+        text = text if start in text else f"{start}[^;,]*(?:{text})"
+        option, name = "header", "Cookie"
+    return values_of(option, name, text, ignores_case=ignores_case) if text else None
 
 
 def _any(conditions: Iterable[Condition | None]) -> Condition | None:
@@ -352,7 +497,7 @@ def arguments_of(words: Sequence[str]) -> AclArguments | None:
     return found
 
 
-def _hosts(method: str, values: Sequence[str]) -> Condition | None:
+def _hosts(method: str, values: Sequence[str], *, is_exact: bool) -> Condition | None:
     if method == "reg":
         return _any(map(hosts_of, values))
     patterns: dict[str, None] = {}
@@ -360,7 +505,9 @@ def _hosts(method: str, values: Sequence[str]) -> Condition | None:
         host = re.sub(r":\d+\Z", "", value.lower())  # Routes match a host on all ports.
         if method == "end" and host.startswith("."):
             found = [f"**{host}"]
-        elif method in ("dom", "end") and "." in host:
+        elif method == "end" and is_exact:
+            found = [f"*{host}"]
+        elif method in ("dom", "end") and "." in host and not is_exact:
             found = [host, f"**.{host}"]
         elif method == "dom":
             found = [host, f"{host}.*", f"**.{host}", f"*.{host}.*"]

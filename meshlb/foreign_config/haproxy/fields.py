@@ -43,16 +43,11 @@ def _of_certificate(found: re.Match[str]) -> str:
     return f'"{{cert_{name}}}"' if found["quoted"] else f"{{cert_{name}}}"
 
 
-def is_edit(line: Line) -> bool:
-    """Return whether a line edits a header field or the path in the old syntax."""
-    if line.words[0] in ("reqrep", "reqirep"):
-        changed = line.value
-        return rewrite_of(line) is not None or _HOST_LINE.fullmatch(changed) is not None
-    return line.words[0] in _OLD_EDITS
+def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[()] | None:
+    """Return an edit such as ("set_request", "X-Real-IP", "{client}"); None for other lines.
 
-
-def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | None:
-    """Return an edit such as ("set_request", "X-Real-IP", "{client}"); None if none is needed."""
+    The edit is empty if meshlb needs none.
+    """
     match line.words:
         case ("http-request" | "http-response" | "http-after-response", verb, name, *rest) if (
             verb in _EDITS
@@ -82,12 +77,12 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | None:
     scheme = "https" if client.has_tls else "http"
     known = {"x-forwarded-for": CLIENT, "x-forwarded-host": HOST, "x-forwarded-proto": scheme}
     if action in ("add_request", "set_request") and known.get(name.lower()) == value:
-        return None  # meshlb sends the field anyway.
+        return ()  # meshlb sends the field anyway.
     is_same = re.fullmatch(rf"%\[(?:req\.)?f?hdr\({re.escape(name)}\)\]", value, re.IGNORECASE)
     if is_same and not name.lower().startswith("x-forwarded-"):
-        return None
+        return ()
     if action == "remove_request" and name.lower().startswith(("forwarded", "x-forwarded-")):
-        return None  # meshlb removes the client's value anyway.
+        return ()  # meshlb removes the client's value anyway.
     return action, name, value.replace("%%", "%")
 
 

@@ -22,7 +22,8 @@ from meshlb.foreign_config.haproxy.conditions import ClientContext
 from meshlb.foreign_config.haproxy.logs import log_options
 from meshlb.foreign_config.haproxy.routes import NO_ROUTES, ListenerRoutes, ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
-from meshlb.foreign_config.haproxy.syntax import Section, last_line, timeout_of
+from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, timeout_of
+from meshlb.foreign_config.notes import Usage
 from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, options_of
 from meshlb.foreign_config.source import UnreadableError
 
@@ -44,14 +45,9 @@ def add_listeners(
     Raises:
         UnreadableError: the rules need too many routes.
     """
-    listeners: list[ListenerDraft] = []
-
-    def is_open() -> bool:
-        return any(listener.is_open for listener in listeners)
-
-    mode = last_line(own.lines, "mode")
-    is_http = mode is not None and mode.words[1:2] == ("http",)
+    is_http = own.is_http
     binds = [line for line in section.lines if line.words[0] == "bind"]
+    known.used.mark(*binds)
     addresses = list(addresses_of(binds, draft))
     reader = BindReader(draft, known, is_http=is_http)
     for line, address in addresses:
@@ -60,18 +56,17 @@ def add_listeners(
             name += f"-{address.port}" + ("-ipv6" if ":" in address.host else "")
         title = f"{section.kind} {section.name}"
         listener = draft.add_listener(line.place, name, address, title)
-        listeners.append(listener)
         if not is_http:
             listener.options["protocol"] = "tcp"
         elif known.head_bytes:
             listener.options["max_head"] = known.head_bytes
         if known.connections:
             listener.options["max_connections"] = known.connections
-        _read_settings(own, listener, is_http=is_http)
+        _read_settings(own, listener, known.used, is_http=is_http)
         listener.options |= log_options(own.lines, known.lines, draft.notes)
         reader.read(line, listener)
-        client = _client_of(section, own, served, listener)
-        routes = ListenerRoutes(draft, listener, client, own, served, known, is_open)
+        client = _client_of(section, own, line, listener)
+        routes = ListenerRoutes(draft, listener, client, own, served, known)
         try:
             routes.read()
         except TooManyCasesError:
@@ -120,7 +115,9 @@ def _tunnel_idle_s(backend: ProxySection, client_s: float | None) -> float:
     return min(filter(None, (client_s, server_s)), default=TUNNEL_IDLE_S)
 
 
-def _read_settings(own: ProxySection, listener: ListenerDraft, *, is_http: bool) -> None:
+def _read_settings(
+    own: ProxySection, listener: ListenerDraft, used: Usage, *, is_http: bool
+) -> None:
     if is_http and (pages := error_pages_of(own.lines)):
         listener.options["error_pages"] = pages
     names = {"http-request": "head", "client": "idle" if is_http else "tunnel_idle"}
@@ -139,21 +136,21 @@ def _read_settings(own: ProxySection, listener: ListenerDraft, *, is_http: bool)
                 listener.options["tracing"] = {}
             case ("tcp-request", "connection", "expect-proxy", "layer4"):
                 listener.options["proxy_protocol"] = True
+            case _:
+                continue
+        used.mark(line)
 
 
 def _client_of(
-    section: Section, own: ProxySection, served: Mapping[str, ProxySection], listener: ListenerDraft
+    section: Section, own: ProxySection, bind: Line, listener: ListenerDraft
 ) -> ClientContext:
-    named = {
-        line.value for line in own.lines if line.words[0] in ("use_backend", "default_backend")
-    }
-    sections = (own, *(served[name] for name in named & served.keys()))
     return ClientContext(
         has_tls="tls" in listener.options or bool(listener.certificates),
         port=listener.bind.port,
         directory=Path(section.place.file).parent.absolute(),
         is_http=listener.protocol == "http",
-        knows_address=not any("set-src" in line.words[:3] for s in sections for line in s.lines),
+        knows_address="accept-netscaler-cip" not in bind.words,
+        counts_rates=any("_rate" in line.text for line in own.lines),
     )
 
 
@@ -176,10 +173,16 @@ def _route_connections(routes: ListenerRoutes, found: Iterable[tuple[Case, Targe
             names.setdefault(pool, []).append(asked["host"])
         elif target.refuses and refused and refused not in options and not names:
             options[refused] = next(iter(asked.values()))
-        elif asked or not target.refuses:
-            instead = NO_ROUTES if target.refuses else _BY_NAME
-            exposes = target.refuses and routes.is_open
-            routes.draft.notes.add(target.place, target.title, instead, exposes=exposes)
+        elif target.refuses and refused == "not_from" and not names:
+            options[refused] += asked["from"]
+        elif target.refuses or asked.keys() & {"from", "not_from"}:
+            if asked or names:
+                routes.close(target, NO_ROUTES)
+        else:
+            routes.draft.notes.add(target.place, target.title, _BY_NAME)
+    if names and "pool" not in options:
+        others = Target(title="no `default_backend`", place=routes.listener.place)
+        routes.close(others, "HAProxy refused other server names, and a TCP listener cannot")
     if names:
         options["sni"] = [
             {"names": hosts, "pool": pool}

@@ -1,6 +1,7 @@
-"""Lists the keywords of HAProxy's manual that no other module reads, with the advice for notes.
+"""Lists the keywords of HAProxy's manual that refuse no client, with the advice for notes.
 
-`notes.table` explains the form of the tables, and `no_effect` has the lines that need no note.
+A line gets its note unless a translator has marked it as used, or `no_effect` lists it. A line
+whose keyword is in neither list closes its place.
 """
 
 import re
@@ -37,11 +38,12 @@ _BY_RELOAD: Final = (
 )
 _REQUESTS: Final = "a route can change the path of a request, but not its method or query"
 _WHOLE_FIELDS: Final = "a route can only set or remove whole headers: see its `headers`"
+_NOT_HERE: Final = "is not converted in this place, or with these arguments; left out"
 
 
-def _with_values(read: str, noted: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
+def _with_values(noted: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
     """Return ({keyword: advice}, the keywords that take a value); a final `=` marks these."""
-    found = table(read, noted)
+    found = table("", noted)
     values = frozenset(word[:-1] for word in found if word.endswith("="))
     advice = {word.rstrip("="): instead for word, instead in found.items()}
     return advice, values.union(_OTHERS_WITH_VALUE.split())
@@ -53,22 +55,27 @@ _OTHERS_WITH_VALUE: Final = """
     init-state ktls label level log-bufsize log-proto max-reuse mode mss name nbconn nice
     pool-conn-name pool-low-conn pool-max-conn pool-purge-delay process quic-cc-algo resolve-net
     resolve-opts resolve-prefer severity-output shard shards tcp-ss tcp-ut thread tls-ticket-keys
-    uid user usesrc
+    uid user usesrc addr alpn ca-file ca-verify-file cookie crl-file crt crt-list default-crt fall
+    inter interface maxconn namespace npn on-marked-down on-marked-up port proto rise slowstart sni
+    ssl-min-ver tcp-md5sig verify verifyhost weight
 """
-"""The options of `bind` and `server` in `no_effect` that take a value."""
+"""The other options of `bind` and `server` that take a value."""
 
 PROXY: Final = table(
-    """
-    acl appsession balance bind compression cookie default-server default_backend disabled enabled
-    http-check maxconn mode redirect server server-template stats stick stick-table timeout
-    dynamic-cookie-key tcp-check unique-id-header use-server use_backend
-    """,
+    "",
     {
+        "appsession balance bind compression cookie default-server dynamic-cookie-key http-check "
+        "http-reuse maxconn mode no retries server server-template stats stick stick-table "
+        "tcp-check timeout unique-id-header default_backend": _NOT_HERE,
+        "grace option redisp redispatch reqallow reqiallow reqipass reqpass": NO_COUNTERPART,
+        "reqadd reqdel reqidel transparent": NO_COUNTERPART,
+        "rspadd rspdel rspidel rspirep rsprep use-server": NO_COUNTERPART,
+        "reqirep reqrep": "use `strip_prefix` and `headers` of a route instead",
         "log": _OWN_LOG,
         "unique-id-format": "the id of a request is 32 random hexadecimal digits",
         "be-unpublished": "meshlb still sends requests to this backend: remove the route to it",
         "capture": "the access log has the same fields for every request",
-        "crt": "set the certificate in `tls` of the listener",
+        "crt ssl-f-use": "set the certificate in `tls` of the listener",
         "dispatch": "list the addresses as backends of the pool",
         "email-alert": "set up alerts on the metrics instead (`/metrics` of the admin API)",
         "errorfile errorfiles errorloc errorloc302 errorloc303 http-error": NO_PAGE,
@@ -90,7 +97,7 @@ PROXY: Final = table(
 """Keywords of `defaults`, `frontend`, `listen` and `backend`."""
 
 GLOBAL: Final = table(
-    "ca-base crt-base maxconn ssl-default-bind-options ssl-server-verify",
+    "",
     {
         "log": _OWN_LOG,
         "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": OWN_TLS,
@@ -117,8 +124,7 @@ _ARGUMENTS: Final = {
 """The advice for lines whose keyword is read, but not with these arguments."""
 
 OPTIONS: Final = table(
-    "allbackups forwardfor http-buffer-request httpchk mysql-check redis-check smtpchk"
-    " ssl-hello-chk",
+    "",
     {
         "accept-invalid-http-request accept-invalid-http-response": _ENCODING,
         "accept-unsafe-violations-in-http-request": _ENCODING,
@@ -135,11 +141,12 @@ OPTIONS: Final = table(
 """Arguments of `option`."""
 
 ACTIONS: Final = table(
-    """
-    accept add-header allow del-header redirect replace-path replace-pathq replace-uri set-header
-    set-path set-pathq set-uri track-sc0 track-sc1 track-sc2
-    """,
+    "",
     {
+        "accept add-header allow del-header replace-path replace-pathq replace-uri set-header "
+        "set-path set-pathq set-uri expect-proxy": _NOT_HERE,
+        "expect-netscaler-cip lua.cors send-retry set-priority-class set-priority-offset "
+        "set-src-port switch-mode": NO_COUNTERPART,
         "add-acl del-acl del-map set-map": _BY_RELOAD,
         "add-headers-bin del-headers-bin set-headers-bin": _WHOLE_FIELDS,
         "replace-header replace-value": _WHOLE_FIELDS,
@@ -166,25 +173,7 @@ ACTIONS: Final = table(
 )
 """Actions of `http-request`, `tcp-request` and similar rules that refuse no request."""
 
-REFUSING: Final = (
-    "auth",
-    "block",
-    "close",
-    "deny",
-    "dgram-drop",
-    "lua.",
-    "reject",
-    "silent-drop",
-    "tarpit",
-)
-"""The beginnings of actions that refuse requests, or may do so."""
-
 BIND, BIND_WITH_VALUE = _with_values(
-    """
-    accept-proxy alpn= ca-file= ca-verify-file= crl-file= crt= crt-list= default-crt= force-tlsv13
-    interface= maxconn= namespace= no-tlsv12 npn= proto= ssl ssl-min-ver= tcp-md5sig= v4v6 v6only
-    verify=
-    """,
     {
         "accept-netscaler-cip=": (
             "have the proxy in front send a PROXY header, and set `proxy_protocol`"
@@ -204,16 +193,13 @@ BIND, BIND_WITH_VALUE = _with_values(
 """Options after the address of a `bind`."""
 
 BIND_OPENING: Final = {
-    "interface": (
-        "everybody who can reach the address is let in: bind to the address of the interface"
-    ),
-    "namespace": (
-        "the port is open in the network namespace of the node: start the node in this one"
-    ),
-    "strict-sni": "clients that ask for another server name, or for none, are let in too",
+    "interface": "listeners accept clients from all interfaces: bind to the address of this one",
+    "namespace": "listeners are in the network namespace of the node: start the node in this one",
+    "strict-sni": "listeners also accept clients that ask for another server name, or for none",
     "tcp-md5sig": "clients need no TCP signature: restrict the port with a packet filter",
+    "verify": "expected `ca-file`: set `client_ca` in `tls` of the listener",
 }
-"""Options of `bind` that kept clients out, and what happens without them."""
+"""Options of `bind` that kept clients out, with the advice for each."""
 
 _PROXY_HEADER: Final = "the PROXY header has only the addresses of the connection"
 _FAILURES: Final = (
@@ -221,11 +207,6 @@ _FAILURES: Final = (
 )
 
 SERVER, SERVER_WITH_VALUE = _with_values(
-    """
-    addr= alpn= backup ca-file= check check-ssl cookie= crl-file= crt= disabled enabled fall=
-    force-tlsv13 inter= maxconn= non-stick npn= port= proto= rise= send-proxy send-proxy-v2
-    on-marked-down= on-marked-up= slowstart= sni= ssl ssl-min-ver= verify= verifyhost= weight=
-    """,
     {
         "agent-check": "run `meshlb drain` when the agent would report `drain`",
         "check-via-socks4 socks4=": "meshlb connects to backends directly, without a proxy",
@@ -261,7 +242,7 @@ SECTIONS: Final = {
 
 
 def advice_for(table: Mapping[str, str], keyword: str, text: str) -> str:
-    """Return the advice of `table` for the line `text`; empty if it is read, or has no effect."""
+    """Return the advice of `table` for the line `text`; empty if it has no effect."""
     if has_no_effect(SourceKind.HAPROXY, text):
         return ""
     return table.get(keyword, NO_COUNTERPART)

@@ -24,7 +24,7 @@ from meshlb.foreign_config.draft import (
     parse_number,
 )
 from meshlb.foreign_config.haproxy.binds import Globals
-from meshlb.foreign_config.haproxy.checks import ServerCheck, read_checks
+from meshlb.foreign_config.haproxy.checks import ServerCheck, is_of_checks, read_checks
 from meshlb.foreign_config.haproxy.keywords import SERVER, SERVER_WITH_VALUE, advice_for
 from meshlb.foreign_config.haproxy.old_proxy import follow_haproxy
 from meshlb.foreign_config.haproxy.samples import Stored, keys_of, stored_by
@@ -34,6 +34,7 @@ from meshlb.foreign_config.haproxy.syntax import (
     after,
     last_line,
     seconds_of,
+    take,
     timeout_of,
 )
 from meshlb.foreign_config.notes import SAME_NAME, Notes
@@ -80,6 +81,7 @@ def add_pool(
     reader.read_servers()
     reader.read_stickiness(section.name)
     reader.read_health()
+    reader.note_unused()
     return pool
 
 
@@ -111,6 +113,17 @@ class _Reader:
     has_cookies: bool = False
     checked: list[ServerCheck] = field(default_factory=list)
     added: list[tuple[dict[str, str], Options]] = field(default_factory=list)
+    unused: list[tuple[str, Line, str]] = field(default_factory=list)
+    """The options of servers, each with its line and advice, until they are marked as used."""
+    used: set[str] = field(default_factory=set)
+
+    def note_unused(self) -> None:
+        for word, line, instead in self.unused:
+            if word not in self.used:
+                self.notes.add(line.place, f"{word} of a server", instead)
+
+    def _take(self, *words: str) -> Line | None:
+        return take(self.known.used, self.lines, *words)
 
     # Servers -------------------------------------------------------------------------------
 
@@ -128,6 +141,10 @@ class _Reader:
                 servers.append(
                     (Line(line.place, words), _with_defaults(common, parameters(line.words[4:])))
                 )
+            else:
+                continue
+            self.known.used.mark(line)
+        self.used.update(_CLOSING)
         self._read_closing(servers)
         verified = [line for line, given in servers if self._verifies(given)]
         if 0 < len(verified) < sum("ssl" in given for _, given in servers):
@@ -173,6 +190,7 @@ class _Reader:
         if isinstance(address, UnixAddress):
             address = backend_address(f"unix:{self.known.root}{address.path}")
         is_name_of_many = text.startswith("_") and fits("pool.*.discover", f"srv:{text}")
+        self.used |= {"enabled", "weight", "backup", "send-proxy", "send-proxy-v2"}
         why = ""
         if address is None and not is_name_of_many:
             why = address_fault(text)
@@ -210,10 +228,10 @@ class _Reader:
         options: Options = {}
         if (weight := parse_number(given.get("weight", ""))) is not None:
             options["weight"] = weight
+        are_equal = self._take("option", "allbackups") is not None
         if "backup" in given:
             # Without `allbackups` HAProxy uses one backup at a time, in the order of the file.
             earlier = sum("backup" in row.options for row in self.pool.backends)
-            are_equal = last_line(self.lines, "option", "allbackups") is not None
             options["backup"] = True if are_equal or not earlier else earlier + 1
         return options
 
@@ -240,6 +258,7 @@ class _Reader:
         ]
         if servers:
             self.pool.options["resolvers"] = servers
+            self.used.add("resolvers")
 
     def _read_parameters(self, line: Line, given: dict[str, str]) -> None:
         """Read the options of a server that apply to its whole pool."""
@@ -248,8 +267,10 @@ class _Reader:
             instead = advice_for(SERVER, word, f"server: {word} {value}")
             if (word, value) == ("proto", "fcgi"):
                 instead = "backends must speak HTTP: put a web server in front of the application"
-            if instead and not (word == "resolvers" and "resolvers" in self.pool.options):
-                self.notes.add(line.place, f"{word} of a server", instead)
+                self.notes.add(line.place, "proto of a server", instead)
+            elif instead:
+                self.unused.append((word, line, instead))
+        self.used |= {"cookie", "maxconn", "slowstart", "inter", "rise", "fall"}
         limit_connections(self.notes, self.pool, line.place, given.get("maxconn", ""))
         start_slowly(self.notes, self.pool, line.place, seconds_of(given.get("slowstart", "0")))
         self._read_transport(line, given)
@@ -262,6 +283,8 @@ class _Reader:
 
     def _read_transport(self, line: Line, given: dict[str, str]) -> None:
         options = self.pool.options
+        self.used |= {"proto", "alpn", "npn", "ssl", "force-tlsv13", "ssl-min-ver", "sni", "crt"}
+        self.used |= {"verify", "verifyhost", "ca-file", "crl-file"}
         if "h2" in (given.get("proto"), given.get("alpn")):
             options["protocol"] = "h2"
         if "ssl" not in given:
@@ -346,7 +369,7 @@ class _Reader:
         that neither of them knows.
         """
         rules: list[Options] = []
-        cookie = last_line(self.lines, "cookie")
+        cookie = self._take("cookie")
         if cookie is not None and cookie.words[1:]:
             _, name, *rest = cookie.words
             if self.has_cookies or "dynamic" in rest:
@@ -358,7 +381,11 @@ class _Reader:
                     rules.append({"by": "app-cookie", "name": name, **_ttl(rest, "timeout")})
                 case ("stick", _, _, *rest):
                     self._read_stick(rules, line, after(rest, "table") or section)
+                case _:
+                    continue
+            self.known.used.mark(line)
         self._read_balance(rules)
+        self._take("dynamic-cookie-key")
         follow_haproxy(self.pool, self.lines, self.added, rules, self.notes)
         if rules:
             self._follow_tables()
@@ -368,6 +395,7 @@ class _Reader:
             line.words[0] == "stick" or (line.words[0] == "cookie" and "dynamic" in line.words)
             for line in self.lines
         )
+        self.used.add("non-stick")
         for given, options in self.added if rules else ():
             if "non-stick" in given or ("backup" in given and not (binds or "cookie" in given)):
                 options["sticky"] = False
@@ -413,7 +441,7 @@ class _Reader:
         return either(key for each in stored for key in keys_of(sample, each))
 
     def _read_balance(self, rules: list[Options]) -> None:
-        line = last_line(self.lines, "balance")
+        line = self._take("balance")
         if line is None or len(line.words) < 2:
             return
         algorithm = line.words[1]
@@ -483,9 +511,11 @@ class _Reader:
         elif self.checked:  # HAProxy then gives a check its whole interval.
             intervals = (seconds_of(each.given.get("inter", "2s")) or 0 for each in self.checked)
             health["timeout"] = max(intervals)
+        self.used |= {"check", "check-ssl", "addr", "port"}
+        self.known.used.mark(*filter(is_of_checks, self.lines))
         if self.checked:
             read_checks(self.lines, self.checked, self.pool, self.notes)
-        drains = last_line(self.lines, "http-check", "disable-on-404")
+        drains = self._take("http-check", "disable-on-404")
         if drains and "path" in health and health.get("status") != "404":
             health["drain_status"] = "404"
 

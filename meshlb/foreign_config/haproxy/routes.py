@@ -1,11 +1,11 @@
 """Converts the rules of HAProxy into the routes of one listener, in the same order.
 
 Denials and redirects come first, then each `use_backend`, then `default_backend`. A rule that no
-route can express becomes a note, which says `OPEN NOW` if the rule kept clients out.
+route can express becomes a note, and closes its place if it may have kept clients out.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
 from itertools import groupby
 from typing import Final
@@ -16,9 +16,13 @@ from meshlb.foreign_config.draft import (
     TAKES_CAPITALS,
     Draft,
     ListenerDraft,
+    LostRule,
     Options,
+    Requests,
     Row,
+    fits,
 )
+from meshlb.foreign_config.haproxy import access
 from meshlb.foreign_config.haproxy.answers import (
     answer_options,
     error_pages_of,
@@ -28,17 +32,34 @@ from meshlb.foreign_config.haproxy.answers import (
     redirection_by,
 )
 from meshlb.foreign_config.haproxy.binds import Globals
-from meshlb.foreign_config.haproxy.conditions import Acls, ClientContext, condition_of, statuses_in
+from meshlb.foreign_config.haproxy.conditions import (
+    Acls,
+    ClientContext,
+    condition_of,
+    statuses_in,
+    tests_in,
+)
 from meshlb.foreign_config.haproxy.fields import edit_of, rewrite_of
 from meshlb.foreign_config.haproxy.rules import RuleLimit, Target, TargetEdit, adding, narrowed
-from meshlb.foreign_config.haproxy.syntax import Line, after, last_line, map_lookup, values_in
+from meshlb.foreign_config.haproxy.syntax import (
+    DOUBTFUL,
+    Line,
+    after,
+    last_line,
+    map_lookup,
+    take,
+    values_in,
+)
+from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.routing import header_fields
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
+    NEVER,
     Case,
     Condition,
     Criterion,
     all_of,
+    any_of,
     in_order,
     negated,
     one_of,
@@ -51,10 +72,11 @@ from meshlb.foreign_config.routing.path_prefixes import prefixes, stripping
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
 
-SENT_ELSEWHERE: Final = (
-    "clients that this line sent elsewhere are now treated like all others: refuse them in the "
-    "application or in front of the nodes"
+_NO_REDIRECT: Final = (
+    "a route keeps the path of the request, or redirects to one fixed address; left out"
 )
+_NO_BACKEND: Final = "refers to a backend that does not exist; left out"
+_AFTER_EDIT: Final = "tests the request after a change, but routes match what clients send"
 
 TOLD_CASES_MAX: Final = 10
 """The most cases in the condition of a header edit, as each can multiply the later routes."""
@@ -72,8 +94,6 @@ _KEPT_PATH: Final = (
 )
 
 _CHOICES: Final = ("use_backend", "default_backend")
-_RULE_ORDER: Final = {"tcp-request": 0, "block": 1, "http-request": 2, "redirect": 3}
-"""The order in which HAProxy evaluates the rules that can answer a request."""
 
 _NOT_IN_ROUTES: Final = ("unknown", "login", "over", "status")
 """Criteria that routes do not have."""
@@ -89,6 +109,8 @@ class ProxySection:
         acls: the ACLs among them.
         pool: the pool of its servers; empty if it has none.
         has_answers: whether it answers with more than an error.
+        rules: its rules, in the order of evaluation.
+        edits: the rules that change what later rules see.
     """
 
     name: str
@@ -96,6 +118,23 @@ class ProxySection:
     acls: Acls
     pool: str = ""
     has_answers: bool = False
+    rules: list[Line] = field(init=False)
+    edits: list[Line] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.rules = access.in_turn(self.lines)
+        self.edits = [each for each in self.rules if access.changed_by(each) or _sets_address(each)]
+
+    @property
+    def is_http(self) -> bool:
+        """Whether it is in `mode http`."""
+        return (mode := last_line(self.lines, "mode")) is not None and mode.value == "http"
+
+    @property
+    def is_guarded(self) -> bool:
+        """Whether it may refuse requests."""
+        rules = (each for each in self.rules if each.words[0] not in _CHOICES)
+        return not self.has_answers or any(map(access.may_refuse, rules))
 
 
 @dataclass(slots=True)
@@ -109,7 +148,6 @@ class ListenerRoutes:
         own: the section `frontend` or `listen`.
         served: all sections with servers, by name.
         known: the settings in `global`.
-        is_open: returns whether `own` lets anybody in, once the draft is finished.
     """
 
     draft: Draft
@@ -118,16 +156,22 @@ class ListenerRoutes:
     own: ProxySection
     served: Mapping[str, ProxySection]
     known: Globals
-    is_open: Callable[[], bool]
     rules: OrderedRules[Target] = field(default_factory=OrderedRules[Target])
     rewrites: Sequence[Line] = ()
     """The frontend's path rewrites, which are converted as if each backend had them."""
     _own_places: set[SourceLine] = field(init=False)
     _buffers_all: bool = field(init=False)
+    _has_guards: bool = field(init=False)
+    """Whether access depends on which backend is chosen."""
 
     def __post_init__(self) -> None:
         self._own_places = {line.place for line in self.own.lines}
-        self._buffers_all = _buffers_requests(self.own)
+        self._buffers_all = self._buffers_requests(self.own)
+        names = {line.value for line in self.own.rules if line.words[0] in _CHOICES}
+        led = self.served if "%" in "".join(names) else names & self.served.keys()
+        self._has_guards = any(self.served[name].is_guarded for name in led)
+        has_default = self.own.has_answers or last_line(self.own.lines, "default_backend")
+        self.client = replace(self.client, is_exact=self._has_guards or not has_default)
 
     @property
     def is_http(self) -> bool:
@@ -143,9 +187,11 @@ class ListenerRoutes:
         self.rewrites = self._early_rewrites()
         for line in self.own.lines:
             if line.words[0] in _CHOICES or line in self.rewrites:
+                self.known.used.mark(line)
                 continue
             if not self.own.pool and rewrite_of(line) is not None:
-                self._note_rewrite(line)
+                instead = "routes match the path that the client sent: see `strip_prefix`"
+                self._lose_rewrite(line, self.own, ALWAYS, instead)
             else:
                 self._edit_headers(line, self.listener.options, self.own)
         self._add_answers(self.own, ALWAYS)
@@ -154,7 +200,7 @@ class ListenerRoutes:
                 case ("use_backend", name, *_) if "%[" in name:
                     self._use_map(line)
                 case ("use_backend", name, *_):
-                    self._use_backend(line, name, self._condition(line, self.own))
+                    self._use_backend(line, name, ALWAYS)
         last = last_line(self.own.lines, "default_backend")
         if last is not None:
             self._use_backend(last, last.value, ALWAYS)
@@ -171,7 +217,24 @@ class ListenerRoutes:
             for line in section.lines
             if line.place in places
         }
+        for position, (case, target) in enumerate(self.rules.routes):
+            if target.login.barred and target.login.users is None:
+                logins = all_of([(case,), one_of([Criterion("header", "*", "Authorization")])])
+                self.close(
+                    target, "only a route with a login can refuse certain users", logins, position
+                )
         return [self._row(case, target, comments) for case, target in self.rules.routes]
+
+    def close(
+        self, target: Target, instead: str, where: Condition = ALWAYS, position: int | None = None
+    ) -> None:
+        """Close the place of a lost rule: all requests that get this far, and may match `where`."""
+        cases = any_of((frozenset(filter(_is_in_routes, case)),) for case in where)
+        if position is None:
+            position = len(self.rules.routes)
+            cases = self.rules.untaken(cases) if self.is_http else cases
+        places = [Requests(self.listener, options_of(case), position) for case in cases]
+        self.draft.lost.append(LostRule(target.place, target.title, instead, lambda: places))
 
     def _row(self, case: Case, target: Target, comments: Mapping[SourceLine, str]) -> Row:
         for criterion in in_order(case):
@@ -195,7 +258,52 @@ class ListenerRoutes:
     ) -> Condition:
         start = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
         words = () if start is None else line.words[start:]
-        return condition_of(words, section.acls, client or self.client)
+        client = client or self.client
+        has_header = "proxy_protocol" in self.listener.options
+        if (has_header and line.value == "connection") or any(
+            map(_sets_address, self._edits_before(line, section))
+        ):
+            client = replace(client, knows_address=False)
+        if has_header and client.bias:  # The PROXY header has the port too.
+            client = replace(client, changed=f"^dst_port|{client.changed}".rstrip("|"))
+        return condition_of(words, section.acls, client)
+
+    def _edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:
+        """Return the edits that a request has passed when it reaches `line`, and their sections."""
+        found = {} if section is self.own else dict.fromkeys(self.own.edits, self.own)
+        turn = access.rule_set_of(line)
+        for each in section.edits:
+            is_later = each.place.file == line.place.file and each.place >= line.place
+            if (access.rule_set_of(each), is_later) < (turn, True):
+                found[each] = section
+        return found
+
+    def _changes(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
+        """Return a pattern for the tests of `line` that follow an edit, and the edited requests."""
+        tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
+        earlier, changed, where = list[str](), list[str](), NEVER
+        for edit, owner in self._edits_before(line, section).items():
+            if not (pattern := access.changed_by(edit)):
+                continue
+            if re.search(f"(?im){pattern}", tests):
+                client = replace(self.client, is_exact=True, bias=1, changed="|".join(earlier))
+                edited = [self._condition(edit, owner, client), access.paths_changed_by(edit)]
+                where = any_of([where, all_of(edited)])
+                changed.append(pattern)
+            else:
+                earlier.append(pattern)
+        return "|".join(changed), where
+
+    def _may_hold(self, line: Line, section: ProxySection, client: ClientContext) -> Condition:
+        """Return where a condition may hold, also after edits; or may fail, if a match admits."""
+        changed, edited = self._changes(line, section)
+        plain = self._condition(line, section, client)
+        if not changed:
+            return negated(plain) if client.bias < 0 else plain
+        doubt = self._condition(line, section, replace(client, changed=changed))
+        if client.bias < 0:
+            plain, doubt = negated(plain), negated(doubt)
+        return any_of([plain, all_of([edited, doubt])])
 
     def _looks_at_path(self, line: Line, section: ProxySection) -> bool:
         condition = self._condition(line, section)
@@ -216,23 +324,29 @@ class ListenerRoutes:
         unknown = [each for each in in_order(case) if each.option in _NOT_IN_ROUTES]
         if not unknown:
             return False
-        missing = next((each.value for each in unknown if each.name == "missing"), "")
-        is_open = target.is_for_tls
-        if missing:
-            instead, is_open = missing, is_open or target.refuses
-        elif target.refuses:
-            instead, is_open = REFUSED if self.is_http else NO_ROUTES, True
-        elif any(each.name == "who" and not each.holds for each in unknown):
-            instead, is_open = SENT_ELSEWHERE, True
-        else:
-            instead = str(unknown[0].value)
-        self._note(target, instead, kept_clients_out=is_open)
+        advice = [each.value for each in unknown if each.option == "unknown"]
+        self._lose(target, [*advice, REFUSED][0], case)
         return True
 
-    def _note(self, target: Target, instead: str, *, kept_clients_out: bool) -> None:
-        self.draft.notes.add(
-            target.place, target.title, instead, exposes=kept_clients_out and self.is_open
-        )
+    def _lose(self, target: Target, instead: str, case: Case) -> None:
+        """Note a case of a rule that is left out, and close its place if it kept clients out."""
+        unknown = [each for each in case if each.option in _NOT_IN_ROUTES]
+        if any(
+            each.holds and (each.option == "over" or each.name[:4] == "load") for each in unknown
+        ):
+            closes = False
+        elif target.section:
+            closes = any(
+                each.name.startswith("address")
+                or (not each.holds and (each.option == "from" or each.name[:3] == "who"))
+                for each in case
+            )
+        else:
+            closes = target.is_closed or access.turns_away(target.title, case)
+        if closes or (target.is_for_tls and not unknown):
+            self.close(target, instead, (case,))
+        else:
+            self.draft.notes.add(target.place, target.title, instead, exposes=target.is_for_tls)
 
     def _note_capitals(self, criterion: Criterion, target: Target) -> None:
         """Add a note if the route and HAProxy's rule differ in a path's case sensitivity."""
@@ -240,10 +354,10 @@ class ListenerRoutes:
         has_small_ones = (
             not is_narrower and criterion.counterexample == criterion.counterexample.lower()
         )
-        is_other_way = is_narrower == criterion.holds and (is_narrower or target.is_closed)
+        is_other_way = is_narrower and criterion.holds
         if is_other_way or has_small_ones:
             instead = MISSES_CAPITALS if is_narrower else TAKES_CAPITALS % criterion.counterexample
-            self._note(target, instead, kept_clients_out=target.is_closed)
+            self.draft.notes.add(target.place, target.title, instead)
 
     # Answers ---------------------------------------------------------------------------------
 
@@ -253,37 +367,72 @@ class ListenerRoutes:
         `http-request allow` exempts requests from the later rules of its kind; for `tcp-request`,
         `accept` does.
         """
-        allowed: dict[tuple[str, ...], list[Line]] = {}
-        turns = _RULE_ORDER if self.is_http else ("tcp-request",)
-        in_turn = (line for line in section.lines if line.words[0] in turns)
-        for line in sorted(in_turn, key=lambda line: _RULE_ORDER[line.words[0]]):
-            kind = line.words[: 2 if line.words[0] == "tcp-request" else 1]
-            before = allowed.setdefault(kind, [])
-            if line.words[len(kind) :][:1] in (("allow",), ("accept",)):
+        allowed: dict[int, list[Line]] = {}
+        used = self.known.used
+        switches = any(access.action_of(each) == "switch-mode" for each in section.rules)
+        has_requests = self.is_http or section.is_http or switches
+        page = page_of(section.lines, self.draft.notes, used)
+        at_page = all_of([first, one_of([Criterion("path", page[0])])]) if page else NEVER
+        for line in sorted(section.lines, key=access.rule_set_of):
+            turn = access.rule_set_of(line)
+            is_ignored = turn and not has_requests and not line.words[0].startswith("tcp-")
+            # HAProxy evaluates the rules of a `defaults` once, even if both sections inherit them.
+            is_repeated = turn and section is not self.own and line.place in self._own_places
+            before = allowed.setdefault(turn, [])
+            if is_ignored or is_repeated or line.words[0] in _CHOICES:
+                pass
+            elif access.action_of(line) in ("allow", "accept"):
                 before.append(line)
-                continue
-            options: Options
-            if is_redirect := "redirect" in line.words[:2]:
-                exposes = is_for_tls(line, self.client) and self.is_open
-                options = redirection_by(line, self.draft.notes, exposes=exposes)
-            elif own_status(line) is not None:
-                options = answer_options(line)
+            elif (turn or not used.has(line, section.lines)) and (
+                line.words[0] == DOUBTFUL or access.may_refuse(line)
+            ):
+                is_of_page = page and line.text.startswith(("stats", f"{DOUBTFUL} stats"))
+                self._add_answer(line, section, before, at_page if is_of_page else first)
             else:
                 continue
-            title = line.text if section is self.own else f"{line.text} of backend {section.name}"
-            target = Target("", options, title=title, place=line.place)
-            if target.refuses:
-                self._refuse(target, line, section, before, first)
-                continue
-            condition = all_of([first, self._where(line, section, before)])
-            if options:
-                by_tls = is_redirect and is_for_tls(line, self.client)
-                self._add(replace(target, is_for_tls=by_tls), condition)
-            elif not is_redirect:
-                self._note_own_answer(target, condition)
-        if self.is_http and (page := page_of(section.lines, self.draft.notes)) is not None:
-            path, target = page
-            self._add(target, all_of([first, one_of([Criterion("path", path)])]))
+            used.mark(line, at=section.lines)
+        if page and self.is_http:
+            self._add(page[1], at_page)
+        elif page and has_requests:
+            self._lose(page[1], NO_ROUTES, frozenset())
+
+    def _add_answer(
+        self, line: Line, section: ProxySection, allowed: Sequence[Line], first: Condition
+    ) -> None:
+        """Add a line that may answer requests, or else close its place."""
+        title = line.text if section is self.own else f"{line.text} of backend {section.name}"
+        target = Target("", {"refuse": 403}, title=title, place=line.place)
+        client = replace(self.client, is_exact=True, bias=1)
+        if line.words[0] == DOUBTFUL:
+            self.close(replace(target, title=line.value), line.words[2], first)
+            return
+        options: Options = {}
+        instead = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
+        if line.text.startswith(("redirect", "http-request redirect")):
+            options, instead = redirection_by(line, self.draft.notes), _NO_REDIRECT
+            target = replace(target, options=options, is_for_tls=is_for_tls(line, client))
+            if not any(
+                access.turns_away(title, each)
+                for each in self._where(line, section, allowed, self.client)
+            ):
+                client = replace(client, bias=0)
+        elif own_status(line) is not None:
+            options, instead = answer_options(line), "set the `answer` of a route to its text"
+            target = replace(target, options=options or target.options)
+            if "refuse" in options:
+                self._refuse(target, line, section, allowed, first)
+                return
+        elif "response" in line.words[0]:  # The request is gone by then.
+            client = replace(client, changed="^(?!src |status )")
+        for case in all_of([first, self._where(line, section, allowed, client)]):
+            if options and self.is_http:
+                self._add(target, (case,))
+            elif access.is_page(line, case):
+                self._lose(
+                    replace(target, options={}), "see `answer` and `error_pages` of a route", case
+                )
+            else:
+                self._lose(target, instead if self.is_http else NO_ROUTES, case)
 
     def _refuse(
         self,
@@ -296,7 +445,8 @@ class ListenerRoutes:
         """Add a rule that refuses clients: all, those without a login, or those above a rate."""
         sections = [(each.lines, each.acls) for each in (section, self.own)]
         rates = self.known.counters.rates_in([line, *allowed], section.acls, sections)
-        client = replace(self.client, users=self.known.users, rates=frozenset(rates))
+        users = self.known.users if self.is_http else None
+        client = replace(self.client, users=users, rates=frozenset(rates), is_exact=True, bias=1)
         for case in all_of([first, self._where(line, section, allowed, client)]):
             logins = [each for each in case if each.option == "login"]
             over = [each for each in case if each.option == "over"]
@@ -304,7 +454,7 @@ class ListenerRoutes:
             rate = rates[over[0].value] if len(over) == 1 and over[0].holds else None
             if logins and not over:
                 change = narrowed(target, logins, after(line.words, "realm") or self.own.name)
-            elif rate is None or logins:
+            elif rate is None or logins or not (self.is_http or rate.is_of_connections):
                 self._add(target, (case,))
                 continue
             elif not rate.is_of_connections:
@@ -315,49 +465,51 @@ class ListenerRoutes:
                 self.listener.options["limit"] = rate.options
                 continue
             else:
-                self._note(
-                    target,
-                    "a listener can have only one limit of connections",
-                    kept_clients_out=True,
-                )
+                self._lose(target, "a listener can have only one limit of connections", case)
                 continue
-            self.rules.modify(self._expressible(rest, target), change)
+            for each in rest:
+                if all(criterion.option not in _NOT_IN_ROUTES for criterion in each):
+                    self.rules.modify((each,), change)
+                else:
+                    self._note_if_inexpressible(each.union(over), target)
 
     def _where(
         self,
         line: Line,
         section: ProxySection,
         allowed: Sequence[Line],
-        client: ClientContext | None = None,
+        client: ClientContext,
     ) -> Condition:
         """Return the condition of a rule, without requests that earlier rules have allowed."""
-        others = (negated(self._condition(each, section, client)) for each in allowed)
-        return all_of([self._condition(line, section, client), *others])
-
-    def _note_own_answer(self, target: Target, condition: Condition) -> None:
-        """Note an unconverted `http-request return`, which may have hidden the application."""
-        is_page = all(any(each.is_exact for each in case) for case in condition)
-        instead = "set the `answer` of a route to its text"
-        if not is_page:
-            instead = (
-                "the application answers these requests now: if they were to be blocked, add a "
-                "route with `refuse`"
-            )
-        self._note(target, instead, kept_clients_out=not is_page)
+        admitting = replace(client, is_exact=True, bias=-1)
+        others = (self._may_hold(each, section, admitting) for each in allowed)
+        return all_of([self._may_hold(line, section, client), *others])
 
     # Backends --------------------------------------------------------------------------------
 
-    def _use_backend(self, line: Line, name: str, condition: Condition) -> None:
+    def _use_backend(self, line: Line, name: str, first: Condition) -> None:
         """Add the rule for a backend, after the rules by which the backend itself answers."""
         served = self.served.get(name)
-        if served is None:
-            self.draft.notes.about(line, "refers to a backend that does not exist; left out")
-            return
-        if served is not self.own:
-            self._add_answers(served, condition)
-        options: Options = {} if served.has_answers else {"refuse": 503}
+        options: Options = {} if served and served.has_answers else {"refuse": 503}
         target = Target("" if options else name, options, title=line.text, place=line.place)
-        self._add(target, condition, [*self._other_paths(served)])
+        client = replace(self.client, bias=int(target.refuses))
+        condition = all_of([first, self._condition(line, self.own, client)])
+        if served is None:
+            self.close(target, _NO_BACKEND, condition)
+            return
+        possible = condition
+        changed, edited = self._changes(line, self.own)
+        if changed:
+            possible = all_of([first, self._may_hold(line, self.own, client)])
+            # Clients could choose the backend by a header that HAProxy has set or removed.
+            if self._has_guards or any(access.turns_away("", case) for case in condition):
+                self.close(target, _AFTER_EDIT, all_of([condition, edited]))
+            elif "path" not in changed:
+                self.draft.notes.about(line, _AFTER_EDIT)
+        if served is not self.own:
+            self._add_answers(served, possible)
+        paths = [*self._other_paths(served, condition)] if self.is_http else []
+        self._add(target, possible if options else condition, paths)
 
     def _use_map(self, line: Line) -> None:
         """Add a rule for each backend in a map, with all patterns that lead to it.
@@ -374,23 +526,32 @@ class ListenerRoutes:
             entries = values_in(look_up, self.client.directory) if look_up else []
         except UnreadableError as error:
             look_up, instead = None, f"{error}; put the file there, and import again"
+        first = self._condition(line, self.own)
+        target = Target("", {"refuse": 503}, title=line.text, place=line.place)
+        fallback = last_line(self.own.lines, "default_backend")
         if look_up is None:
-            self.draft.notes.about(line, instead)
+            if self._has_guards or "%[src" in line.value:
+                self.close(target, instead, first)
+            else:
+                self.draft.notes.about(line, instead)
             return
         method = look_up["method"] or "str"
         if method == "str":
             entries.sort(key=lambda entry: entry[1])
-        first = self._condition(line, self.own)
+        default = fallback.value if fallback else self.own.name * self.own.has_answers
+        sample = re.sub(r"(?i)(hdr\((?!host\))[\w-]+)\)", r"\1,-1)", look_up["sample"])
         for name, group in groupby(entries, lambda entry: entry[1]):
             keys = [key for key, _ in group]
-            test = ("{", look_up["sample"], "-m", method, "--", *keys, "}")
+            test = ("{", sample, "-m", method, "--", *keys, "}")
             rule = Line(line.place, ("use_backend", name, "if", *test))
-            self._use_backend(rule, name, all_of([first, self._condition(rule, self.own)]))
-        fallback = last_line(self.own.lines, "default_backend")
-        for name in (look_up["default"], fallback.value if fallback else ""):
-            if name in self.served:
-                self._use_backend(line, name, first)
-                break
+            if name not in self.served:
+                self.draft.notes.about(rule, _NO_BACKEND)
+            if name in self.served or self._has_guards:
+                self._use_backend(rule, name if name in self.served else default, first)
+        if name := look_up["default"] if look_up["default"] in self.served else default:
+            self._use_backend(line, name, ALWAYS)
+        elif line is not last_line(self.own.lines, "use_backend"):
+            self._add(target, first)
 
     def _pool_options(self, target: Target) -> Options:
         """Return the options of a route to servers, including the changes to its requests."""
@@ -409,13 +570,20 @@ class ListenerRoutes:
         header_fields.merge(options, own.get("headers", {}))
         for edit in target.fields:
             header_fields.edit(options, *edit)
-        if last_line(lines, "compression", "algo"):
+        if take(self.known.used, lines, "compression", "algo"):
             options["compress"] = True
-        if self._buffers_all or _buffers_requests(served):
+        if self._buffers_requests(served) or self._buffers_all:
             options["buffer_requests"] = True
         if pages := error_pages_of(lines):
             options["error_pages"] = pages
         return options
+
+    def _buffers_requests(self, section: ProxySection) -> bool:
+        """Return whether `option http-buffer-request` is in force; `no option` undoes a default."""
+        option = ("option", "http-buffer-request")
+        said = [line for line in section.lines if line.words in (option, ("no", *option))]
+        self.known.used.mark(*said)
+        return bool(said) and said[-1].words == option
 
     # Paths -----------------------------------------------------------------------------------
 
@@ -430,43 +598,34 @@ class ListenerRoutes:
         )
         return () if looks or self.own.pool else changing
 
-    def _note_rewrite(self, line: Line) -> None:
-        """Note a frontend's rewrite that is left out, as other rules may depend on its result."""
-        closes = any(
-            self._looks_at_path(each, section) and self._refuses(each)
-            for section in (self.own, *self.served.values())
-            for each in section.lines
-        )
-        instead = "routes match the path that the client sent: see `strip_prefix`"
-        if closes:
-            instead = (
-                "later rules refuse some of the paths that this line produces, but routes match "
-                "the path that the client sent: write a route with `refuse` for each path that "
-                "was changed into one of these"
-            )
-        self.draft.notes.about(line, instead, exposes=closes and self.is_open)
+    def _lose_rewrite(
+        self, line: Line, section: ProxySection, first: Condition, instead: str
+    ) -> None:
+        """Note a rewrite that is left out; it may have led some clients to an error page."""
+        self.known.used.mark(line, at=section.lines)
+        for case in self._condition(line, section):
+            if access.turns_away("", case):
+                self.close(
+                    Target(title=line.text, place=line.place), instead, all_of([first, (case,)])
+                )
+            else:
+                self.draft.notes.about(line, instead)
 
-    def _refuses(self, line: Line) -> bool:
-        """Return whether a line, or the backend that it names, refuses or redirects requests."""
-        if line.words[0] != "use_backend":
-            return own_status(line) is not None or "redirect" in line.words[:2]
-        served = self.served.get(line.value)
-        return served is not None and (
-            not served.has_answers or any(own_status(each) is not None for each in served.lines)
-        )
-
-    def _other_paths(self, served: ProxySection) -> Iterator[tuple[Case, TargetEdit]]:
+    def _other_paths(
+        self, served: ProxySection, first: Condition
+    ) -> Iterator[tuple[Case, TargetEdit]]:
         """Yield (case, edit) for each path rewrite on the way to the servers of `served`."""
         changing = [(line, served) for line in served.lines if rewrite_of(line) is not None]
         for line, section in (*((line, self.own) for line in self.rewrites), *changing):
             own = Target(served.name, title=line.text, place=line.place)
+            self.known.used.mark(line, at=section.lines)
             ways = _path_changes(line)
             for there, options in ways:
                 if options.get("strip_prefix") != "":
                     where = self._expressible(all_of([there, self._condition(line, section)]), own)
                     yield from ((case, adding("path", options)) for case in where)
             if not ways:
-                self.draft.notes.about(line, _KEPT_PATH)
+                self._lose_rewrite(line, section, first, _KEPT_PATH)
 
     # Header fields ---------------------------------------------------------------------------
 
@@ -476,8 +635,10 @@ class ListenerRoutes:
         If a line of the listener has a condition, the routes that match it get the field.
         """
         edit = edit_of(line, self.client)
-        condition = self._condition(line, section)
-        if edit is None or not condition:
+        if edit is None:
+            return
+        self.known.used.mark(line, at=section.lines if access.rule_set_of(line) else None)
+        if not edit or not (condition := self._condition(line, section)):
             return
         action, name, value = edit
         is_text = re.search(r"%[\[{\w]", value) is None
@@ -508,8 +669,7 @@ class ListenerRoutes:
         else:
             advice = [each.value for each in unknown if each.option == "unknown"]
             instead = [*advice, "set the header in `headers` of the routes that need it"][0]
-        is_open = instead == header_fields.FORGED and self.is_open
-        self.draft.notes.about(line, instead, exposes=is_open)
+        self.draft.notes.about(line, instead, exposes=instead == header_fields.FORGED)
 
 
 def _path_changes(line: Line) -> list[tuple[Condition, Options]]:
@@ -532,8 +692,15 @@ def _comment_of(line: Line, acls: Acls) -> str:
     return next((each.comment for each in (line, *named) if each.comment), "")
 
 
-def _buffers_requests(section: ProxySection) -> bool:
-    """Return whether `option http-buffer-request` is in force; `no option` undoes a default."""
-    option = ("option", "http-buffer-request")
-    said = [line.words for line in section.lines if line.words in (option, ("no", *option))]
-    return said[-1:] == [option]
+def _sets_address(line: Line) -> bool:
+    """Return whether later rules may see another client address than routes do."""
+    action = access.action_of(line)
+    return action in ("set-src", "expect-netscaler-cip") or (
+        action == "expect-proxy" and len(line.words) > 4
+    )
+
+
+def _is_in_routes(criterion: Criterion) -> bool:
+    if criterion.option == "path":
+        return fits("listener.*.routes.*.path", criterion.value)
+    return criterion.option not in _NOT_IN_ROUTES

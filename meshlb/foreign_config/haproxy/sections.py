@@ -5,27 +5,22 @@
 """
 
 import os
-import re
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config import defaults
-from meshlb.foreign_config.draft import REFUSED, Draft, pools_of
-from meshlb.foreign_config.haproxy.answers import error_pages_of, own_status
+from meshlb.foreign_config.draft import Draft
+from meshlb.foreign_config.haproxy.access import advice_on, may_refuse, rule_set_of
+from meshlb.foreign_config.haproxy.answers import error_pages_of
 from meshlb.foreign_config.haproxy.binds import Globals
 from meshlb.foreign_config.haproxy.blocks import lines_of
 from meshlb.foreign_config.haproxy.checks import without_replaced_rules
 from meshlb.foreign_config.haproxy.conditions import acls_of
-from meshlb.foreign_config.haproxy.fields import is_edit
 from meshlb.foreign_config.haproxy.frontends import add_listeners
 from meshlb.foreign_config.haproxy.keywords import (
-    ACTIONS,
     GLOBAL,
-    OPTIONS,
-    PROXY,
-    REFUSING,
     SECTIONS,
     advice_for,
     advice_on_arguments,
@@ -33,20 +28,20 @@ from meshlb.foreign_config.haproxy.keywords import (
 from meshlb.foreign_config.haproxy.pools import add_pool
 from meshlb.foreign_config.haproxy.routes import ProxySection
 from meshlb.foreign_config.haproxy.samples import Stored, stored_by
-from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, sections_of, unset_in
-from meshlb.foreign_config.notes import NOT_STICKY, unset
+from meshlb.foreign_config.haproxy.syntax import (
+    DOUBTFUL,
+    Line,
+    Section,
+    last_line,
+    seconds_of,
+    sections_of,
+    take,
+    unset_in,
+)
+from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_STICKY, Usage, unset
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 
 PROXIES: Final = ("frontend", "backend", "listen")
-_RULES: Final = (
-    "http-request",
-    "http-response",
-    "http-after-response",
-    "tcp-request",
-    "tcp-response",
-    "quic-initial",
-)
-_REFUSES: Final = re.compile(rf"\S+ (?:\w+ )?(?:{'|'.join(map(re.escape, REFUSING))})")
 
 
 def read(files: Sequence[tuple[str, SourceLine]], draft: Draft) -> None:
@@ -85,12 +80,15 @@ class _Reader:
                 what = f"{section.kind} {section.name}".strip()
                 self.draft.notes.add(section.place, what, SECTIONS[section.kind])
             for line in section.lines if section.kind == "global" else ():
-                if instead := advice_for(GLOBAL, line.words[0], line.text):
+                instead = advice_for(GLOBAL, line.words[0], line.text)
+                if instead and not known.used.has(line) and line.words[0] != DOUBTFUL:
                     self.draft.notes.about(line, instead)
         proxies: list[tuple[Section, list[Line]]] = []
         listed = self._proxies()
         stored = _stored_by_frontends(listed)
         for section, lines in listed:
+            for word in ("acl", "mode", "enabled", "disabled"):
+                take(known.used, lines, word)
             if _is_enabled(lines):
                 proxies.append((section, lines))
                 if section.kind != "frontend":
@@ -100,18 +98,21 @@ class _Reader:
                         section.name, lines, acls_of(lines), pool.name, _has_answers(lines)
                     )
             else:
-                self.served[section.name] = ProxySection(section.name, [], {})
+                self.served.setdefault(section.name, ProxySection(section.name, [], {}))
                 if section.kind != "backend":
                     self.draft.notes.add(
                         section.place, section.name, "is disabled in the old file; left out"
                     )
         for section, lines in proxies:
-            self._note_unsupported(lines, partial(self._is_open, section.name))
             self._note_defaults(section, lines)
             if section.kind != "backend":
                 own = ProxySection(section.name, lines, acls_of(lines))
                 own = self.served[section.name] if section.kind == "listen" else own
                 add_listeners(self.draft, section, own, self.served, known)
+        for section, lines in proxies:
+            if section.kind == "backend" and stored.keys().isdisjoint((section.name, "")):
+                known.used.mark(*filter(rule_set_of, lines), at=lines)  # No request gets there.
+            self._note_unused(lines, known.used)
 
     def _proxies(self) -> list[tuple[Section, list[Line]]]:
         """Return the sections that serve clients, each with the lines of its `defaults` first.
@@ -128,6 +129,14 @@ class _Reader:
             is_defaults = section.kind == "defaults"
             lines = self._filled_in(section)
             inherited = named.get(section.parent, [] if is_defaults else latest)
+            if section.parent and section.parent not in named:
+                instead = "is missing: import the file that has it too"
+                inherited = [
+                    *inherited,
+                    Line(section.place, (DOUBTFUL, f"defaults {section.parent}", instead)),
+                ]
+            if last_line(lines, "stats", "auth"):  # These users replace the inherited ones.
+                inherited = [line for line in inherited if line.words[:2] != ("stats", "auth")]
             lines = [*without_replaced_rules(inherited, lines), *lines]
             if is_defaults:
                 latest = lines
@@ -141,27 +150,19 @@ class _Reader:
         """Return the lines of a section, without those that use unset environment variables."""
         found = []
         for line in section.lines:
-            names = [] if line.words[0].startswith("log") else unset_in(line.words)
-            if names:
-                closes = own_status(line) is not None or _REFUSES.match(line.text) is not None
-                is_open = closes and partial(self._is_open, section.name)
-                sticks = line.words[0] in ("appsession", "balance", "cookie", "stick")
-                instead = NOT_STICKY * sticks + unset("HAProxy", *names)
-                self.draft.notes.about(line, instead, exposes=is_open)
+            names = unset_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
+            if not names or line.words[0].startswith(("log", "acl")):
+                found.append(line)  # `conditions` handles the variables in tests.
+            elif (
+                may_refuse(line) and "redirect" not in line.words and line.words[0] != "use_backend"
+            ):
+                found.append(Line(line.place, (DOUBTFUL, line.text, unset("HAProxy", *names))))
             else:
-                found.append(line)
+                sticks = line.words[0] in ("appsession", "balance", "cookie", "stick")
+                self.draft.notes.about(line, NOT_STICKY * sticks + unset("HAProxy", *names))
+                found += [line] * may_refuse(line)
         section.lines = found
         return found
-
-    def _is_open(self, name: str) -> bool:
-        """Return whether clients reach the section `name`, directly or through another one."""
-        titles = [f"{kind} {name}" for kind in PROXIES]
-        pool = self.served[name].pool if name in self.served else ""
-        # An empty name means a `defaults`, whose lines apply to all sections.
-        return any(
-            each.is_open and (not name or each.title in titles or pool in pools_of(each))
-            for each in self.draft.listeners
-        )
 
     def _note_defaults(self, section: Section, lines: Sequence[Line]) -> None:
         """Record the defaults of HAProxy that are in force for a section, and differ in meshlb."""
@@ -181,38 +182,23 @@ class _Reader:
         if is_front and any({"alpn", "no-alpn"}.isdisjoint(words) for words in binds):
             self.draft.defaults["`ssl` without `alpn`"] = defaults.NO_ALPN
 
-    def _note_unsupported(self, lines: Sequence[Line], is_open: Callable[[], bool]) -> None:
-        notes = self.draft.notes
+    def _note_unused(self, lines: Sequence[Line], used: Usage) -> None:
+        """Add a note for each line of a section that nothing has converted there."""
         for line in lines:
             words = line.words
-            if own_status(line) is not None or is_edit(line):
-                continue  # `routes` carries the rule over, or adds a note.
+            is_time = words[0] == "timeout" and seconds_of("".join(words[2:3])) is not None
             if instead := advice_on_arguments(line.text):
-                notes.about(line, instead)
-            elif words[0] in ("reqrep", "reqirep"):
-                notes.about(line, "use `strip_prefix` and `headers` of a route instead")
-            elif words[0] in ("reqdeny", "reqideny", "reqtarpit"):
-                notes.about(line, REFUSED, exposes=is_open)
-            elif words[0] in _RULES:
-                has_kind = words[1:2] and words[1] in ("connection", "content", "session")
-                rest = words[2:] if has_kind else words[1:]
-                if "".join(rest[:1]).startswith(REFUSING):
-                    notes.about(line, REFUSED, exposes=is_open)
-                elif rest[:2] == ("expect-proxy", "layer4") and not rest[2:]:
-                    continue  # `frontends` reads this.
-                elif words[:2] == ("http-response", "redirect"):
-                    notes.about(line, "meshlb passes the responses of backends on unchanged")
-                elif instead := advice_for(ACTIONS, "".join(rest[:1]).partition("(")[0], line.text):
-                    notes.about(line, instead)
-            elif words[:3] in (("filter", "spoe", "engine"), ("option", "checkcache")):
-                notes.about(line, REFUSED, exposes=is_open)
-            elif words[0] == "option":
-                if instead := advice_for(OPTIONS, line.value, line.text):
-                    notes.add(line.place, " ".join(words[:2]), instead)
-            elif error_pages_of([line]):
-                continue  # `routes` reads this.
-            elif instead := advice_for(PROXY, words[0], line.text):
-                notes.add(line.place, words[0] if words[0] in PROXY else line.text, instead)
+                self.draft.notes.about(line, instead)
+            elif used.has(line, lines) or is_time or error_pages_of([line]):
+                continue
+            elif words[0] == DOUBTFUL:
+                self.draft.notes.add(line.place, words[1], words[2])
+            elif (advice := advice_on(line)) != "":
+                shown = words[: 2 if words[0] in ("option", "stats", "compression") else 1]
+                is_rule = rule_set_of(line) > 0
+                usual = "no route leads to this rule; left out" if is_rule else NO_COUNTERPART
+                what = line.text if is_rule or advice is None else " ".join(shown)
+                self.draft.notes.add(line.place, what, advice or usual)
 
 
 def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:

@@ -11,6 +11,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Final
 
+from meshlb.foreign_config.notes import Usage
 from meshlb.foreign_config.source import SourceLine, copies_of, read_text
 from meshlb.records import dataclass
 
@@ -19,6 +20,9 @@ SECTIONS_WORDS: Final = """
     log-profile mailers peers program resolvers ring traces userlist
 """
 SECTIONS: Final = frozenset(SECTIONS_WORDS.split())
+
+DOUBTFUL: Final = ".doubtful"
+"""Begins a line that stands for an access rule which cannot be read; its text and advice follow."""
 
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", **{each: each for each in " #\\\"'$"}}
 """The backslash escapes. Before any other character, the backslash stays."""
@@ -163,6 +167,12 @@ def last_line(lines: Sequence[Line], *words: str) -> Line | None:
     return next((line for line in reversed(lines) if line.words[: len(words)] == words), None)
 
 
+def take(used: Usage, lines: Sequence[Line], *words: str) -> Line | None:
+    """Return the `last_line`, and mark it as used, together with those that it overrides."""
+    used.mark(*(line for line in lines if line.words[: len(words)] == words))
+    return last_line(lines, *words)
+
+
 def timeout_of(lines: Sequence[Line], name: str) -> float | None:
     """Return the seconds of the last `timeout NAME`; None if it is not set.
 
@@ -205,7 +215,10 @@ def values_in(look_up: re.Match[str], directory: Path) -> list[tuple[str, str]]:
         UnreadableError: there is no such file; see `patterns_in`.
     """
     lines = (line.split(maxsplit=1) for line in patterns_in(look_up["file"], directory))
-    found = [(words[0], words[1]) for words in lines if len(words) == 2]
+    first: dict[str, str] = {}
+    found = [(words[0], first.setdefault(words[0], words[1])) for words in lines if words[1:]]
+    if look_up["method"] == "ip":  # The smallest network wins.
+        found.sort(key=lambda pair: (pair[0].partition("/")[2] or "128").zfill(3), reverse=True)
     if look_up["method"] == "beg":
         found.sort(key=lambda pair: -len(pair[0]))
     return found

@@ -57,7 +57,7 @@ class UserLists:
     def taken_by(self, words: Sequence[str]) -> Users | None:
         """Return the users whom a test such as `http_auth(staff)` accepts; None for other tests."""
         match = _TEST.fullmatch(words[0]) if words else None
-        if match is None or match["list"] not in self._lists:
+        if match is None or match["list"] not in self._lists or any(w[:1] == "-" for w in words):
             return None
         if not match["by_group"]:
             return None if words[1:] else self._lists[match["list"]]

@@ -53,7 +53,7 @@ class AccessRows:
             denied = ~self._acls.allowed_by(lines)
             if name == "http_reply_access" and denied.certain != denied.possible:
                 instead = "meshlb does not filter responses; its rules apply only to requests"
-                self._source.notes.about(lines[0], instead, exposes=True)
+                self._source.close(lines[0].place, lines[0].text, instead)
                 denied = RequestSet(denied.certain, denied.certain)
             self.deny(lines[0], denied)
             for line in lines:

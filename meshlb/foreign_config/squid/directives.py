@@ -1,18 +1,25 @@
 """Lists the directives of Squid, and adds a note for each one that no other module reads."""
 
+import re
 from typing import Final
 
 from meshlb.foreign_config.notes import DASHBOARD, NO_COUNTERPART, NO_RATE, NOT_CACHED, table
-from meshlb.foreign_config.squid.access import FURTHER_LISTS
 from meshlb.foreign_config.squid.syntax import SquidFile
 
-_READ: Final = (
-    "acl http_access http_port https_port auth_param cache_peer cache_peer_access "
-    "cache_peer_domain always_direct never_direct " + " ".join(FURTHER_LISTS)
+_HARMLESS: Final = re.compile(
+    r"cache|log|store|mem|timeout|lifetime|ttl|dns|delay|icp|htcp|snmp|wccp|mcast|digest|err|ssl|tls|"
+    r"pconn|persistent|hostname|header_(?:access|add|replace)|_(?:children|dir|directory|size)$|"
+    r"^(?:acl|adaptation|announce|append|as|auth|authenticate|balance|broken|check|client|collapsed|"
+    r"configuration|connect|cpu|debug|deny|diskd|ecap|esi|eui|external|forward|ftp|global|half|happy|"
+    r"high|httpd|icap|ident|ie|ignore|incoming|mail|mark|max|maximum|mime|min|minimum|netdb|"
+    r"nonhierarchical|offline|on|pinger|pipeline|prefer|proxy|qos|query|quick|read|redirect|"
+    r"redirector|refresh|relaxed|reload|retry|send|short|sleep|spoof|strip|tcp|udp|unlinkd|uri|url|"
+    r"vary|windows|zph)_|^(?:chroot|note|umask|workers|request_entities|allow_underscore)$"
 )
+"""Finds the families of directives that refuse no request, except for those in `_REFUSING`."""
 
 _ADVICE: Final = table(
-    _READ,
+    "",
     {
         "cache no_cache cache_dir cache_mem refresh_pattern maximum_object_size icp_port "
         "maximum_object_size_in_memory minimum_object_size cache_replacement_policy icp_access "
@@ -33,6 +40,8 @@ _ADVICE: Final = table(
         "tcp_outgoing_address": "meshlb connects from the machine's own address",
         "delay_pools delay_class delay_access delay_parameters": NO_RATE,
         "read_timeout request_timeout client_idle_pconn_timeout": "see `timeouts` of the listener",
+        "request_header_max_size": "set `max_head` of the listener",
+        "client_ip_max_connections": "`limit` of the listener restricts only new connections",
         "cachemgr_passwd snmp_port snmp_access": DASHBOARD,
     },
 )
@@ -45,8 +54,6 @@ _REFUSING: Final = table(
         ),
         "ssl_bump": "meshlb does not look into tunnels: its rules see only their host and port",
         "request_body_max_size reply_body_max_size": "a forward proxy does not limit bodies",
-        "request_header_max_size": "set `max_head` of the listener",
-        "client_ip_max_connections": "`limit` of the listener restricts only new connections",
         "follow_x_forwarded_for": "rules see the address of the proxy in front, not its client's",
     },
 )
@@ -56,8 +63,13 @@ _REFUSING: Final = table(
 def note_others(source: SquidFile) -> None:
     """Name each directive that is left out, but not its values, which may be secret."""
     for line in source.lines:
-        is_off = line.words in (("0",), ("0", "KB"), ("none",), ("deny", "all"))
-        if line.name in _REFUSING:
-            source.notes.add(line.place, line.name, _REFUSING[line.name], exposes=not is_off)
-        elif instead := _ADVICE.get(line.name, NO_COUNTERPART):
+        if source.used.has(line):
+            continue
+        is_off = line.words in (("0",), ("0", "KB"), ("none",), ("deny", "all"), ("off",))
+        is_off |= line.text.startswith(("ssl_bump peek", "ssl_bump splice", "ssl_bump none"))
+        is_known = line.name in _ADVICE or _HARMLESS.search(line.name)
+        instead = (_ADVICE | _REFUSING).get(line.name, NO_COUNTERPART)
+        if not is_off and (line.name in _REFUSING or not is_known):
+            source.close(line.place, line.name, instead)
+        else:
             source.notes.add(line.place, line.name, instead)

@@ -3,13 +3,14 @@
 from typing import Final
 
 from meshlb.foreign_config.addresses import listener_addresses
-from meshlb.foreign_config.draft import Draft, ListenerDraft
+from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule
 from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.source import SourceLine
 from meshlb.foreign_config.squid.access import AccessRows
 from meshlb.foreign_config.squid.acls import Acls
 from meshlb.foreign_config.squid.directives import note_others
 from meshlb.foreign_config.squid.parents import read_parents
+from meshlb.foreign_config.squid.request_sets import EVERYTHING
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 from meshlb.foreign_config.squid.users import SquidUsers
 
@@ -31,15 +32,15 @@ _DEFAULTS: Final = {
 
 def read(text: str, start: SourceLine, draft: Draft) -> None:
     """Add the listeners of a `squid.conf` to `draft`."""
-    source = SquidFile(text, start, draft.notes)
+    source = SquidFile(text, start, draft)
     users = SquidUsers(source, draft)
-    note_others(source)
     draft.defaults.update(_DEFAULTS)
     ports = source.named("http_port", "https_port")
     if not ports:
         draft.notes.add(start, "http_port", "is missing: import the file that includes this one")
     for line in ports:
         _read_port(line, source, users, draft)
+    note_others(source)
 
 
 def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Draft) -> None:
@@ -65,12 +66,15 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     options |= {"protocol": "forward", "access": access.rows}
     if users.file:
         options["users_file"] = users.file
-    if given.pop("require-proxy-header", None) is not None:
-        options["proxy_protocol"] = True
-        instead = "anybody who can connect can claim any address: use a firewall"
-        draft.notes.add(line.place, "require-proxy-header", instead, exposes=True)
     title = f"{line.name} {written}"
     listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
+    if given.pop("require-proxy-header", None) is not None:
+        listener.options["proxy_protocol"] = True
+        if acls.allowed_by(source.named("proxy_protocol_access")) != EVERYTHING:
+            instead = "anybody who can connect could claim any address: use a firewall"
+            draft.lost.append(
+                LostRule(line.place, "require-proxy-header", instead, lambda: [listener])
+            )
     if line.name == "https_port":
         _take_tls(listener, given, source)
     for key in given:
@@ -82,6 +86,8 @@ def _take_tls(listener: ListenerDraft, given: dict[str, str], source: SquidFile)
     cert = given.pop("cert", "cert.pem")
     key = given.pop("key", cert)
     listener.add_certificate(listener.place, str(source.find(cert)), str(source.find(key)))
+    if given.pop("min-version", "") == "1.3" or "NO_TLSv1_2" in given.get("options", ""):
+        listener.options["tls"] = {"min_version": "1.3"}
     for old, new in (("clientca", "client_ca"), ("crlfile", "client_crl")):
         if old in given:
             listener.options.setdefault("tls", {})[new] = str(source.find(given.pop(old)))

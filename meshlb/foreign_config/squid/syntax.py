@@ -8,12 +8,16 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.draft import Draft, LostRule
+from meshlb.foreign_config.notes import Usage
 from meshlb.foreign_config.source import SourceLine, UnreadableError, copies_of, read_text
 from meshlb.records import dataclass
 
 INCLUDES_MAX: Final = 200
 """The most files that are included; more are taken for a loop."""
+
+_PACKAGED: Final = Path("/etc/squid/conf.d")
+"""The folder that Debian's file includes; the package puts no access rule there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,15 +38,21 @@ class SquidLine:
 class SquidFile:
     """The directives of a file and of those that it includes."""
 
-    def __init__(self, text: str, start: SourceLine, notes: Notes) -> None:
-        self.notes = notes
+    def __init__(self, text: str, start: SourceLine, draft: Draft) -> None:
+        self._draft, self.notes, self.used = draft, draft.notes, Usage()
         self._folder = Path(start.file).absolute().parent
         self._included = self._depth = 0
         self.lines = list(self._read(text, start.file))
 
     def named(self, *names: str) -> list[SquidLine]:
-        """Return the directives with one of these names, in order."""
-        return [line for line in self.lines if line.name in names]
+        """Return the directives with one of these names, in order, and mark them as used."""
+        found = [line for line in self.lines if line.name in names]
+        self.used.mark(*found)
+        return found
+
+    def close(self, place: SourceLine, what: str, instead: str) -> None:
+        """Close all ports, because `what` may have refused requests and is lost."""
+        self._draft.lost.append(LostRule(place, what, instead, lambda: self._draft.listeners))
 
     def find(self, name: str) -> Path:
         """Return the path of a file. If `squid.conf` is a copy, a copy next to it is preferred."""
@@ -78,14 +88,16 @@ class SquidFile:
                 names = [str(self.find(str(pattern)))]
             texts = [read_text(Path(name)) for name in names]
         except (UnreadableError, ValueError) as error:
-            raise UnreadableError(
-                f"{line.place}: {error}; it may have access rules, so put it there or next to this "
-                "file, and import again"
-            ) from None
+            instead = "it may have access rules, so put it there or next to this file"
+            self.close(line.place, line.text, f"{error}; {instead}, and import again")
+            return
         if not names:
             instead = "matches no file here: if it did for Squid, import it there"
             is_listed = os.access(self.find(str(pattern.parent)), os.R_OK)
-            self.notes.about(line, instead, exposes=not is_listed)
+            if is_listed or pattern.parent == _PACKAGED:
+                self.notes.about(line, instead, exposes=not is_listed)
+            else:
+                self.close(line.place, line.text, instead)
         self._included += len(names)
         if self._included > INCLUDES_MAX:
             raise UnreadableError(

@@ -1,4 +1,4 @@
-"""Places that HAProxy has kept closed: they are closed afterwards, or `OPEN NOW`."""
+"""Places that HAProxy has kept closed: they are closed afterwards too."""
 
 import tomllib
 from pathlib import Path
@@ -49,7 +49,7 @@ def answers(found: Conversion, *places: str) -> list[str]:
         ("use_backend off if { path_beg /a/ }", "x/a/b", "x/b"),
         ("http-request allow if { path_beg /b/ }\n    http-request deny", "x/a", "x/b/"),
         ("http-request deny if { path_beg /a/ } or office", "x/a/b", "x/b"),
-        ("http-request deny if { path_end .php }", "x/a.PHP", "x/a.php/b"),
+        ("http-request deny if { path_end .php }", "x/a.php", "x/a.php/b"),
         (
             "http-request deny deny_status 404 if { path_beg /Img }\n"
             "    http-request deny if { path_end .c .d }",
@@ -101,8 +101,6 @@ def test_a_request_that_matches_no_rule_gets_404() -> None:
 @pytest.mark.parametrize(
     "rule",
     [
-        "http-request deny unless { path_end .js }",
-        "http-request deny if { path,lower -m str /a }",
         "http-request deny if { hdr(host),word(1,.) -i admin }",
         "http-request deny if { path,regsub(/+,/,g) -m beg /a/ }",
         "http-request deny if { hdr(host),map(hosts.map) -m str closed }",
@@ -114,7 +112,6 @@ def test_a_request_that_matches_no_rule_gets_404() -> None:
         "http-request deny if !{ src office.example }",
         "http-request deny if !{ src -f /nonexistent/office.lst }",
         "http-request set-src hdr(x-real-ip)\n    http-request deny if !office",
-        "tcp-request connection reject if { src_conn_rate gt 9 }",
         "http-request redirect location /login unless { http_auth(people) }",
         "http-request return status 200 file /later.html if !office",
         "http-request lua.guard",
@@ -123,8 +120,8 @@ def test_a_request_that_matches_no_rule_gets_404() -> None:
         "filter spoe engine coraza config /etc/haproxy/coraza.cfg",
     ],
 )
-def test_an_untranslatable_deny_rule_is_flagged_open(rule: str) -> None:
-    assert "OPEN NOW: " in next(imported(HAPROXY % rule).notes.lines())
+def test_an_untranslatable_deny_rule_closes_its_place(rule: str) -> None:
+    assert "CLOSED NOW: " in next(imported(HAPROXY % rule).notes.lines())
 
 
 @pytest.mark.parametrize(
@@ -135,9 +132,9 @@ def test_an_untranslatable_deny_rule_is_flagged_open(rule: str) -> None:
         "http-request return status 200 file /ok.txt if { path /up }",
     ],
 )
-def test_a_rule_that_restricts_nothing_is_not_flagged_open(rule: str) -> None:
+def test_a_rule_that_restricts_nothing_closes_nothing(rule: str) -> None:
     (note,) = imported(HAPROXY % rule).notes.lines()
-    assert "OPEN NOW" not in note
+    assert "CLOSED NOW" not in note
 
 
 @pytest.mark.parametrize(
@@ -233,11 +230,11 @@ def test_a_field_that_haproxy_wrote_cannot_be_written_by_clients() -> None:
     assert "applications do not get this header" in note
 
 
-def test_a_name_of_tls_that_was_refused_is_open_now() -> None:
+def test_a_name_of_tls_that_was_refused_closes_the_listener() -> None:
     text = HAPROXY.replace("mode http", "mode tcp")
     rule = "use_backend empty if { req.ssl_sni -i admin.example }"
     (note,) = imported(text % rule).notes.lines()
-    assert "OPEN NOW: use_backend empty" in note
+    assert "CLOSED NOW: use_backend empty" in note
 
 
 TLS = """

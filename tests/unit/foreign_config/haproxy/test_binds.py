@@ -44,11 +44,11 @@ def test_a_list_of_certificates_is_read(tmp_path: Path) -> None:
     (tmp_path / "list").write_text(text)
     draft = Draft()
     listener = draft.add_listener(SourceLine("x", 1), "www", Address("0.0.0.0", 443), "")
-    listener.is_open = True
     reader = BindReader(draft, Globals(tmp_path), is_http=True)
     reader.read(line("bind :443 ssl crt-list list alpn h2,http/1.1"), listener)
     names = [Path(row.options["cert"]).name for row in listener.certificates]
     assert names == ["a.pem", "b.pem", "c.pem"]
     assert listener.options["http2"]
-    (note,) = draft.notes.lines()
-    assert "OPEN NOW: crt-list list: c.pem [verify required] c.example" in note
+    (rule,) = draft.lost
+    assert rule.what == "crt-list list: c.pem [verify required] c.example"
+    assert rule.places() == [listener]

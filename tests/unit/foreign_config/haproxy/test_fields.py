@@ -31,8 +31,8 @@ def line(text: str) -> Line:
         (r"rspadd X-A:\ 100%%", ("add_response", "X-A", "100%")),
         ("option forwardfor header X-C", ("set_request", "X-C", "{client}")),
         ("http-request set-header X-Port %[dst_port]", ("set_request", "X-Port", "443")),
-        ("http-request set-header X-Forwarded-Proto https", None),
-        ("http-request del-header Forwarded", None),
+        ("http-request set-header X-Forwarded-Proto https", ()),
+        ("http-request del-header Forwarded", ()),
         ("http-request deny", None),
     ],
 )

@@ -61,7 +61,7 @@ def test_a_limit_of_connections_is_for_all_paths_or_named() -> None:
     assert not found.notes
     assert listener["limit"] == {"connections": 9, "per": "10s"}
     found, listener = read("http", track, f"{test} {{ path_beg /x }}")
-    assert any("OPEN NOW: http-request deny" in note for note in found.notes.lines())
+    assert any("only one limit of connections" in note for note in found.notes.lines())
     assert "limit" not in listener
 
 

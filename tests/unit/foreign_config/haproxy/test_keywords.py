@@ -19,7 +19,7 @@ balance leastconn; bind :81; compression algo gzip; default-server inter 5s; max
 redirect scheme https; server s2 10.0.0.2:80; server-template s 3 app.test:80;
 stick match src; stick on src; unique-id-header X-Unique-ID; unique-id-header X-Request-ID;
 timeout http-keep-alive 2m
-[proxy open]
+[proxy closed]
 quic-initial reject
 [proxy noted]
 be-unpublished; capture cookie SID len 10; capture request header Host len 10; capture
@@ -38,7 +38,7 @@ retries 3; stick store-response res.cook(a); stick-table type ip size 1m expire 
 [option carried]
 forwardfor header X-C; http-buffer-request; httpchk GET /up; redis-check; smtpchk; ssl-hello-chk
 mysql-check
-[option open]
+[option closed]
 checkcache
 [option noted]
 external-check; h1-case-adjust-bogus-client; h1-case-adjust-bogus-server;
@@ -46,8 +46,8 @@ http-restrict-req-hdr-names; httplog; httpslog; ldap-check;
 originalto; persist; forwarded; pgsql-check; spop-check; tcplog
 [option silent]
 abortonclose; allbackups; dontlognull; httpclose; tcp-check; tcpka
-[http-request open]
-auth; close; deny; dgram-drop; reject; return; silent-drop; tarpit
+[http-request closed]
+auth; close; deny; dgram-drop; reject; return; silent-drop; tarpit; use-service
 [http-request noted]
 add-acl; add-header; add-headers-bin; attach-srv; cache-store; cache-use; capture; del-acl;
 del-header; del-headers-bin; del-map; do-resolve; early-hint; expect-netscaler-cip;
@@ -56,16 +56,16 @@ replace-uri; replace-value; send-retry; send-spoe-group; set-bandwidth-limit; se
 set-bc-tos;
 set-dst; set-dst-port; set-fc-mark; set-fc-tos; set-header; set-headers-bin; set-map;
 set-mark; set-method; set-path; set-pathq; set-query; set-src; set-src-port; set-status;
-set-timeout; set-tos; set-uri; switch-mode; use-service;
+set-timeout; set-tos; set-uri; switch-mode;
 wait-for-body
 [http-request silent]
 accept; allow; sc-add-gpc; set-log-level; set-var; track-sc0; wait-for-handshake
 [bind carried]
 accept-proxy; maxconn
-[bind open]
-interface; namespace; strict-sni; tcp-md5sig
+[bind closed]
+interface; namespace; crt-list; strict-sni; tcp-md5sig
 [bind noted]
-accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-ignore-err; crt-list;
+accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-ignore-err;
 default-crt; force-sslv3; force-tlsv10; force-tlsv11; generate-certificates; no-tlsv13;
 quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-tickets
 [bind silent]
@@ -82,7 +82,7 @@ ciphers; minconn; maxqueue; resolvers; send-proxy-v2-ssl
 agent-port; alpn; ca-file; check; cookie; crl-file; crt; enabled; fall; id;
 no-check; no-ssl; non-stick; port; sni; ssl-min-ver; stick; verify; verifyhost
 """
-"""`carried`: the new file has it. `open`: it kept somebody out, and `OPEN NOW` says so. `noted`: a
+"""`carried`: the new file has it. `closed`: it kept somebody out, so it is `CLOSED NOW`. `noted`: a
 note says what is missing. `silent`: nobody loses anything by it, or it says nothing alone; of these
 there are some of each kind."""
 
@@ -141,8 +141,8 @@ def rows() -> Iterator[tuple[str, str, str]]:
 
 def fate_of(found: Conversion) -> str:
     notes = list(found.notes.lines())
-    if any("OPEN NOW" in note for note in notes):
-        return "open"
+    if any("CLOSED NOW" in note for note in notes):
+        return "closed"
     if notes:
         return "noted"
     return "silent" if found.text == converted().text else "carried"
@@ -159,4 +159,5 @@ def test_a_keyword_of_a_later_manual_is_named() -> None:
     for place in ("frontend", "backend", "bind", "server"):
         (note,) = converted(**{place: "brand-new"}).notes.lines()
         assert "brand-new" in note
-        assert note.endswith("has no counterpart in meshlb")
+        assert "has no counterpart in meshlb" in note
+        assert ("CLOSED NOW" in note) == (place != "server")

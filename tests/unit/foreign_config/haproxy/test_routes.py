@@ -131,9 +131,9 @@ def test_metrics_on_a_path_are_those_of_the_node() -> None:
         "http-request allow if !{ path,lower /a.d }\n    http-request deny if !{ path_end .d }",
     ],
 )
-def test_capitals_that_a_later_rule_refuses_are_named(rules: str) -> None:
+def test_capitals_that_a_later_rule_refuses_stay_refused(rules: str) -> None:
     found = imported(HAPROXY % rules)
-    assert any("OPEN NOW: " in note and "case-sensitive" in note for note in found.notes.lines())
+    assert ends(found, "/a.D") in (["403"], ["500"])
 
 
 def test_a_redirection_behind_a_changed_path_is_noted() -> None:
@@ -151,13 +151,11 @@ def test_a_path_that_no_route_can_change_stays_and_is_noted(rest: str) -> None:
     assert found.notes
 
 
-def test_capitals_that_need_no_login_now_are_named() -> None:
+def test_capitals_still_need_a_login() -> None:
     rule = "http-request auth if !{ path_end b } !{ http_auth(staff) }"
     text = f"userlist staff\n    user ali insecure-password open\n{HAPROXY % rule}"
     found = imported(text, has_files=True)
-    (note,) = found.notes.lines()
-    assert "OPEN NOW: http-request auth" in note
-    assert "patterns in routes ignore case" in note
+    assert whole_listener(found)["routes"][0]["unless"] == [{"path_regex": "b$"}]
 
 
 def test_a_field_with_too_many_conditions_is_left_out_with_a_note() -> None:

@@ -146,7 +146,7 @@ def test_rules_that_would_fill_the_file_are_refused_at_once() -> None:
 def test_auth_rules_admit_the_same_users_as_before(rule: str, expected: dict[str, str]) -> None:
     found = read(rule)
     assert doors(found) == expected
-    assert "OPEN NOW" not in " ".join(found.notes.lines())
+    assert "CLOSED NOW" not in " ".join(found.notes.lines())
 
 
 def test_an_office_needs_no_password_as_before() -> None:
@@ -157,6 +157,6 @@ def test_an_office_needs_no_password_as_before() -> None:
     assert listener["pool"] == "app"
 
 
-def test_a_condition_that_routes_do_not_know_leaves_the_place_open_and_says_so() -> None:
-    found = read("http-request auth unless staff or { hdr(x-key) abc }")
-    assert "OPEN NOW: http-request auth" in next(found.notes.lines())
+def test_a_condition_that_routes_do_not_know_closes_the_place_and_says_so() -> None:
+    found = read("http-request auth unless staff or { hdr(x-key),sha1 abc }")
+    assert "CLOSED NOW: http-request auth" in next(found.notes.lines())

@@ -12,7 +12,7 @@ def test_loopback_is_allowed_only_where_an_acl_lists_it():
 def test_a_filter_of_responses_is_a_warning():
     found = imported(f"{PORT}acl a rep_mime_type video\nhttp_reply_access deny a{ALLOW}")
     assert listener_of(found)["access"] == [OPEN]
-    assert "OPEN NOW: http_reply_access" in found.text
+    assert "CLOSED NOW: http_reply_access" in found.text
 
 
 def test_a_user_cannot_escape_a_further_list_by_not_logging_in(tmp_path):

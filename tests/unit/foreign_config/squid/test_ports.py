@@ -17,6 +17,6 @@ def test_only_a_port_of_a_forward_proxy_that_allows_something_becomes_a_listener
     assert {place.line for place, _, _ in found.notes.each()} == {2, 3}
 
 
-def test_a_proxy_header_that_anybody_may_send_is_a_warning():
+def test_a_proxy_header_that_anybody_may_send_closes_the_port():
     found = imported(f"http_port 3128 require-proxy-header{ALLOW}proxy_protocol_access deny all")
-    assert "OPEN NOW: require-proxy-header" in found.text
+    assert "CLOSED NOW: require-proxy-header" in found.text

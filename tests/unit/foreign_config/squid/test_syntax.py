@@ -21,8 +21,8 @@ def test_lists_and_includes_are_found_next_to_a_copy(tmp_path):
     assert listener_of(found)["access"] == [OPEN | {"allow": [".a.example:*"]}]
 
 
-def test_a_missing_folder_of_includes_is_a_warning_and_an_empty_one_is_not(tmp_path):
+def test_a_missing_folder_of_includes_closes_the_port_and_an_empty_one_does_not(tmp_path):
     (tmp_path / "squid.conf").write_text(f"{PORT}include conf.d/*.conf{ALLOW}")
-    assert "OPEN NOW: include" in convert(tmp_path / "squid.conf", directory=tmp_path).text
+    assert "CLOSED NOW: include" in convert(tmp_path / "squid.conf", directory=tmp_path).text
     (tmp_path / "conf.d").mkdir()
-    assert "OPEN NOW" not in convert(tmp_path / "squid.conf", directory=tmp_path).text
+    assert "CLOSED NOW" not in convert(tmp_path / "squid.conf", directory=tmp_path).text

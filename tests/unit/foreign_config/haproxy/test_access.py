@@ -1,0 +1,151 @@
+"""An access rule of HAProxy is converted exactly, or its place is closed and nothing else."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from meshlb.config.schema import PoolSettings
+from meshlb.core.protocols.http.request import RequestParser
+from meshlb.migration.convert import Conversion
+from meshlb.proxy.routing.routes_from_settings import ListenerPools
+from tests.unit.migration.importing import HAPROXY, imported, listener_of, served
+
+DENY = "http-request deny"
+OFFICE = "{ src 10.0.0.0/8 }"
+STRIP = r"http-request replace-path ^/api/(.*) /\1"
+
+
+def read(rules: str, mode: str = "http") -> Conversion:
+    """Import the rules of a frontend and, after `=>`, those of its backend."""
+    front, _, back = rules.replace("; ", "\n").partition("=>")
+    return imported(HAPROXY.replace("http", mode) % front + back)
+
+
+def is_refused(found: Conversion, text: str) -> bool:
+    """Ask for a target, which a header may follow."""
+    target, _, header = text.partition(" ")
+    lines = [f"GET {target} HTTP/1.1", "Host: x" * ("Host" not in header), header]
+    request = RequestParser().parse("\r\n".join([*filter(None, lines), "", ""]).encode())
+    assert request is not None
+    listener = served(found)
+    pools: Any = {
+        name: SimpleNamespace(name=name, connector=name, cookie_name=None, settings=PoolSettings())
+        for name in listener.pools
+    }
+    routes = ListenerPools(listener, pools).routes
+    return routes.answering(request, client=b"192.168.0.1", secure=False).action.refuses
+
+
+@pytest.mark.parametrize(
+    ("rules", "refused", "admitted"),
+    [
+        (DENY + " unless { path_end .js }", "/a.JS", "/a.js"),
+        (DENY + " if { path -i /admin }", "/aDmin", "/admins"),
+        (DENY + " if { path /a } OR { path /b }", "/b", "/c"),
+        (DENY + " if { path_sub // }", "/a//b", "/a/b"),
+        (DENY + " if { path_beg //a }", "//a", "/a"),
+        (DENY + " deny_status 200 if { path /a }", "/a", "/b"),
+        (DENY + " if { hdr(x-a) b }", "/ X-A: a, b", "/ X-A: ab"),
+        (DENY + " if { hdr_reg(x-a) ^b$ }", "/ X-A: b\r\nX-A: a", "/ X-A: ab"),
+        (DENY + " unless { hdr(x-a) Secret }", "/ X-A: secret", "/ X-A: Secret"),
+        (DENY + " unless { hdr(x-a,-1) b }", "/ X-A: b,a", "/ X-A: a,b"),
+        (DENY + " if { req.cook(a) b }", "/ Cookie: c=d, a=b", "/ Cookie: ca=b"),
+        (DENY + " unless { urlp(key) Secret }", "/?key=secret", "/?key=Secret"),
+        (DENY + " unless { hdr(host) a:81 }", "/ Host: a:82", "/ Host: a:81"),
+        (DENY + " if { hdr_end(host) a.test }", "/ Host: beta.test", "/"),
+        (DENY + " if { hdr_dom(host) a.test }", "/ Host: a.test.b", "/"),
+        ("=>" + DENY + " if { path /a }; " + STRIP, "/a", "/api/a"),
+        ("tcp-request content silent-drop if { path /a }", "/a", "/"),
+        (f"=> stats uri /s; stats http-request deny unless {OFFICE}", "/s", "/"),
+        ("use_backend b if { path -i /a } => backend b", "/A", "/"),
+    ],
+)
+def test_a_condition_of_access_is_exact(rules: str, refused: str, admitted: str) -> None:
+    found = read(rules)
+    assert " NOW" not in found.text
+    assert is_refused(found, refused)
+    assert not is_refused(found, admitted)
+
+
+@pytest.mark.parametrize(
+    ("rules", "refused", "admitted"),
+    [
+        (f"=> {STRIP}; {DENY} if {{ path /a }}", "/api/a", "/b"),
+        (f"{STRIP} => {DENY} if {{ path /a }}", "/api/a", "/b"),
+        (f"use_backend b if {{ path /a }}; {STRIP} => backend b; {DENY}", "/api/a", "/b"),
+        (f"http-request set-header A b if {{ path /a }}; {DENY} if {{ hdr(a) b }}", "/a", "/"),
+        (f"http-request del-header A; http-request allow if {{ hdr(a) b }}; {DENY}", "/ A: b", ""),
+        ("http-request del-header A; use_backend app if { hdr(a) b }", "/ A: b", "/"),
+        (f"http-request set-method POST if {{ path /a }}; {DENY} if METH_POST", "/a", "/"),
+        (f"http-request allow if {{ var(txn.a) 1 }}; {DENY} if {{ var(txn.a) 1 }}", "/", ""),
+        (DENY + " if { path_sub .. }", "/a/../b", ""),
+        (DENY + " if { url_beg /a?b }", "/a?b", "/"),
+        (DENY + " if { path /a } { urlp(b) c }", "/a?d;b=c", "/"),
+        (f'acl a src "$NO_SUCH"; acl a src ::1; {DENY} if a {{ path /a }}', "/a", "/"),
+        (f".if defined(NO_SUCH); {DENY}; .endif", "/", ""),
+        ('stats uri /s; stats auth "a:$NO_SUCH"', "/s", "/"),
+        ("http-request brand-new if { path /a }", "/a", "/"),
+        ("http-request use-service lua.gate if { path_beg /a }", "/a", "/"),
+        (f"http-request return file a if {{ path /a }} !{OFFICE}", "/a", "/"),
+        ("http-request redirect location /in?%[url] unless { cook(a) b }", "/", "/ Cookie: a=b"),
+        (f"http-request set-path /no if {{ path /a }} !{OFFICE}", "/a", "/"),
+        ("use_backend elsewhere if { path /a }", "/a", "/"),
+        ("use_backend %[hdr(host)] => backend b", "/", ""),
+        (
+            f"tcp-request connection expect-proxy layer4; "
+            f"tcp-request connection reject if {OFFICE}",
+            "/",
+            "",
+        ),
+    ],
+)
+def test_a_lost_rule_closes_its_place(rules: str, refused: str, admitted: str) -> None:
+    found = read(rules)
+    assert "CLOSED NOW" in next(found.notes.lines())
+    assert is_refused(found, refused)
+    assert not (admitted and is_refused(found, admitted))
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        DENY + " if { sc0_http_err_rate gt 9 }",
+        "tcp-request connection reject unless { src_conn_cur lt 9 }",
+        "use_backend b if { nbsrv(app) eq 0 } => backend b",
+        "use_backend %[hdr(host)]",
+        "http-request redirect prefix http://%[hdr(host),regsub(^w,)] if { hdr_beg(host) w }",
+        "http-request return status 204 hdr A b if METH_OPTIONS",
+        "http-response return status 404 if { status 404 }",
+        "http-request set-query a; option http-tunnel; filter compression",
+    ],
+)
+def test_a_lost_limit_or_page_closes_nothing(rules: str) -> None:
+    found = read(rules)
+    assert found.notes
+    assert " NOW" not in found.text
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        "=> mode http; http-request auth unless { http_auth(staff) }",
+        "=> mode http; stats uri /s; stats auth a:b",
+        f"tcp-request content switch-mode http; {DENY} if {{ path /a }}",
+        "tcp-request content reject if { path /a }",
+        "tcp-request content reject unless HTTP",
+        f"use_backend b unless {OFFICE} => backend b; server s 10.0.0.2:80",
+    ],
+)
+def test_a_tcp_listener_that_loses_a_rule_is_closed(rules: str) -> None:
+    assert "0.0.0.0/0" in listener_of(read(rules, "tcp"))["not_from"]
+
+
+def test_a_tcp_listener_for_certain_server_names_only_is_closed() -> None:
+    text = HAPROXY.replace("http", "tcp") % "use_backend app if { req.ssl_sni a.test }"
+    assert "not_from" in listener_of(imported(text.replace("default_backend app", "")))
+
+
+def test_an_allow_of_shared_defaults_does_not_skip_the_rules_of_the_backend() -> None:
+    text = HAPROXY.replace("defaults", "defaults a\nhttp-request allow if { path /a }") % ""
+    assert is_refused(imported(text + DENY), "/a")
