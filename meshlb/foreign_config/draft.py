@@ -7,6 +7,7 @@ listener without its certificate is commented out.
 """
 
 import functools
+import math
 import re
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import field
@@ -27,7 +28,7 @@ from meshlb.config.values.kinds import HEADER_NAME
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.notes import NOT_STICKY, Notes, SourceText
 from meshlb.foreign_config.source import SourceLine
-from meshlb.model import Address
+from meshlb.model import WEIGHT_MAX, Address
 from meshlb.records import dataclass
 
 Options = dict[str, Any]
@@ -220,12 +221,17 @@ Places = Callable[[], Iterable[Row | ListenerDraft | Requests]]
 
 @dataclass(frozen=True, slots=True)
 class LostRule:
-    """An option that may have refused clients, and was not converted exactly; see `Notes.add`."""
+    """An option that may have refused clients, and was not converted exactly; see `Notes.add`.
+
+    With `is_doubt`, it is merely unknown, or is converted except for unusual spellings. A running
+    Ingress controller refuses nobody for that.
+    """
 
     place: SourceLine
     what: str
     instead: str
     places: Places
+    is_doubt: bool = False
 
 
 @dataclass(slots=True)
@@ -281,6 +287,7 @@ class Draft:
         for pool in self.pools.values():
             self._finish_sticky(pool)
             self._finish_old_hash(pool)
+            self._finish_weights(pool)
         self.pools = {name: pool for name, pool in self.pools.items() if pool.is_served}
         if not self.is_part:
             self._share_buffers("buffer_requests")
@@ -363,6 +370,20 @@ class Draft:
             pool.options["sticky"] = good
         elif rules:
             del pool.options["sticky"]
+
+    def _finish_weights(self, pool: PoolDraft) -> None:
+        """Scale the weights of a pool down if one of them is too high."""
+        weights = [row.options.get("weight", 1) for row in pool.backends]
+        if max(weights, default=0) <= WEIGHT_MAX:
+            return
+        unit = max(math.gcd(*weights), math.ceil(max(weights) / WEIGHT_MAX))
+        for row, weight in zip(pool.backends, weights, strict=True):
+            row.options["weight"] = math.ceil(weight / unit)
+        has_hash = "hash" in pool.options.get("old_proxy", ())
+        if has_hash or any(weight % unit for weight in weights):
+            instead = f"weights end at {WEIGHT_MAX:,}, so all are divided by {unit}, and rounded up"
+            moved = "; clients may get another backend than at the old proxy" * has_hash
+            self.notes.add(pool.place, pool.title, instead + moved)
 
     def _finish_old_hash(self, pool: PoolDraft) -> None:
         """Set `old_proxy.mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
@@ -611,6 +632,8 @@ def _share_headers(listener: ListenerDraft) -> None:
     if not rows or listener.protocol != "http":
         return
     for action, fields in list(rows[0].get("headers", {}).items()):
+        if action.endswith("_request") and any("auth" in row for row in rows):
+            continue  # A login service gets the listener's headers too, and may trust them.
         for name, value in list(fields.items()):
             own = listener.options.get("headers", {}).get(action, ())
             alike = [row.get("headers", {}).get(action, {}).get(name) == value for row in rows]

@@ -113,8 +113,8 @@ class Notes:
         return (line for line in self.lines() if any(mark in line for mark in marks))
 
     def warnings(self) -> Iterator[str]:
-        """Yield the `OPEN NOW` notes: meshlb admits requests that the old proxy refused."""
-        return (line for line in self.lines() if _EXPOSED in line)
+        """Yield the notes on lost access rules, which say `CLOSED NOW` or `OPEN NOW`."""
+        return (line for line in self.lines() if CLOSED in line or _EXPOSED in line)
 
     def each(self) -> Iterator[tuple[SourceLine, str, bool]]:
         """Yield the line and the text of each note, and whether it is a warning."""

@@ -4,14 +4,15 @@
 rules inherits those of the nearest enclosing block that has any.
 """
 
-from collections.abc import Iterable, Sequence
+import ipaddress
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
 from meshlb.foreign_config.draft import Options
-from meshlb.foreign_config.nginx.conditions import addresses
-from meshlb.foreign_config.nginx.directives import REFUSING
+from meshlb.foreign_config.nginx.conditions import ADDRESSES, addresses, names_login
+from meshlb.foreign_config.nginx.directives import loss_of
 from meshlb.foreign_config.nginx.redirects import is_error
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.routing.criteria import (
@@ -25,13 +26,19 @@ from meshlb.foreign_config.routing.criteria import (
     one_of,
 )
 
-_FORWARDED: Final = ("forwarded", "x-forwarded-for")
-_BY_DEFAULT: Final = "x-real-ip"
+OTHER_ADDRESS: Final = (
+    "meshlb would test another address than nginx did: it reads only X-Forwarded-For, of one list "
+    "of `trusted_proxies`, and believes the PROXY header of every client. Once that is safe, add a "
+    "rule with `from`"
+)
 
-
-def rules_of(scope: Scope) -> Sequence[Directive]:
-    """Return the `allow` and `deny` directives in force in a scope."""
-    return next((own for each in scope.blocks if (own := [*each.all("allow", "deny")])), [])
+_STRUCTURE: Final = ("allow", "break", "listen", "server_name")
+_INHERITED: Final = (
+    (("allow", "deny"), ""),
+    (("auth_basic",), "auth_basic_user_file"),
+    (("auth_request",), ""),
+)
+"""The access rules that blocks inherit together, each with the directive that completes it."""
 
 
 def refused(rules: Iterable[Directive]) -> Condition | None:
@@ -47,6 +54,7 @@ def allowed(rules: Iterable[Directive]) -> Condition | None:
 def _decided_by(directive: str, rules: Iterable[Directive]) -> Condition | None:
     """Return the condition that a client's first matching rule is `directive` (allow or deny)."""
     found = NEVER
+    rules = (each for each in rules if each.text != "allow unix:")  # No listener has such clients.
     groups = [(name, [*group]) for name, group in groupby(rules, attrgetter("name"))]
     for name, group in reversed(groups):
         clients = addresses(word for each in group for word in each.words)
@@ -76,15 +84,36 @@ def closing_status(scope: Scope) -> int | None:
     answer = next(scope.blocks[0].all("return"), None)
     if answer is not None:
         return int(answer.words[0]) if is_error(answer) else None
-    return 403 if refused(rules_of(scope)) == ALWAYS and not is_either(scope) else None
+    return 403 if refused(scope.peek("allow", "deny")) == ALWAYS and not is_either(scope) else None
 
 
 def refuses(directive: Directive) -> bool:
-    """Return whether a directive refuses some requests."""
-    if directive.block is not None:
+    """Return whether a directive, or one in its block, may refuse some requests."""
+    if directive.block is not None and directive.name in (
+        "if",
+        "limit_except",
+        "location",
+        "server",
+    ):
         return any(map(refuses, directive.block))
-    first = directive.value.lower()
-    return is_error(directive) or (directive.name.lower() in REFUSING and first not in ("off", "0"))
+    if directive.name in ("return", "rewrite", "try_files"):
+        last = "".join(directive.words[-1:] if directive.name != "rewrite" else directive.words[1:])
+        return is_error(directive) or names_login(last) is not None
+    return directive.name not in _STRUCTURE and loss_of(directive) is not None
+
+
+def restrictions(scope: Scope) -> set[tuple[str, ...]]:
+    """Return what may refuse the clients of a location, in a form that can be compared."""
+    found = {
+        tuple(each.text for each in (*lines, *scope.peek("satisfy"), *scope.peek(detail)))
+        for names, detail in _INHERITED
+        if any(map(refuses, lines := scope.peek(*names)))
+    }
+    inherited = {name for names, _ in _INHERITED for name in names} | {"location", "internal"}
+    for block in (each for each in scope.blocks if each.name == "location"):
+        own = (each for each in block.block or () if each.name not in inherited and refuses(each))
+        found |= {(each.text, *(line.text for line in each.block or ())) for each in own}
+    return found
 
 
 def free_methods(limit: Directive) -> Condition:
@@ -94,14 +123,6 @@ def free_methods(limit: Directive) -> Condition:
     return one_of([Criterion("method", tuple(sorted(allowed)))])
 
 
-def refused_methods(limit: Directive) -> Condition | None:
-    """Return the condition for what a `limit_except` refuses; None if routes cannot express it."""
-    others = negated(free_methods(limit))
-    clients = refused(limit.all("allow", "deny"))
-    is_whole = all(each.name in ("allow", "deny") for each in limit.block or ())
-    return all_of([others, clients]) if clients is not None and is_whole else None
-
-
 def is_either(scope: Scope) -> bool:
     """Return whether either a valid login or an allowed address is enough."""
     return scope.value("satisfy") == "any"
@@ -109,10 +130,36 @@ def is_either(scope: Scope) -> bool:
 
 def counts_alike(scope: Scope, listener: Options) -> bool:
     """Return whether the listener takes the client's address from the same source as nginx did."""
-    proxies = {"".join(each.words) for each in scope.group("set_real_ip_from")} - {"unix:"}
-    header = scope.value("real_ip_header").lower() or _BY_DEFAULT
-    if "proxy_protocol" in listener:
-        return bool(proxies) and header == "proxy_protocol"
+    proxies = {each.value for each in scope.peek("set_real_ip_from")} - {"unix:"}
+    header = "".join(each.value.lower() for each in scope.peek("real_ip_header"))
+    if "proxy_protocol" in listener:  # nginx believes the header only of these proxies.
+        is_read = header == "proxy_protocol" or scope.blocks[-1].name == "stream"
+        return is_read and "0.0.0.0/0" in proxies
+    if scope.blocks[-1].name == "stream":
+        return True
     if proxies != set(listener.get("trusted_proxies", ())):
         return False
-    return not proxies or header in _FORWARDED
+    return not proxies or header == "x-forwarded-for"
+
+
+def hidden_addresses(scope: Scope, listener: Options) -> tuple[str, ...]:
+    """Return the variables with another address than the one that routes test."""
+    if not counts_alike(scope, listener):
+        return ADDRESSES
+    return ("realip_remote_addr",) if scope.peek("set_real_ip_from") else ()
+
+
+def chosen_addresses(scope: Scope, listener: Options) -> Iterator[Criterion]:
+    """Yield the requests in which a client may name an address that nginx did not believe."""
+    if not (proxies := listener.get("trusted_proxies")):
+        return
+    yield Criterion("header", "*", "Forwarded")
+    if scope.value("real_ip_recursive") != "on":  # nginx stops at the last entry, even a proxy's.
+        beginnings = {
+            r"\.".join(str(each.network_address).split(".")[: each.prefixlen // 8]) + r"\b"
+            if each.version == 4
+            else "[^,]*:"
+            for each in map(ipaddress.ip_network, proxies)
+        }
+        pattern = rf",(?:[^,]*:|[\s\[]*)(?:{'|'.join(sorted(beginnings))})[^,]*[,\s]*$"
+        yield Criterion("header_regex", pattern, "X-Forwarded-For")

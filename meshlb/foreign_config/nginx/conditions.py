@@ -2,15 +2,23 @@
 
 `if ($request_method = POST)` becomes a test of `method`. Variables that are constant for a
 listener, such as `$scheme`, are evaluated during the import.
+
+A test that routes cannot express becomes an `unknown` criterion, which may or may not hold. Each
+condition is worked out twice: as routes approximate it, and *strictly*, where it is unknown for all
+requests for which that approximation may be wrong. Access rules follow the strict one.
 """
 
+import contextlib
+import copy
 import ipaddress
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.foreign_config.nginx.syntax import Directive
@@ -33,20 +41,30 @@ from meshlb.foreign_config.routing.expressions import hosts_of, is_found, paths_
 CASES_MAX: Final = 1_000
 """The most routes for one `if`, which may list hundreds of bots. With more it becomes a note."""
 
+WORK_MAX: Final = 5_000_000
+SNIPPET_WORK_MAX: Final = 20_000
+"""The most values and cases that are combined for a server, and for a snippet, which a node reads
+while it serves. After that, all conditions are unknown."""
+
+STEPS_MAX: Final = 10
+TEXT_CHARACTERS_MAX: Final = 4_096
+"""The longest chain of maps, and the longest value of a variable. Beyond them it is unknown."""
+
 METHODS: Final = (
     *("CONNECT", "COPY", "DELETE", "GET", "HEAD", "LOCK", "MKCOL", "MOVE", "OPTIONS", "PATCH"),
     *("POST", "PROPFIND", "PROPPATCH", "PUT", "TRACE", "UNLOCK"),
 )
 """The methods that nginx knows. An expression may match some of them without naming them."""
 
+_ANY_CASE: Final = "=*"
+_HOST_PATTERN: Final = "hostnames"
+"""The operators by which a `map` compares its keys, in addition to those of `if`."""
+
 _OTHER: Final = "\0"
 """Stands for all methods that are not named."""
 
 _METHOD: Final = re.compile(r"\b[A-Z][A-Z_-]*\b", re.ASCII)
-_TEST: Final = re.compile(
-    r"\(?\s*\$\{?(?P<name>\w+)\}?(?:\s*(?P<operator>!?(?:=|~\*?))\s*(?P<value>.*?))?\s*\)?",
-    re.DOTALL,
-)
+_VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\d|\w+))")
 _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "query"}
 """The option of a route that tests the same as a variable, by the variable's prefix."""
 
@@ -55,13 +73,67 @@ _PATHS: Final = ("document_uri", "request_uri", "uri")
 ADDRESSES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
 """Variables that have the address of the client."""
 
-TELLS_WHO: Final = re.compile(
-    r"\$?\{?(?:(?:binary_|realip_)?remote_(?:addr|user)|ssl_client_\w+|http_authorization|invalid_referer|"
-    r"jwt_\w+|geoip\w*|cookie_\w+|http_cookie|"
-    r"(?:http_x|arg)_\w*(?:auth|key|secret|token|user)\w*)\b"
-)
+_is_impersonal = re.compile(
+    r"args|is_args|query_string|(?:document_|request_)?uri|request(?:_filename|_method)?|\d|-\w"
+    r"|(?:http_)?host|(?:ssl_)?server_\w+|(?:arg|cookie|http)_\w+"
+).fullmatch
+_is_personal = re.compile(r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client").search
+names_login: Final = re.compile(
+    r"(?i)auth(?!or\b)|block|denied|forbid|key\b|log-?in|passw|role|secret|sess|sign.?in|sso\b|token"
+    r"|user(?!_agent)|\b40[13]\b"
+).search
+"""Finds a word that suggests that a variable or an address is about access."""
 
-_IS_SECRET: Final = re.compile(r"auth|key|pass|secret|sess|token|user(?!_agent)")
+_ANY_REST: Final = re.compile(r"(?:\.\*|\(\.\*\))\$?\Z")
+_may_match_query = re.compile(r"^(?!\^)|(?<!\\)\.[*+{]|\[\^|\\[DSW]|\[[^]]*\?").search
+_is_about_spelling = re.compile(r"\\\?|%|//|\\\.\\\.").search
+_lists_words = re.compile(r"\^?(?:\((?:\?:)?)?\w{3,}(?:\|\w{3,})*\)?\$?").fullmatch
+
+Values = Sequence[tuple[Condition, str]]
+"""The values of a variable; the first whose condition holds is in force, and the last always is."""
+
+
+class IfCondition(NamedTuple):
+    """A condition as routes approximate it, and strictly."""
+
+    routed: Condition
+    strict: Condition
+
+    def within(self, other: Condition) -> "IfCondition":
+        """Return the condition that `other` holds as well."""
+        return IfCondition(all_of([other, self.routed]), all_of([other, self.strict]))
+
+
+def unknown(variable: str, test: str = "") -> Condition:
+    """Return the condition for a `test` of a variable that routes cannot express."""
+    return one_of([Criterion("unknown", test, variable)])
+
+
+def certain(condition: Condition) -> Condition:
+    """Return the cases of a condition that depend on nothing unknown."""
+    return tuple(case for case in condition if all(each.option != "unknown" for each in case))
+
+
+def possible(condition: Condition) -> Condition:
+    """Return the requests for which a condition may hold."""
+    return any_of((frozenset(e for e in case if e.option != "unknown"),) for case in condition)
+
+
+def tells_who(condition: Condition, *, surely: bool = False) -> bool:
+    """Return whether a condition may depend on who the client is, or `surely` does."""
+    return any(
+        each.option.startswith(("from", "certificate"))
+        or names_login(each.name.replace("-", "_"))
+        or (each.option == "unknown" and not (surely or _is_impersonal(each.name)))
+        or (surely and _is_personal(each.name if each.option == "unknown" else each.option))
+        for case in condition
+        for each in case
+    )
+
+
+def escaped(path: str) -> str:
+    """Return a path as routes spell it; nginx compares the decoded path."""
+    return re.sub(r"[^!-~]|[*?#%]", lambda letter: quote(letter[0]), path)
 
 
 def known_at(port: int, *, has_tls: bool) -> dict[str, str]:
@@ -82,6 +154,8 @@ def host_patterns(name: str) -> list[str]:
     if name.startswith("~"):
         return [name] if hosts_of(name.lstrip("~*")) else []
     name = name.lower()
+    if re.fullmatch(r"\[[0-9a-f:.]+\]", name):
+        return [name]
     if name.startswith("."):
         return [name[1:], f"**{name}"]
     if name == "_" or not re.fullmatch(r"(?:\*\.)?[\w-]+(?:\.[\w-]+)*(?:\.\*)?", name, re.ASCII):
@@ -95,104 +169,231 @@ def host_criterion(host: str) -> Criterion:
     return Criterion("host_regex", host.lstrip("~*")) if is_expression else Criterion("host", host)
 
 
+def lookup_order(host: str) -> tuple[int, int]:
+    """Return a sort key for the order in which nginx tries server names.
+
+    Exact names come first, then `*.name`, then `name.*` (each longest first), then expressions.
+    """
+    if host.startswith("~"):
+        return 3, 0
+    if "*" not in host:
+        return 0, 0
+    if "*" not in host.lstrip("*"):
+        return 1, -len(host)
+    return 2, -len(host)
+
+
 class Variables:
-    """The variables of an `http` block, as far as they depend on what routes can test."""
+    """The variables of a request on its way through a server, as far as routes can test them."""
 
-    def __init__(self, http: Directive) -> None:
-        """Read the blocks `map` and `geo`."""
+    def __init__(
+        self,
+        http: Directive,
+        known: Mapping[str, str],
+        hidden: Container[str] = (),
+        work: int = WORK_MAX,
+    ) -> None:
+        """Read the blocks `map` and `geo`.
+
+        `known` has the variables with the same value for all requests, and `hidden` those for which
+        meshlb sees another value than nginx did.
+        """
         self._made = {
-            each.words[-1].lstrip("$"): each for each in http.all("geo", "map") if each.words
+            each.words[-1].lstrip("$").lower(): each
+            for each in http.all("geo", "map")
+            if each.words
         }
+        self._hidden = hidden
+        self._work_left = [work]  # All branches share it.
+        self._set: dict[tuple[str, bool], Values] = {
+            (name, strictly): [(ALWAYS, known[name])]
+            for name in known
+            for strictly in (False, True)
+        }
+        if version := known.get("ssl_protocol"):
+            older = unknown("ssl_protocol"), "TLSv1.2"
+            self._set["ssl_protocol", True] = [older, (ALWAYS, version)]
 
-    def condition_of(self, test: Directive, known: Mapping[str, str]) -> Condition | None:
-        """Return the condition of an `if`; None if routes cannot express it.
+    def branch(self, hidden: Container[str]) -> "Variables":
+        """Return a copy for the requests of one location."""
+        other = copy.copy(self)
+        other._set, other._hidden = dict(self._set), hidden
+        return other
 
-        `known` has the variables with the same value for all requests.
-        """
-        match = _TEST.fullmatch(" ".join(test.words))
-        if match is None:
-            return None
-        value = (match["value"] or "").strip("\"' ")
-        try:
-            found = self._where(match["name"], match["operator"] or "", value, known)
-        except TooManyCasesError:
-            return None
-        return found if found is None or len(found) <= CASES_MAX else None
+    def assign(self, name: str, text: str, where: IfCondition) -> None:
+        """Do what `set` does, for the requests that meet `where`."""
+        name = name.strip("${}").lower()
+        has_value = name in self._made or _is_impersonal(name)
+        for strictly, there in ((False, where.routed), (True, where.strict)):
+            try:
+                new = [(all_of([there, at]), each) for at, each in self._values(text, strictly)]
+                if there != ALWAYS and (has_value or (name, strictly) in self._set):
+                    new += self._values(f"${name}", strictly)
+                elif there != ALWAYS:
+                    new.append((ALWAYS, ""))
+            except TooManyCasesError:
+                new = [(ALWAYS, "${unknown}")]
+            self._set[name, strictly] = new
 
-    def values_of(
-        self, name: str, known: Mapping[str, str]
-    ) -> Sequence[tuple[Condition, str]] | None:
-        """Return the values of a variable and their conditions; the first that holds decides.
-
-        None if routes cannot express one of the conditions.
-        """
-        made = self._made.get(name)
-        if made is None:
-            return None
-        source = made.words[0].strip("${}")
-        if made.name == "geo":
-            if made.words[1:] and source not in ADDRESSES:
-                return None
-            found = [
-                (addresses(name for name, _ in lines), value) for value, lines in _networks(made)
-            ]
-        else:
-            found = [
-                (self._where(source, *key, known) if key else ALWAYS, value)
-                for key, value in _entries(made, has_methods=source == "request_method")
-            ]
-        known_ones = [(where, value) for where, value in found if where is not None]
-        return [*known_ones, (ALWAYS, "")] if len(known_ones) == len(found) else None
-
-    def tells_who(self, text: str) -> bool:
-        """Return whether the variables in `text` depend on who the client is."""
-        names = re.findall(r"\$\{?(\w+)", text)
-        made = (self._made[each] for each in names if each in self._made)
-        return TELLS_WHO.search(text) is not None or any(
-            each.name == "geo" or self.tells_who(each.words[0]) for each in made
+    def constants(self) -> dict[str, str]:
+        """Return the variables that have the same text for all requests."""
+        single = (
+            (name, values[0]) for (name, strictly), values in self._set.items() if not strictly
         )
+        return {name: text for name, (where, text) in single if where == ALWAYS and "$" not in text}
 
-    def _where(
-        self, name: str, operator: str, value: str, known: Mapping[str, str]
-    ) -> Condition | None:
+    def condition_of(self, test: Directive) -> IfCondition:
+        """Return the condition of an `if`."""
+        words = [*test.words] or [""]
+        words[:1] = filter(None, [words[0].removeprefix("(")])
+        words[-1:] = filter(None, ["".join(words[-1:]).removesuffix(")")])
+        text, operator, value = (*words, "", "", "")[:3]
+        found = [unknown(text.lstrip("!$"), test.text)] * 2
+        if _VARIABLE.fullmatch(text) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
+            for strictly in (False, True):
+                with contextlib.suppress(TooManyCasesError):
+                    found[strictly] = self._test(text, operator, value, strictly)
+        return IfCondition(*found)
+
+    def values_of(self, text: str, *, strictly: bool = False) -> Values:
+        """Return what a text may become; only variables of nginx itself are left in it."""
         try:
-            return self._condition_on(name, operator, value, known)
-        except ExpressionError:
-            return None
+            found = self._values(text, strictly)
+        except TooManyCasesError:
+            return [(ALWAYS, text)]
+        return [(where, re.sub(r"\$\{(\w+)\}(?!\w)", r"$\1", value)) for where, value in found]
 
-    def _condition_on(
-        self, name: str, operator: str, value: str, known: Mapping[str, str]
-    ) -> Condition | None:
-        if name in known:
-            return ALWAYS if _holds(operator, value, known[name]) else NEVER
-        if (values := self.values_of(name, known)) is not None:
-            found: Condition = NEVER
-            for where, result in reversed(values):
-                if _holds(operator, value, result):
-                    found = any_of([where, found])
-                elif found != NEVER:
-                    found = all_of([negated(where), found])
-            return found
-        if name == "request_method":
-            return _methods(partial(_holds, operator, value), value)
-        compared = _comparison(name, operator.removeprefix("!"), value)
-        return negated(compared) if compared is not None and operator.startswith("!") else compared
+    def _spend(self, work: int) -> None:
+        self._work_left[0] -= work
+        if self._work_left[0] < 0:
+            raise TooManyCasesError
+
+    def _values(self, text: str, strictly: bool, steps: int = 0) -> Values:
+        found: Values = [(ALWAYS, "")]
+        for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
+            values: Values = [(ALWAYS, piece)]
+            if _VARIABLE.fullmatch(piece):
+                name = piece.strip("${}")
+                values = self._set.get((name.lower(), strictly)) or [(ALWAYS, f"${{{name}}}")]
+                if (made := self._made.get(name.lower())) and (name, strictly) not in self._set:
+                    values = [*self._looked_up(made, strictly, steps + 1), (ALWAYS, "")]
+                    values = values[: [where for where, _ in values].index(ALWAYS) + 1]
+            self._spend(len(found) * len(values))
+            if len(found) * len(values) > CASES_MAX + 1:
+                raise TooManyCasesError
+            pairs = ((all_of([a, b]), begun + rest) for a, begun in found for b, rest in values)
+            found = [each for each in pairs if each[0]]
+            if any(len(value) > TEXT_CHARACTERS_MAX for _, value in found):
+                raise TooManyCasesError
+        return found
+
+    def _looked_up(
+        self, made: Directive, strictly: bool, steps: int
+    ) -> Iterator[tuple[Condition, str]]:
+        """Yield the values of a `geo` or a `map`."""
+        if steps > STEPS_MAX:
+            raise TooManyCasesError
+        source = made.value if made.words[1:] else "$remote_addr"
+        if made.name == "geo":
+            is_plain = all(network(name) or name == "default" for name in made.names)
+            is_hidden = strictly and source[1:] in self._hidden
+            if is_hidden or not is_plain or source[1:] not in ADDRESSES[1:]:
+                yield ALWAYS, "${geo}"
+            for value, lines in _networks(made):
+                yield addresses(name for name, _ in lines) or NEVER, value
+            return
+        if made.last("include"):
+            yield unknown(source[1:], made.text), "${0}"
+        for operator, key, text in _entries(made):
+            where = self._test(source, operator, key, strictly, steps) if operator else ALWAYS
+            if operator.startswith("~") and self._test("", operator, key, strictly) == ALWAYS:
+                # nginx tries no expression on an empty value.
+                where = all_of([where, self._test(source, "!=", "", strictly, steps)])
+            for there, value in self._values(text, strictly, steps):
+                yield all_of([where, there]), value
+
+    def _test(
+        self, text: str, operator: str, value: str, strictly: bool, steps: int = 0
+    ) -> Condition:
+        """Return the condition that a text with variables passes a test."""
+        if operator in ("=", "!=") and "$" in value:
+            (_, value), *others = self._values(value, strictly, steps)
+            if others or "$" in value:
+                return unknown(text[1:], operator + value)
+        found = NEVER
+        for where, actual in reversed(self._values(text, strictly, steps)):
+            passes = self._passes(actual, operator.removeprefix("!"), value, strictly)
+            passes = negated(passes) if operator.startswith("!") else passes
+            if passes != ALWAYS and found != NEVER:
+                self._spend(sum(map(len, where)) * sum(map(len, found)))
+                found = all_of([negated(where), found])
+            found = any_of([all_of([where, passes]), found])
+            if len(found) > CASES_MAX:
+                raise TooManyCasesError
+        return found
+
+    def _passes(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
+        names = [braced or bare for braced, bare in _VARIABLE.findall(actual)] or ["0"]
+        doubt = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
+        kind, _, rest = names[0].partition("_")
+        name = f"{kind}_{rest}" if kind in ("arg", "cookie") else names[0].lower()
+        try:
+            if "$" not in actual:
+                return ALWAYS if _holds(operator, value, actual) else NEVER
+            found = _comparison(name, operator, value) if _VARIABLE.fullmatch(actual) else None
+            if strictly and actual == "${http_host}" and operator != _HOST_PATTERN:
+                found = _field("header", "Host", operator, value)
+        except ExpressionError:
+            return doubt
+        if found is None or (strictly and name in self._hidden):
+            return doubt
+        return _with_doubt(found, doubt, name, operator, value) if strictly else found
+
+
+def _with_doubt(
+    found: Condition, doubt: Condition, name: str, operator: str, value: str
+) -> Condition:
+    """Make a comparison unknown for the requests in which nginx may have read something else."""
+    is_expression, unusual = operator.startswith("~"), NEVER
+    if name.startswith("arg_") or name == "ssl_server_name":
+        return doubt  # nginx takes the first parameter, in either case, and does not decode it.
+    if name == "request_uri":
+        pattern = _ANY_REST.sub("", value)
+        if not is_expression or "$" in pattern:  # It does not match if there is a query.
+            found = all_of([found, unknown(name)])
+        ways = re.sub(r"\([^()]*\)", "", pattern).split("|")
+        if is_expression and any(map(_may_match_query, (pattern, *ways))):
+            return any_of([found, doubt])
+    elif name.startswith("cookie_"):  # nginx takes the first cookie, in either case.
+        cookie = name.removeprefix("cookie_")
+        odd = [
+            f"(?i:{cookie[:n]}){each.swapcase()}(?i:{cookie[n + 1 :]}) *="
+            for n, each in enumerate(cookie)
+            if each.isalpha()
+        ]
+        odd.append(f"{cookie} *(?:;|$|=.*[;,] *{cookie} *=)")
+        unusual = one_of([Criterion("header_regex", f"(?:^|[;,] *)(?:{'|'.join(odd)})", "Cookie")])
+    elif name == "request_method" and is_expression and not _lists_words(value):
+        unusual = negated(_methods(lambda method: method != _OTHER, value))
+    elif name == "host" and operator == "~" and re.search(r"(?<![\\?])[A-Z]", value):
+        return all_of([found, doubt])
+    return any_of([all_of([found, negated(unusual)]), all_of([unusual, doubt])])
 
 
 def _holds(operator: str, value: str, actual: str) -> bool:
     """Return whether a test holds for a variable with the value `actual`."""
     if not operator:
         return actual not in ("", "0")
-    if operator.endswith("="):
-        found = actual == value
-    else:
-        found = is_found(value, actual, ignores_case="*" in operator)
-    return found != operator.startswith("!")
+    if operator.startswith("~"):
+        return is_found(value, actual, ignores_case="*" in operator)
+    if operator == _HOST_PATTERN:
+        return fnmatchcase(actual.lower(), value)
+    return actual == value if operator == "=" else actual.lower() == value.lower()
 
 
 def _methods(is_taken: Callable[[str], bool], text: str) -> Condition:
     """Return the condition for the methods that a test accepts, including those that it names."""
-    methods = sorted({*METHODS, *_METHOD.findall(text)})
+    methods = sorted({*METHODS, *_METHOD.findall(text.upper())})
     taken = tuple(filter(is_taken, methods))
     if not is_taken(_OTHER):
         return one_of([Criterion("method", taken)]) if taken else NEVER
@@ -202,66 +403,90 @@ def _methods(is_taken: Callable[[str], bool], text: str) -> Condition:
 
 def _comparison(name: str, operator: str, value: str) -> Condition | None:
     """Return the condition that a variable has a value; without an `operator`, any value."""
+    is_expression, ignores_case = operator.startswith("~"), "*" in operator
     if name in _HOSTS:
-        if operator == "=":
-            return one_of(map(host_criterion, host_patterns(value))) or None
-        return hosts_of(value) if operator else None
+        if is_expression or not operator:
+            return hosts_of(value or ".")
+        host = value.lower() if ignores_case else value
+        is_host = operator == _HOST_PATTERN or (host_patterns(host) == [host] and "*" not in host)
+        return one_of([Criterion("host", host)]) if is_host else None
+    if operator == _HOST_PATTERN:
+        return None
+    if name == "request_method":
+        return _methods(partial(_holds, operator, value), value)
     if name in _PATHS:
+        pattern = value if is_expression else _whole(value)
+        if not operator or (name == "request_uri" and _is_about_spelling(pattern)):
+            return None
+        if not is_expression and value[:1] != "/":
+            return NEVER
         if operator == "=":
-            return one_of([Criterion("path", value, is_exact=True)]) if value[:1] == "/" else None
-        reads_query = name == "request_uri" and "\\?" in value
-        return (
-            paths_of(value, ignores_case="*" in operator) if operator and not reads_query else None
-        )
-    if name in ADDRESSES:
-        return addresses([value]) if operator == "=" else None
+            return one_of([Criterion("path", escaped(value), is_exact=True)])
+        return paths_of(pattern, ignores_case=ignores_case)
+    if name in ADDRESSES[1:] and operator.startswith("="):  # nginx compares texts, not networks.
+        is_address = network(value) and "/" not in value
+        return addresses([value]) if is_address else NEVER
     if name in OF_NGINX:
-        if operator == "=":
-            return equal_to(OF_NGINX[name], value)
-        return matching(OF_NGINX[name], value or ".", ignores_case="*" in operator)
+        if operator.startswith("="):
+            return equal_to(OF_NGINX[name], value, ignores_case=ignores_case)
+        return matching(OF_NGINX[name], value or ".", ignores_case=ignores_case)
     kind, _, rest = name.partition("_")
     if kind not in _OPTION_OF_VARIABLE or not rest:
         return None
-    if operator == "=" and value and _IS_SECRET.search(rest):
-        return None  # Routes ignore case, and would also accept other spellings of the secret.
     rest = rest.replace("_", "-").title() if kind == "http" else rest
-    option = _OPTION_OF_VARIABLE[kind]
-    is_missing = negated(one_of([Criterion(option, "*", rest)]))
-    if operator.startswith("~"):
-        found = values_of(option, rest, value, ignores_case="*" in operator)
-        # For nginx, a missing value is empty.
-        return any_of([found, is_missing]) if found and is_found(value, "") else found
-    text = value if operator else "*"
-    if "*" in text[1:-1] or not text.isprintable():
-        return None
-    return one_of([Criterion(option, text, rest)]) if text else is_missing
+    return _field(_OPTION_OF_VARIABLE[kind], rest, operator, value)
 
 
-def _entries(made: Directive, *, has_methods: bool) -> Iterator[tuple[tuple[str, str] | None, str]]:
-    """Yield ((operator, pattern), result) for each line of a `map`, in nginx's order.
+def _field(option: str, name: str, operator: str, value: str) -> Condition | None:
+    """Return the condition for a test of a header, a cookie or a parameter."""
+    if operator == _ANY_CASE and value and "*" not in value and value.isprintable():
+        return one_of([Criterion(option, value, name)])
+    if operator.startswith("=") and not value:
+        return negated(one_of([Criterion(f"{option}_regex", ".", name)]))
+    pattern = value if operator.startswith("~") else _whole(value) if operator else "[^0]|.."
+    found = values_of(option, name, pattern, ignores_case="*" in operator)
+    if found and is_found(pattern, ""):  # For nginx, a missing value is empty.
+        return any_of([found, negated(one_of([Criterion(option, "*", name)]))])
+    return found
 
-    The line `~^/api 1;` gives `(("~", "^/api"), "1")`, and `default 0;` gives `(None, "0")`.
+
+def _whole(text: str) -> str:
+    return "^" + re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text) + "$"
+
+
+def _entries(made: Directive) -> Iterator[tuple[str, str, str]]:
+    """Yield (operator, key, result) for each line of a `map`, in nginx's order.
+
+    The line `~^/api 1;` gives `("~", "^/api", "1")`, and `default 0;` gives `("", "", "0")`.
     """
-    lines = [(each.name, each.value) for each in made.block or ()]
+    lines = [(each.name, each.value) for each in made.block or () if each.words]
+    hosts = []
     for name, value in lines:
-        if name not in ("default", "hostnames", "volatile") and not name.startswith("~"):
-            text = name.removeprefix("\\")
-            yield ("=", text.upper() if has_methods else text), value
+        if name in ("default", "include") or name.startswith("~"):
+            continue
+        if made.last("hostnames") and (name.startswith(".") or "*" in name):
+            hosts += [(_HOST_PATTERN, each, value) for each in host_patterns(name)]
+        else:
+            yield _ANY_CASE, name.removeprefix("\\"), value
+    yield from sorted(hosts, key=lambda each: lookup_order(each[1]))
     for name, value in lines:
         if name.startswith("~"):
-            yield ("~*" if name.startswith("~*") else "~", name.lstrip("~*")), value
-    yield from ((None, value) for name, value in lines if name == "default")
+            yield "~*" if name.startswith("~*") else "~", name.lstrip("~*"), value
+    yield from (("", "", value) for name, value in lines if name == "default")
 
 
 def _networks(made: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
-    """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value."""
+    """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value.
+
+    Of two lines for one network, the later one is in force.
+    """
 
     def addresses_left_out(line: tuple[str, str]) -> int:
         known = network(line[0])
         return -1 if known is None else ipaddress.ip_network(known).prefixlen
 
     lines = [(each.name, each.value) for each in made.block or ()]
-    lines = [(name if name != "default" else ALL, value) for name, value in lines]
+    lines = [(name if name != "default" else ALL, value) for name, value in reversed(lines)]
     return groupby(sorted(lines, key=addresses_left_out, reverse=True), itemgetter(1))
 
 

@@ -1,15 +1,16 @@
-"""Lists the directives of nginx that no reader converts, with the advice for notes.
+"""Judges the directives of nginx that no translator has used, and has the advice for their notes.
 
-The names are those of nginx' manual and of popular third-party modules. A directive either has
-advice on what to do instead, or has refused requests. Any other one becomes a note too, unless
-`no_effect` lists it.
+The names are those of nginx' manual and of popular third-party modules. A directive that is neither
+in `no_effect` nor known here to refuse nobody closes its place.
 """
 
-from typing import Final
+import re
+from collections.abc import Container, Iterator
+from typing import Final, NamedTuple
 
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import REFUSED
-from meshlb.foreign_config.nginx.syntax import Directive
+from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
     NO_COUNTERPART,
@@ -21,8 +22,9 @@ from meshlb.foreign_config.notes import (
     OWN_TLS,
     RESOLVER,
     TICKETS,
-    table,
+    Notes,
 )
+from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
 from meshlb.foreign_config.source import SourceKind
 
 _BODIES: Final = "meshlb passes bodies on unchanged"
@@ -46,7 +48,7 @@ _NOTED: Final = {
     "limit_req_status": "clients over a limit get 429",
     "merge_slashes": "routes treat several slashes in a row as one",
     "resolver": RESOLVER,
-    "ssl_reject_handshake": "clients that ask for this host get the default certificate",
+    "real_ip_header set_real_ip_from": "see `trusted_proxies` and `proxy_protocol` of the listener",
     "types": "meshlb has its own list of media types for files",
     "underscores_in_headers": defaults.UNDERSCORES,
     "proxy_pass_request_body": "meshlb always forwards the body of a request",
@@ -84,82 +86,115 @@ _REFUSING_WORDS: Final = """
     access_by_lua access_by_lua_block access_by_lua_file app_protect_enable auth_basic auth_digest
     auth_gss auth_jwt auth_jwt_require auth_ldap auth_oidc auth_pam auth_request auth_require deny
     js_access modsecurity rewrite_by_lua rewrite_by_lua_block rewrite_by_lua_file secrulesenabled
-    ssl_ocsp testcookie
+    ssl_ocsp ssl_reject_handshake testcookie
 """
 REFUSING: Final = frozenset(_REFUSING_WORDS.split())
 """Directives that refuse some requests. Others, such as `valid_referers`, leave that to an `if`."""
 
-_REVOKED: Final = (
-    "revoked certificates of clients are accepted: name the authority's revocation list in "
-    "`client_crl` of `tls`"
+_INSTEAD_OF_REFUSING: Final = {
+    "include": NO_SUCH_FILE,
+    "ssl_ocsp": "meshlb does not ask whether certificates of clients are revoked: name the "
+    "authority's revocation list in `client_crl` of `tls`",
+    "ssl_reject_handshake": "clients that ask for this host get the default certificate",
+}
+_UNKNOWN: Final = f"{NO_COUNTERPART}, and may have refused clients"
+
+_refuses_nobody = re.compile(
+    r"""(?:acme|add|ancient|brotli|cache|chunked|client|datadog|dav|debug|echo|fancyindex|fastcgi
+    |geoip2?|grpc|gunzip|gzip|health|http2|http3|large|log|modern|more|nchan|opentelemetry
+    |opentracing|otel|pagespeed|passenger|proxy|push|real|rtmp|scgi|security_headers|send|set|spdy
+    |subs|upload|uwsgi|vhost_traffic|vod|zipkin|zstd)(?:_\w+)?
+    |ssl(?!_crl|_verify|_client|\w*_by_lua)\w*|(?:init|exit|body_filter|header_filter|balancer)_\w+
+    |alias|autoindex|default_type|empty_gif|etag|f4f|flv|hls|if_modified_since|index|js_periodic
+    |ignore_invalid_headers|limit_req\w*|max_headers|max_ranges|mp4|post_action|random_index|root
+    |satisfy|stub_status""",
+    re.VERBOSE,
+).fullmatch
+"""Matches further directives whose loss needs only a note."""
+
+_ONLY_WITH: Final = {
+    "proxy_tls": re.compile(r"proxy_ssl_\w+"),
+    "grpc_tls": re.compile(r"grpc_ssl_\w+"),
+    "proxy_": re.compile(r"proxy_\w+"),
+    "grpc_": re.compile(r"grpc_\w+"),
+    "client_ca": re.compile(r"ssl_(?:client_certificate|crl|ocsp\w*|verify_\w+)"),
+    "tls": re.compile(r"ssl_\w+"),
+    "files": re.compile(r"alias|autoindex|disable_symlinks|index|root"),
+    "pool": re.compile(r"more_\w+_input_headers"),
+    "text": re.compile(r"default_type"),
+    "tracing": re.compile(r"otel_\w+|opentelemetry\w*"),
+    "admission": re.compile(
+        r"allow|deny|auth_(?:basic|request)|satisfy|limit_(?:except|req\w*)|client_max_body_size"
+        r"|internal|add_header\w*|more_\w+|expires"
+    ),
+}
+"""For each thing that a place may do, the directives that have no effect where it does not."""
+
+_NOTED_IN_STREAM: Final = {
+    **_TLS,
+    "resolver": RESOLVER,
+    "js_filter mqtt_set_connect": "meshlb passes all bytes on unchanged",
+    "limit_conn": "meshlb can limit how often a client connects, but not how many "
+    "connections it has open: see `limit` of listeners",
+    "pass": "set `pool` of the listener instead",
+    "proxy_bind": OWN_ADDRESS,
+    "proxy_download_rate proxy_upload_rate": NO_RATE,
+    "proxy_requests": "all datagrams of a client go to one backend until the client is silent",
+    "proxy_responses": "all datagrams of a client go to one backend until the client is silent",
+    "proxy_session_drop": "open connections stay until the backend closes them",
+    "return": "a TCP listener cannot answer clients: have a backend do so",
+    "server_name": "meshlb can choose a pool by server name only for TLS that it passes "
+    "through: see `sni`",
+}
+
+_HTTP, _STREAM = (
+    {name: advice for names, advice in each.items() for name in names.split()}
+    for each in (_NOTED, _NOTED_IN_STREAM)
 )
 
-_READ_WORDS: Final = """
-    add_header add_header_inherit alias allow api client_max_body_size content_by_lua
-    autoindex client_body_timeout client_header_timeout content_by_lua_block default_type index
-    large_client_header_buffers proxy_ignore_client_abort send_timeout
-    proxy_buffering proxy_request_buffering
-    content_by_lua_file fastcgi_pass grpc_connect_timeout grpc_hide_header grpc_pass
-    grpc_read_timeout grpc_send_timeout grpc_set_header grpc_ssl_certificate
-    grpc_ssl_certificate_key grpc_ssl_crl grpc_ssl_name grpc_ssl_trusted_certificate
-    grpc_ssl_verify http2 if include internal js_content limit_except limit_req listen location map
-    geo brotli gzip memcached_pass more_clear_headers more_clear_input_headers more_set_headers
-    more_set_input_headers perl proxy_connect_timeout proxy_cookie_path proxy_hide_header
-    proxy_pass proxy_read_timeout proxy_send_timeout proxy_set_header proxy_ssl_certificate
-    proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name proxy_ssl_trusted_certificate
-    proxy_ssl_verify real_ip_header return rewrite root satisfy scgi_pass server server_name set
-    set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_client_certificate ssl_protocols
-    ssl_crl ssl_verify_client ssl_verify_depth stub_status try_files upstream upstream_conf
-    uwsgi_pass access_log opentelemetry opentelemetry_propagate otel_exporter otel_service_name
-    otel_trace otel_trace_context health_check
-"""
 
-_HTTP: Final = table(f"{_READ_WORDS} {_REFUSING_WORDS}", _NOTED)
+class Loss(NamedTuple):
+    """A directive that may have refused clients, and is not converted exactly; see `LostRule`.
 
-_STREAM: Final = table(
+    `where` narrows it to some requests of its place.
     """
-    allow include listen map proxy_connect_timeout proxy_next_upstream proxy_pass proxy_protocol
-    proxy_ssl proxy_ssl_certificate proxy_ssl_certificate_key proxy_ssl_crl proxy_ssl_name
-    proxy_ssl_verify proxy_timeout server set set_real_ip_from ssl_certificate ssl_certificate_key
-    ssl_client_certificate ssl_crl ssl_protocols ssl_verify_client ssl_verify_depth upstream
-    health_check access_log
-    """,
-    {
-        **_TLS,
-        "resolver": RESOLVER,
-        "geo js_preread": "a TCP listener can only test the server name of TLS",
-        "js_filter mqtt_set_connect": "meshlb passes all bytes on unchanged",
-        "limit_conn": "meshlb can limit how often a client connects, but not how many "
-        "connections it has open: see `limit` of listeners",
-        "pass": "set `pool` of the listener instead",
-        "proxy_bind": OWN_ADDRESS,
-        "proxy_download_rate proxy_upload_rate": NO_RATE,
-        "proxy_requests": "all datagrams of a client go to one backend until the client is silent",
-        "proxy_responses": "all datagrams of a client go to one backend until the client is silent",
-        "proxy_session_drop": "open connections stay until the backend closes them",
-        "return": "a TCP listener cannot answer clients: have a backend do so",
-        "server_name": "meshlb can choose a pool by server name only for TLS that it passes "
-        "through: see `sni`",
-        "split_clients": "use the `weight` of backends",
-    },
-)
-"""The directives of the `stream` modules."""
 
-STREAM_REFUSING: Final = ("deny", "js_access", "ssl_ocsp", "ssl_reject_handshake")
+    line: Directive
+    instead: str
+    is_doubt: bool = False
+    where: Condition = ALWAYS
 
 
-def instead_of_refusing(name: str) -> str:
-    """Return the advice for a directive that refused some requests."""
-    return _REVOKED if name == "ssl_ocsp" else REFUSED
+def loss_of(directive: Directive, *, in_stream: bool = False) -> Loss | None:
+    """Return the loss if a directive that nothing has used may have refused clients."""
+    name = directive.name
+    if has_no_effect(SourceKind.NGINX, directive.text):
+        return None
+    if name.lower() in REFUSING or name in _INSTEAD_OF_REFUSING:
+        is_doubt = name == "ssl_reject_handshake"
+        return Loss(directive, _INSTEAD_OF_REFUSING.get(name, REFUSED), is_doubt)
+    if name in (_STREAM if in_stream else _HTTP) or _refuses_nobody(name):
+        return None
+    return Loss(directive, _UNKNOWN, is_doubt=True)
+
+
+def left_over(scope: Scope, does: Container[str], notes: Notes) -> Iterator[Loss]:
+    """Note the unused directives of a place that `does` these things, and yield its losses."""
+    in_stream = scope.blocks[-1].name == "stream"
+    for each in scope.unused():
+        needs = next((key for key, names in _ONLY_WITH.items() if names.fullmatch(each.name)), "")
+        if needs and needs not in does:
+            continue
+        if loss := loss_of(each, in_stream=in_stream):
+            yield loss
+        elif instead := instead_of(each, in_stream=in_stream):
+            notes.add(each.place, each.text if in_stream else each.name, instead)
 
 
 def instead_of(directive: Directive, *, in_stream: bool = False) -> str:
-    """Return the advice for a directive; empty if it is read elsewhere, or has no effect."""
-    name, words = directive.name, directive.words
-    if name == "ssl_verify_client" and directive.value == "optional_no_ca":
-        return "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
-    if name == "ssl_protocols" and {"SSLv3", "TLSv1", "TLSv1.1"}.intersection(words):
-        return "clients need at least TLS 1.2"
+    """Return the advice for a directive that nothing has used; empty if it has no effect."""
+    if directive.name == "include":
+        return NO_SUCH_FILE
     if has_no_effect(SourceKind.NGINX, directive.text):
         return ""
-    return (_STREAM if in_stream else _HTTP).get(name, NO_COUNTERPART)
+    return (_STREAM if in_stream else _HTTP).get(directive.name, NO_COUNTERPART)

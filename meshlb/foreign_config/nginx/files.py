@@ -7,7 +7,6 @@ from typing import Final
 
 from meshlb.core.protocols.http.file_response import MEDIA_TYPES
 from meshlb.foreign_config.draft import Options, is_error_page
-from meshlb.foreign_config.nginx.directives import REFUSING
 from meshlb.foreign_config.nginx.locations import expression_in, locations_of
 from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
@@ -23,8 +22,6 @@ _OTHER_HANDLERS: Final = (
     *("api", "empty_gif", "grpc_pass", "proxy_pass", "return", "rewrite", "status"),
     *("stub_status", "upstream_conf", *RUN),
 )
-_REFUSING_IN_ROUTES: Final = frozenset(("auth_basic", "auth_request", "deny"))
-"""Directives that refuse requests, and that become a condition or a login of the route."""
 
 _TRIED: Final = frozenset(("$uri", "$uri/", "$uri/index.html", "$uri.html"))
 """Arguments of `try_files`, before the last one, for which meshlb looks as well."""
@@ -37,15 +34,13 @@ def files_for(scope: Scope) -> Options | None:
     None if the location has no files, or does more than send them.
     """
     location = scope.blocks[0]
-    others = (scope.last(name) for name in REFUSING - _REFUSING_IN_ROUTES)
-    if any(location.all(*_OTHER_HANDLERS)) or any(
-        each and each.words != ("off",) for each in others
-    ):
+    if any(location.all(*_OTHER_HANDLERS)) or _inherits_alias(scope):
         return None
-    tries, index = location.last("try_files"), scope.last("index")
+    tries, index = location.last("try_files"), index_names(scope)
     is_exact = location.words[:1] == ("=",)
-    if index is not None and "index.html" not in index.words and not is_exact:
+    if "index.html" not in index and not is_exact:
         return None
+    scope.group("alias")
     alias = location.last("alias")
     folder = scope.value("root").rstrip("/")
     options: Options | None = {"files": folder} if _is_folder(folder) else None
@@ -53,7 +48,7 @@ def files_for(scope: Scope) -> Options | None:
         options = _aliased(alias.value, location) if location.words else None
     if options is None:
         return None
-    if scope.value("autoindex") == "on":
+    if scope.value("autoindex") == "on" and (tries is None or "$uri/" in tries.words):
         options["listing"] = True
     *tried, last = (tries and tries.words) or ("=404",)
     folder = options["files"]
@@ -61,7 +56,7 @@ def files_for(scope: Scope) -> Options | None:
         return {"files": folder, "rewrite": f"/{page}"}
     if last == "=404" and tried and tried[-1].startswith("/"):
         last = tried.pop()  # The page exists, so nginx never reaches the last argument.
-    if not _TRIED.issuperset(tried):
+    if not _TRIED.issuperset(tried) or (tried and "$uri" not in tried):
         return None
     if "$uri.html" in tried:
         options["ending"] = ".html"
@@ -71,10 +66,20 @@ def files_for(scope: Scope) -> Options | None:
     return {**options, "fallback": page} if page else None
 
 
+def index_names(scope: Scope) -> list[str]:
+    """Return the files that nginx tries for a folder."""
+    return [word for each in scope.group("index") for word in each.words] or ["index.html"]
+
+
+def _inherits_alias(scope: Scope) -> bool:
+    nearest = scope.peek("alias", "root")
+    return any(each.name == "alias" for each in nearest) and not scope.blocks[0].last("alias")
+
+
 def files_before(scope: Scope) -> Options:
     """Return the options for the files that a location tries before it passes a request on."""
     tries, folder = scope.blocks[0].last("try_files"), scope.value("root").rstrip("/")
-    if tries is None or scope.blocks[0].last("alias") or not _is_folder(folder):
+    if tries is None or scope.peek("alias") or not _is_folder(folder):
         return {}
     tried = frozenset(tries.words[:-1])
     has_pages = tried > {"$uri"} or not os.path.exists(os.path.join(folder, "index.html"))
@@ -129,7 +134,7 @@ def _is_folder(path: str) -> bool:
 def pages_for(scope: Scope) -> Options:
     """Return the valid pages that `error_page` names for a block, by status."""
     pages: Options = {}
-    for each in scope.group("error_page"):
+    for each in scope.peek("error_page"):
         if (path := page_of(each, scope)) is not None:
             pages |= dict.fromkeys(each.words[:-1], str(path))
     return pages
@@ -180,6 +185,7 @@ def lifetime_of(directive: Directive) -> str:
 
 def edit_lifetime(options: Options, scope: Scope) -> None:
     """Set how long clients may cache successful responses, as the `expires` in force does."""
-    order = scope.last("expires")
-    if order is not None and (value := lifetime_of(order)):
-        edit_on_status(options, GOOD, "set_response", "Cache-Control", value)
+    for order in scope.peek("expires"):
+        if value := lifetime_of(order):
+            edit_on_status(options, GOOD, "set_response", "Cache-Control", value)
+            scope.usage.mark(order, at=scope.place)

@@ -6,8 +6,8 @@ Each `listen` address becomes one listener, with the routes and certificates of 
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import field
+from collections.abc import Iterable, Sequence
+from dataclasses import field, replace
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -21,7 +21,9 @@ from meshlb.foreign_config.draft import (
     NOT_FOUND,
     Draft,
     ListenerDraft,
+    LostRule,
     Options,
+    Requests,
     Row,
     fits,
     parse_number,
@@ -29,16 +31,19 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.nginx import stream as nginx_stream
 from meshlb.foreign_config.nginx.access import closing_status, refuses
-from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns
-from meshlb.foreign_config.nginx.directives import REFUSING, instead_of, instead_of_refusing
-from meshlb.foreign_config.nginx.files import lifetime_of, page_of
+from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns, lookup_order
+from meshlb.foreign_config.nginx.directives import Loss, instead_of
 from meshlb.foreign_config.nginx.locations import all_within
-from meshlb.foreign_config.nginx.logins import LOGINS, leads_to_sign_in
 from meshlb.foreign_config.nginx.logs import read_log, read_tracing
-from meshlb.foreign_config.nginx.pools import HttpBlock, demands_on_clients, seconds_of
+from meshlb.foreign_config.nginx.pools import (
+    HttpBlock,
+    demands_on_clients,
+    seconds_of,
+    tls_versions,
+)
 from meshlb.foreign_config.nginx.routes import RouteDraft, ServerRoutes
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
-from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
+from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Files, Scope
 from meshlb.foreign_config.notes import NO_HTTP3, unset
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -65,22 +70,28 @@ Thousands of sites need some tens of thousands of routes; an import beyond the l
 _CLIENT_FIELDS: Final = ("forwarded", "proxy_protocol", "x-forwarded-for")
 _IN_ENVIRONMENT: Final = re.compile(r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]*)\})", re.ASCII)
 _DEFINED: Final = re.compile(r"\b(?:geo|map|set)\s[^;{}]*?\$\{?([A-Z][A-Z0-9_]*)", re.ASCII)
+_RESTRICTING: Final = {"auth", "client_ca", "from", "not_from", "refuse", "users_file"}
 _NO_NAME: Final = "expected a host name, or `*.` and a name: write a route for each host"
 _ONE_SITE: Final = (
     "`hosts` in `tls` cannot have this server's patterns of names: list each name there, or give "
     "this site a listener of its own"
 )
 _ONE_IDLE_TIME: Final = "a listener has one time for all silent clients: see `timeouts.idle`"
-_READ_AS_ROUTES: Final = (*LOGINS, "allow", "deny", "if", "limit_except")
-"""Directives that the routes carry over as far as they can, and otherwise note."""
+
+_HostRoutes = tuple[tuple[int, int], Condition, Sequence[RouteDraft]]
+"""The `lookup_order` of some hosts, the condition for them, and their routes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerBlock:
-    """A `server` block, and the hosts for which it answers."""
+    """A `server` block, and the hosts for which it answers.
+
+    `lost_names` are those that routes cannot match, if the server refuses some clients.
+    """
 
     scope: Scope
     names: tuple[str, ...]
+    lost_names: tuple[Directive, ...]
 
     @property
     def block(self) -> Directive:
@@ -101,6 +112,8 @@ class ListenSocket:
     has_proxy_protocol: bool = False
     servers: list[ServerBlock] = field(default_factory=list)
     owners: dict[str, ServerBlock] = field(default_factory=dict)
+    losses: dict[int, list[Loss]] = field(default_factory=dict)
+    """The rules that cannot be kept at this address, by the `id` of their server."""
 
 
 def read(text: str, start: SourceLine, draft: Draft) -> None:
@@ -121,9 +134,32 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
         nginx_stream.read(stream, draft, directory)
     for each in () if any(http is top for http in https) else top.block or ():
         if each.name not in ("http", "stream") and (instead := instead_of(each)):
-            draft.notes.add(each.place, each.name, instead)
+            draft.notes.add(each.place, each.text if each.name == "include" else each.name, instead)
+    _close_wider_listeners(draft)
     if not any(any(each.all("server")) for each in (*https, *streams)):
         raise UnreadableError(f"{start.file}: expected a `server` block, and found none")
+
+
+def _close_wider_listeners(draft: Draft) -> None:
+    """Close a listener for all addresses if it takes the clients of a restricted one for one."""
+
+    def rules(listener: ListenerDraft) -> list[object]:
+        return [listener.options, *(row.options for row in listener.routes)]
+
+    places = (place for rule in draft.lost for place in rule.places())
+    closed = {id(each.listener if isinstance(each, Requests) else each) for each in places}
+    for wide in (each for each in draft.listeners if each.bind.host in ("0.0.0.0", "::")):
+        for own in (each for each in draft.listeners if each.bind.port == wide.bind.port):
+            if own.protocol != wide.protocol or own is wide or not own.bind.meets(wide.bind):
+                continue
+            tables = (own.options, own.options.get("tls", {}), *(r.options for r in own.routes))
+            is_restricted = any(_RESTRICTING.intersection(each) for each in tables)
+            is_restricted |= not (own.routes or own.has_target)
+            if id(own) in closed or (is_restricted and rules(own) != rules(wide)):
+                is_local = own.bind.host.startswith("127.") or own.bind.host == "::1"
+                there = [Requests(wide, {"from": ["127.0.0.0/8", "::1"]} if is_local else {})]
+                instead = f"its clients would reach {wide.bind}: give each listener one address"
+                draft.lost.append(LostRule(own.place, own.title, instead, there.copy))
 
 
 def _filled_in(text: str, start: SourceLine, draft: Draft) -> str:
@@ -156,36 +192,38 @@ class _Http:
         self.directory = directory
         self.common = HttpBlock(draft, http, directory)
         self.timeouts = PoolTimeouts(draft)
+        self.closed: dict[tuple[SourceLine, str, str], list[Requests]] = {}
 
     def read(self) -> None:
         scope = Scope((self.http,))
-        scopes = [scope]
         sockets: dict[Address, ListenSocket] = {}
+        for each in self.http.all("split_clients"):
+            if each.value == "$otel_trace_id":  # It samples traces.
+                scope.usage.mark(each)
+        for each in (line for made in self.http.all("geo", "map") for line in made.all("include")):
+            self.notes.about(each, NO_SUCH_FILE)
         for block in self.http.all("server"):
-            server = ServerBlock(scope.within(block), tuple(self._names(block)))
-            scopes += [server.scope, *all_within(server.scope)]
-            self._listen(server, sockets)
+            self._listen(self._server(scope.within(block)), sockets)
         for address, socket in sockets.items():
             self._read_socket(address, socket)
-        for each in scopes:
-            self._note(each)
 
-    def _names(self, server: Directive) -> Iterator[str]:
-        """Yield the hosts of a server, except names such as `_`, which no request has."""
-        for directive in server.all("server_name"):
+    def _server(self, scope: Scope) -> ServerBlock:
+        """Read the hosts of a server, except names such as `_`, which no request has."""
+        names, lost = list[str](), list[Directive]()
+        for directive in scope.own("server_name"):
             for name in directive.words:
-                found = host_patterns(name)
-                yield from found
-                if not found and name and not re.fullmatch(r"_|\$hostname|\[.*\]", name):
-                    is_closed = refuses(server)
-                    self.notes.add(
-                        directive.place, f"server_name {name}", _NO_NAME, exposes=is_closed
-                    )
+                names += (found := host_patterns(name or "~^$"))
+                line = replace(directive, words=(name,))
+                if not found and name[:1] in "~$" and refuses(scope.blocks[0]):
+                    lost.append(line)
+                elif not found and name != "_":
+                    self.notes.about(line, _NO_NAME)
+        return ServerBlock(scope, tuple(names), tuple(lost))
 
     def _listen(self, server: ServerBlock, sockets: dict[Address, ListenSocket]) -> None:
         http2 = server.scope.last("http2")
-        is_old_tls = any(each.words == ("on",) for each in server.block.all("ssl"))
-        listens = list(server.block.all("listen")) or [
+        is_old_tls = server.scope.value("ssl") == "on"
+        listens = list(server.scope.own("listen")) or [
             Directive(server.block.place, "listen", ("80",))
         ]
         for listen in listens:
@@ -226,10 +264,15 @@ class _Http:
             listener.options["http2"] = True
         if socket.has_proxy_protocol:
             listener.options["proxy_protocol"] = True
+            if () in [each.scope.group("set_real_ip_from") for each in socket.servers]:
+                instead = "meshlb takes the address in the PROXY header for that of the client"
+                self.notes.add(socket.place, "proxy_protocol without set_real_ip_from", instead)
         elif trusted := self._trusted(socket):
             listener.options["trusted_proxies"] = trusted
         scopes = [server.scope for server in socket.servers]
-        if any("on" in (scope.value("gzip"), scope.value("brotli")) for scope in scopes):
+        if len({scope.value("http2") == "on" for scope in scopes}) > 1:
+            self.notes.add(socket.place, "http2", "applies to all servers at this address")
+        if "on" in {scope.value(name) for scope in scopes for name in ("gzip", "brotli")}:
             listener.options["compress"] = True
         _read_header_limits(socket, listener)
         for scope in scopes:
@@ -263,30 +306,56 @@ class _Http:
 
     def _read_routes(self, socket: ListenSocket, listener: ListenerDraft) -> None:
         """Add the routes of all servers, in the order in which nginx looks for hosts."""
-        found: list[tuple[tuple[int, int], Condition, Sequence[RouteDraft]]] = []
+        found: list[_HostRoutes] = []
         patterns = [each for each in socket.owners if "*" in each or each.startswith("~")]
+        lost = [line for server in socket.servers[1:] for line in server.lost_names]
+        for line in socket.servers[0].lost_names:
+            self.notes.about(line, _NO_NAME)
+        closing = [RouteDraft(ALWAYS, {}, line.place, loss=Loss(line, _NO_NAME)) for line in lost]
+        found.append((_BEFORE_EXPRESSIONS, ALWAYS, closing))
         for server in {id(each): each for each in socket.servers}.values():
+            self.common.losses += socket.losses.get(id(server), ())
             answers = ServerRoutes(self.common, server.scope, listener, self.timeouts).read()
             is_default = server is socket.servers[0]
             names = [each for each in server.names if socket.owners[each] is server]
-            for turn, group in groupby(sorted(names, key=_lookup_order), _lookup_order):
+            for turn, group in groupby(sorted(names, key=lookup_order), lookup_order):
                 # The default server answers for all other hosts anyway.
-                own = [each for each in group if not is_default or _is_among(each, patterns)]
-                found.append((turn, one_of(map(host_criterion, own)), answers))
+                own = [e for e in group if not is_default or lost or _is_among(e, patterns)]
+                is_expression = bool(own) and own[0].startswith("~")
+                order = (turn[0], patterns.index(own[0])) if is_expression else turn
+                found.append((order, one_of(map(host_criterion, own)), answers))
             if is_default:
                 found.append((_LAST, ALWAYS, answers))
+        self._add_routes(listener, sorted(found, key=itemgetter(0)))
+
+    def _add_routes(self, listener: ListenerDraft, servers: Iterable[_HostRoutes]) -> None:
         rules = OrderedRules[RouteDraft](ROUTES_MAX)
-        for turn, hosts, answers in sorted(found, key=itemgetter(0)):
+        for turn, hosts, answers in servers:
             for answer in answers:
-                rules.add(all_of([hosts, answer.where]), answer)
-            if turn != _LAST:
-                place = self.http.place
-                rules.add(hosts, RouteDraft(hosts, refusal(NOT_FOUND), place, "", ()))
+                where = all_of([hosts, answer.where])
+                if answer.loss is None:
+                    rules.add(where, answer)
+                else:  # It hides no route, because the user will remove it.
+                    rules.routes += [(case, answer) for case in rules.untaken(where)]
+                    self._places_of(answer.loss)
+            if turn not in (_BEFORE_EXPRESSIONS, _LAST):
+                rules.add(hosts, RouteDraft(hosts, refusal(NOT_FOUND), self.http.place))
         for case, answer in _needed(rules.routes):
-            row = Row(answer.place, options_of(case, answer.options), answer.comment)
-            listener.routes.append(row)
-            self.common.add_route(row, answer.blocks)
+            options = options_of(case, answer.options)
+            if answer.loss is None:
+                listener.routes.append(Row(answer.place, options, answer.comment))
+            else:
+                place = Requests(listener, options, len(listener.routes))
+                self._places_of(answer.loss).append(place)
         listener.options["first_route_wins"] = True
+
+    def _places_of(self, loss: Loss) -> list[Requests]:
+        """Return the list of the places to close for a loss, which gets one note for all."""
+        key = loss.line.place, loss.line.text, loss.instead
+        if key not in self.closed:
+            self.closed[key] = []
+            self.draft.lost.append(LostRule(*key, self.closed[key].copy, loss.is_doubt))
+        return self.closed[key]
 
     def _trusted(self, socket: ListenSocket) -> list[str]:
         """Return the proxies in front whose header fields are trusted."""
@@ -295,7 +364,10 @@ class _Http:
             for each in server.scope.group("set_real_ip_from"):
                 if each.words and fits("listener.*.trusted_proxies", each.words[0]):
                     found.setdefault(each.words[0])
+                elif each.value != "unix:":
+                    self.notes.about(each, "expected an address or a network; left out")
             header = server.scope.last("real_ip_header")
+            header = header or next(iter(server.scope.peek("set_real_ip_from")), None)
             if header is not None and header.text.lower().split()[-1] not in _CLIENT_FIELDS:
                 instead = (
                     "meshlb reads the client's address from X-Forwarded-For or Forwarded: have "
@@ -312,17 +384,15 @@ class _Http:
         for server in socket.servers:
             scope = server.scope
             certificates = scope.group("ssl_certificate")
+            keys = scope.group("ssl_certificate_key")
             # Servers may inherit the same one.
             if certificates and id(certificates[0]) not in read:
                 read.add(id(certificates[0]))
-                keys = scope.group("ssl_certificate_key")
                 for cert, key in zip(certificates, keys, strict=False):
                     if cert.words and key.words and "$" not in cert.text:
                         files = [str(self.directory / each.words[0]) for each in (cert, key)]
                         listener.add_certificate(cert.place, files[0], files[1])
-            protocols = scope.last("ssl_protocols")
-            if protocols is not None and protocols.words == ("TLSv1.3",):
-                tls["min_version"] = "1.3"
+            tls |= tls_versions(scope, self.notes)
         self._read_clients(socket, tls)
         if not listener.certificates:
             listener.waits_for = "a certificate"
@@ -347,48 +417,13 @@ class _Http:
             if own and own != usual and exact != names:
                 verify = server.scope.last("ssl_verify_client")
                 assert verify is not None
-                self.common.note_refusal(server.block, verify, _ONE_SITE)
+                socket.losses[id(server)] = [Loss(verify, _ONE_SITE)]
         if hosts:
             tls["hosts"] = [*hosts.values()]
 
-    def _note(self, scope: Scope) -> None:
-        """Add notes on the directives of any kind of block that have no counterpart."""
-        has_clients = scope.value("ssl_verify_client") not in ("", "off")
-        for each in scope.blocks[0].block or ():
-            value = each.value
-            if each.name in _READ_AS_ROUTES or leads_to_sign_in(scope, each):
-                continue
-            if each.name in REFUSING:
-                if value.lower() not in ("off", "0") and (has_clients or each.name[:4] != "ssl_"):
-                    instead = instead_of_refusing(each.name)
-                    self.common.note_refusal(scope.blocks[0], each, instead)
-            elif each.name == "error_page" and not self.common.is_snippet and page_of(each, scope):
-                continue  # Routes carry it over.
-            elif each.name == "split_clients" and value == "$otel_trace_id":
-                continue  # It samples traces.
-            elif each.name == "limit_req_dry_run" or (each.name == "expires" and lifetime_of(each)):
-                continue  # Routes read these.
-            elif each.name == "alias" and scope.blocks[0].name != "location":
-                self.notes.add(each.place, each.name, "move it into a location, as nginx demands")
-            elif instead := instead_of(each):
-                self.notes.add(each.place, each.name, instead)
 
-
+_BEFORE_EXPRESSIONS: Final = (3, -1)
 _LAST: Final = (4, 0)
-
-
-def _lookup_order(host: str) -> tuple[int, int]:
-    """Return a sort key for the order in which nginx tries server names.
-
-    Exact names come first, then `*.name`, then `name.*` (each longest first), then expressions.
-    """
-    if host.startswith("~"):
-        return 3, 0
-    if "*" not in host:
-        return 0, 0
-    if "*" not in host.lstrip("*"):
-        return 1, -len(host)
-    return 2, -len(host)
 
 
 def _is_among(host: str, patterns: Iterable[str]) -> bool:
@@ -417,9 +452,10 @@ def _needed(routes: Sequence[tuple[Case, RouteDraft]]) -> Sequence[tuple[Case, R
 
 def _is_closed(server: ServerBlock) -> bool:
     """Return whether a server refuses everybody, as many do for unknown names."""
-    return closing_status(server.scope) is not None or any(
-        each.words == ("on",) for each in server.block.all("ssl_reject_handshake")
-    )
+    has_exceptions = server.block.names & {"break", "if", "location", "rewrite"}
+    if closing_status(server.scope) is not None and not has_exceptions:
+        return True
+    return any(each.value == "on" for each in server.scope.peek("ssl_reject_handshake"))
 
 
 def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:

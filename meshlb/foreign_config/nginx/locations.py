@@ -8,13 +8,14 @@ import re
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import field
 from typing import Final
-from urllib.parse import quote
 
+from meshlb.foreign_config.nginx.conditions import certain, escaped, unknown
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, all_of, one_of
-from meshlb.foreign_config.routing.expressions import PathExpression, path_expression
+from meshlb.foreign_config.routing.expressions import PathExpression, path_expression, paths_of
 from meshlb.records import dataclass
 
+_LOOKAROUND: Final = re.compile(r"(?<!\\)\(\?<?[=!](?:\\.|[^\\()]|\([^()]*\))*\)")
 _HANDLERS: Final = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
 
 
@@ -49,14 +50,12 @@ class _Location:
 class Locations:
     """The locations of a server, or those inside a location.
 
-    Attributes:
-        unsupported: regular expressions that RE2 cannot express.
+    A regular expression that RE2 cannot express has an `unknown` condition.
     """
 
     exact: dict[str, Scope] = field(default_factory=dict)
     prefixes: dict[str, _Location] = field(default_factory=dict)
     patterns: list[_Location] = field(default_factory=list)
-    unsupported: list[Scope] = field(default_factory=list)
 
     def rules(
         self, around: Condition = ALWAYS, further: Sequence[_Location] = ()
@@ -96,7 +95,7 @@ class Locations:
 
     def find(self, path: str) -> Scope | None:
         """Return the location that answers for a path; None if none of these does."""
-        return self._find(_escaped(path))[0]
+        return self._find(escaped(path))[0]
 
     def _find(self, path: str) -> tuple[Scope | None, bool]:
         """Return the location, and whether nginx tries no patterns of outer locations after it."""
@@ -110,7 +109,7 @@ class Locations:
             if is_certain or longest.is_last:
                 return found, is_certain
         for each in self.patterns:
-            if all_of([_at(path), each.where]):
+            if all_of([_at(path), certain(each.where)]):
                 return each.inner.find(path) or each.scope, True
         return found, False
 
@@ -125,12 +124,10 @@ def locations_of(scope: Scope) -> Locations:
         modifier = "".join(modifiers)
         own = scope.within(location)
         if modifier in ("~", "~*"):
-            if (expression := expression_in(location)) is None:
-                found.unsupported.append(own)
-            else:
-                found.patterns.append(_Location(path, own, expression.where, locations_of(own)))
+            where = paths_matching(path, ignores_case=modifier == "~*")
+            found.patterns.append(_Location(path, own, where, locations_of(own)))
         elif path.startswith("/") or (may_be_empty and _has_empty_prefix(location)):
-            path = _escaped(path or "/")
+            path = escaped(path or "/")
             if modifier == "=":
                 found.exact.setdefault(path, own)
             else:
@@ -139,6 +136,14 @@ def locations_of(scope: Scope) -> Locations:
                 each = _Location(path, own, where, inner, is_last=modifier == "^~")
                 found.prefixes.setdefault(path, each)
     return found
+
+
+def paths_matching(pattern: str, *, ignores_case: bool = False) -> Condition:
+    """Return the condition for an expression, which is partly unknown if RE2 cannot express it."""
+    if (exact := paths_of(pattern, ignores_case=ignores_case)) is not None:
+        return exact
+    wider = paths_of(_LOOKAROUND.sub("(?:)", pattern), ignores_case=ignores_case)
+    return all_of([wider or ALWAYS, unknown("uri", pattern)])
 
 
 def expression_in(location: Directive) -> PathExpression | None:
@@ -168,11 +173,6 @@ def all_within(scope: Scope) -> Iterator[Scope]:
 
 def _has_empty_prefix(location: Directive) -> bool:
     return location.words in (("",), ("^~", ""))
-
-
-def _escaped(path: str) -> str:
-    """Return a path as routes spell it; nginx compares the decoded path."""
-    return re.sub(r"[^!-)+-~]", lambda letter: quote(letter[0]), path)
 
 
 def _at(path: str) -> Condition:

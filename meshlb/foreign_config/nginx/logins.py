@@ -1,26 +1,58 @@
 """Converts the logins of nginx: `auth_basic` with a file, and `auth_request` with a service.
 
-They become a route's `users_file` and `auth`. If a login cannot be converted, a note warns that the
-route is now open; if only its password file is unreadable, the route refuses everybody.
+They become a route's `users_file` and `auth`. If a login cannot be converted, its place is closed.
 """
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from meshlb.config.loader import read_users
 from meshlb.core.expressions import ExpressionError, expression_of
-from meshlb.foreign_config.draft import Options, fits, refusal
-from meshlb.foreign_config.nginx.access import refuses
+from meshlb.foreign_config.draft import REFUSED, Options, fits, refusal
+from meshlb.foreign_config.nginx.access import (
+    OTHER_ADDRESS,
+    allowed,
+    counts_alike,
+    free_methods,
+    is_either,
+    refused,
+    refuses,
+)
+from meshlb.foreign_config.nginx.directives import loss_of
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.notes import CLOSED, Notes
+from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, all_of, negated
+from meshlb.records import dataclass
 
 LOGINS: Final = ("auth_basic", "auth_request")
 """The directives that this module converts, or notes if it cannot."""
 
-LOGIN_OPTIONS: Final = ("auth", "pass_password", "realm", "users_file")
-"""The options of a route for logins."""
+Gates = Sequence[tuple[Condition, Options]]
+"""The refusal or the login for each kind of client; the first match is in force."""
+
+_ALL_LOG_IN: Final = (
+    "everybody has to log in now: write a route with `from` for clients that did not have to"
+)
+_NOT_TOLD: Final = (
+    "the login service would get another request, and may let others in: set this in the service, "
+    "or in the query of `auth.path`"
+)
+_CHANGE_QUESTION: Final = ("proxy_method", "proxy_pass_request_headers", "proxy_set_body")
+_is_sent_anyway = re.compile(
+    r"(?:connection|content-(?:length|type)|expect|transfer-encoding|upgrade) .*"
+    r"|(?:x-forwarded-)?host \{host\}(?::\$server_port)?|x-forwarded-proto \{scheme\}"
+    r"|x-(?:forwarded|original)-(?:method \{method\}|uri \{target\})"
+    r"|x-original-url \{scheme\}://\{host\}\{target\}"
+    r"|x-(?:forwarded-for|real-ip) \$(?:remote_addr|proxy_add_x_forwarded_for)"
+).fullmatch
+_decides_nothing = re.compile(
+    r"accept-encoding|early-data|proxy|x-(?:auth-request-redirect|nginx-proxy|request-id|scheme)"
+    r"|x-forwarded-(?:port|proto|protocol|scheme|server|ssl)"
+).fullmatch
+"""Matches the headers by which a login service only builds its links, or writes its log."""
 
 _NO_FILE: Final = (
     "expected `auth_basic_user_file` with a fixed name, without which nginx asks nobody for a "
@@ -57,43 +89,82 @@ After `=`, the URL-encoded placeholders are used, so that the client's query sta
 """
 
 
-def login_for(
-    scopes: Sequence[Scope],
-    http: HttpBlock,
-    *,
-    find: Callable[[str], Scope | None],
-    named: Mapping[str, Scope],
-) -> Options:
-    """Return the login of a route for requests that pass through all of `scopes`.
+@dataclass(frozen=True, slots=True)
+class ServerAccess:
+    """Converts nginx's access phase for the locations of one server at one `listener`.
 
     `find` returns the location for a path, and `named` has the locations with a name.
     """
-    found = {(each.place, each.name): (at, each) for at in scopes for each in _asking(at)}
-    options: Options = {}
-    for scope, each in found.values():
-        if options:
-            http.note_refusal(scope.blocks[0], each, _ONE_LOGIN)
-        elif each.name == "auth_basic":
-            options = _read_users(scope, each, http)
-        else:
-            options = _read_service(scope, each, http, find(each.words[0]))
-            if options:
-                _read_sign_in(scope, options["auth"], http.notes, named)
-    return options
 
+    http: HttpBlock
+    listener: Options
+    find: Callable[[str], Scope | None]
+    named: Mapping[str, Scope]
 
-def _asking(scope: Scope) -> Iterator[Directive]:
-    for name in LOGINS:
-        each = scope.last(name)
-        if each is not None and each.words and each.words[0].lower() != "off":
-            yield each
+    def gates(self, scopes: Sequence[Scope]) -> Gates:
+        """Return what clients have to pass in all of `scopes`, one after the other."""
+        found: Gates = [(ALWAYS, {})]
+        for scope in scopes:
+            own, both = self._by_method(scope), []
+            for where, first in found if own != found else ():
+                for there, second in [(ALWAYS, first)] if "refuse" in first else own:
+                    if first and second and first != second and "refuse" not in second:
+                        self.http.lose(scope.blocks[0], _ONE_LOGIN)
+                    both.append((all_of([where, there]), second or first))
+            found = both or found
+        return [each for each in found if each[0]]
+
+    def _by_method(self, scope: Scope) -> Gates:
+        found = self._by_address(scope)
+        for limit in scope.own("limit_except"):
+            known = len(self.http.losses)
+            inner, others = self._by_address(scope.within(limit)), negated(free_methods(limit))
+            for each in limit.all(*limit.names - {"allow", "deny", *LOGINS}):
+                if loss := loss_of(each):
+                    self.http.losses.append(loss)
+                elif each.name != "auth_basic_user_file":
+                    self.http.lose(each, REFUSED)
+            self.http.losses[known:] = [e._replace(where=others) for e in self.http.losses[known:]]
+            inner = inner[:-1] if inner[-1:] == found else inner
+            found = [*((all_of([others, where]), each) for where, each in inner), *found]
+        return found
+
+    def _by_address(self, scope: Scope) -> Gates:
+        rules, login = scope.group("allow", "deny"), self._login(scope)
+        skips_login = is_either(scope) and bool(login)
+        found = allowed(rules) if skips_login else refused(rules)
+        if found == ALWAYS:
+            return [(ALWAYS, {} if skips_login else refusal(403))]
+        if found and counts_alike(scope, self.listener):
+            return [(found, {} if skips_login else refusal(403)), (ALWAYS, login)]
+        if found != NEVER and skips_login:
+            self.http.notes.about(scope.peek("satisfy")[-1], _ALL_LOG_IN)
+        elif found != NEVER:
+            for each in [each for each in rules if each.name == "deny"][-1:]:
+                self.http.lose(each, OTHER_ADDRESS if found else REFUSED)
+        return [(ALWAYS, login)]
+
+    def _login(self, scope: Scope) -> Options:
+        options: Options = {}
+        for each in filter(None, map(scope.last, LOGINS)):
+            if each.words in ((), ("off",)):
+                continue
+            if options and is_either(scope):
+                self.http.notes.about(each, _ONE_LOGIN)
+            elif options:
+                self.http.lose(each, _ONE_LOGIN)
+            elif each.name == "auth_basic":
+                options = _read_users(scope, each, self.http)
+            elif options := _read_service(scope, each, self.http, self.find(each.value)):
+                _read_sign_in(scope, options["auth"], self.http.notes, self.named)
+        return options
 
 
 def _read_users(scope: Scope, asking: Directive, http: HttpBlock) -> Options:
     """Return the options for a file of users; if it cannot be read, the route refuses everybody."""
     realm, file = asking.value, scope.value("auth_basic_user_file")
     if not file or "$" in realm + file:
-        http.note_refusal(scope.blocks[0], asking, _NO_FILE)
+        http.lose(asking, _NO_FILE)
         return {}
     if http.is_snippet:  # The author of an Ingress must not make the node open a file.
         instead = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
@@ -107,7 +178,7 @@ def _read_users(scope: Scope, asking: Directive, http: HttpBlock) -> Options:
             f"refuses everybody, because its file cannot be read: {error}. Put it there, and "
             "import again"
         )
-        http.notes.about(asking, instead)
+        http.notes.about(asking, CLOSED + instead)
         return refusal(403)
     # nginx passes the password on to the application.
     options: Options = {"users_file": str(path), "pass_password": True}
@@ -121,7 +192,7 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
     passed = None if there is None else there.blocks[0].last("proxy_pass")
     match = None if passed is None else _TARGET.fullmatch(passed.value)
     if there is None or passed is None or match is None or "$" in asking.text:
-        http.note_refusal(scope.blocks[0], asking, _NO_SERVICE)
+        http.lose(asking, _NO_SERVICE)
         return {}
     tls = http.tls_for(there, "proxy_", match[2]) if match[1] == "https" else None
     pool = http.pool_for(passed.place, match[2], tls, http2=False)
@@ -129,24 +200,56 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
     if match[3] is not None:
         path = match[3] + path.removeprefix("".join(there.blocks[0].words[-1:]))
     if pool is None or not fits("listener.*.routes.*.auth.path", path):
-        http.note_refusal(scope.blocks[0], asking, _NO_SERVICE)
+        http.lose(asking, _NO_SERVICE)
         return {}
     location = there.blocks[0]
     if _is_diverted(location, asking.words[0], path):
-        http.note_refusal(scope.blocks[0], asking, _REWRITTEN)
+        http.lose(asking, _REWRITTEN)
     auth: Options = {"pool": pool.name, "path": path}
-    if match[2] not in http.upstreams and not there.group("proxy_set_header"):
+    has_host = any(each.value.lower() == "host" for each in there.peek("proxy_set_header"))
+    if not has_host and fits("listener.*.routes.*.auth.host", match[2]):
         auth["host"] = match[2]
+    _read_question(there, auth, http)
     fields = [field for _, field in granted(scope)]
     if fields:
         auth["fields"] = fields
     return {"auth": auth}
 
 
+def _read_question(there: Scope, auth: Options, http: HttpBlock) -> None:
+    """Convert what the location `there` changes in the request to the service."""
+    for each in there.group("proxy_set_header"):
+        name, value = each.value.lower(), "".join(each.words[1:])
+        is_passed = value.lower() == f"$http_{name}".replace("-", "_")
+        if name == "host" and fits("listener.*.routes.*.auth.host", value):
+            auth["host"] = value
+        elif is_passed or _is_sent_anyway(f"{name} {with_placeholders(value)}"):
+            continue
+        elif _decides_nothing(name):
+            http.notes.about(each, "the login service does not get this header")
+        else:  # The value may be a password, which no note should show.
+            http.lose(replace(each, words=each.words[:1]), _NOT_TOLD)
+    for each in filter(None, map(there.last, _CHANGE_QUESTION)):
+        if each.name == "proxy_method" and fits("listener.*.routes.*.auth.method", each.value):
+            auth["method"] = each.value
+        elif each.value not in ("on", ""):
+            http.lose(each, _NOT_TOLD)
+    # nginx skips the access phase of a subrequest, and `_is_diverted` has seen the rest.
+    skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGINS}
+    http.losses += filter(None, map(loss_of, there.blocks[0].all(*there.blocks[0].names - skipped)))
+    for each in there.blocks[0].all("set"):
+        if each.value == "$args":
+            http.lose(each, _NOT_TOLD)
+
+
 def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
     """Return whether `location` may do anything but pass the path `asked` on as `sent`."""
     for each in location.all("if"):
-        if refuses(each) or (any(each.all("rewrite")) and _is_diverted(each, asked, sent)):
+        if (
+            refuses(each)
+            or each.last("proxy_pass")
+            or (any(each.all("rewrite")) and _is_diverted(each, asked, sent))
+        ):
             return True
     # nginx neither decodes the path of an `auth_request` nor splits off its query.
     path = asked.replace("%", "%25")
@@ -174,7 +277,7 @@ def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:
         if len(each.words) == 2
         and (match := re.fullmatch(r"\$upstream_http_(\w+)", each.words[1])) is not None
     }
-    for each in scope.group("proxy_set_header"):
+    for each in scope.peek("proxy_set_header"):
         if len(each.words) == 2 and (its := sent.get(each.words[1])) is not None:
             name = each.words[0]
             field = name if name.lower() == its.lower() else f"{name}={its}"
@@ -197,13 +300,13 @@ def leads_to_sign_in(scope: Scope, directive: Directive) -> bool:
     return (
         directive.name == "error_page"
         and directive.words[:1] == ("401",)
-        and scope.last("auth_request") is not None
+        and bool(scope.peek("auth_request"))
     )
 
 
 def _read_sign_in(scope: Scope, auth: Options, notes: Notes, named: Mapping[str, Scope]) -> None:
     """Read where clients without a login are redirected."""
-    page = next((each for each in scope.group("error_page") if each.words[:1] == ("401",)), None)
+    page = next((each for each in scope.peek("error_page") if each.words[:1] == ("401",)), None)
     if page is None:
         return
     target = page.words[-1]

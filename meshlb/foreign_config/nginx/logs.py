@@ -88,7 +88,9 @@ def read_tracing(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes
     for other in switches:
         if other.value != first.value:
             notes.about(other, "a listener has one `sample`, for all of its routes")
-    exporter = http.last("otel_exporter")
+    exporter = servers[0].last("otel_exporter")
+    for scope in scopes:  # meshlb always passes the context on.
+        scope.group("otel_trace_context", "opentelemetry_propagate")
     if exporter is not None and (endpoint := exporter.last("endpoint")) is not None:
         url = endpoint.value if "://" in endpoint.value else f"http://{endpoint.value}"
         if fits("listener.*.tracing.endpoint", url := re.sub(r":4317\Z", ":4318", url)):

@@ -6,7 +6,7 @@ This covers `server`, balancing, `sticky` and TLS. `HttpBlock` keeps the pools o
 import hashlib
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,17 +18,16 @@ from meshlb.foreign_config.draft import (
     Draft,
     Options,
     PoolDraft,
-    Row,
     cookie_domain,
     fits,
     parse_number,
 )
 from meshlb.foreign_config.nginx.checks import HealthChecks
-from meshlb.foreign_config.nginx.conditions import Variables
+from meshlb.foreign_config.nginx.directives import Loss, instead_of
 from meshlb.foreign_config.nginx.key_variables import RequestVariables, UpstreamKeys
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
-from meshlb.foreign_config.notes import KNOWN_BY, NO_COUNTERPART, RESOLVER, SAME_NAME, Notes
+from meshlb.foreign_config.notes import KNOWN_BY, NO_COUNTERPART, SAME_NAME, Notes
 from meshlb.foreign_config.old_proxy import NOT_KEPT, SEVERAL_ADDRESSES, follow_cookie, list_servers
 from meshlb.foreign_config.routing.limits import limit_connections, start_slowly, zones_of
 from meshlb.foreign_config.session_keys import Keys, hash_url, rules_for
@@ -122,8 +121,9 @@ def _old_hash(method: Directive, rules: list[Options]) -> Options:
             return {"hash": "nginx-consistent"}
         case ("hash", "$binary_remote_addr", "consistent"):
             return {"hash": "nginx-consistent", "hash_of": "binary-address"}
-        case ("hash", key, "consistent") if _is_sent_key(key) and len(rules) == 1:
-            if fits("pool.*.sticky.*.name", rules[0].get("name", "")):
+        case ("hash", key, "consistent") if _is_sent_key(key):
+            name, *others = {rule.get("name", "").lower() for rule in rules}
+            if not others and fits("pool.*.sticky.*.name", name):
                 return {"hash": "nginx-consistent", "hash_of": "key"}
     return {}
 
@@ -208,6 +208,9 @@ def _read_method(
             found = [_cookie(flags)]
             if any(flag.startswith("path=") and flag != "path=/" for flag in flags):
                 draft.notes.about(directive, "the cookie is valid for all paths of its host")
+            if "$" in directive.text or "expires=max" in flags:
+                instead = "variables and `expires=max` are left out: see the options of `sticky`"
+                draft.notes.about(directive, instead)
         case ("queue", _, *flags):
             given = dict(flag.partition("=")[::2] for flag in flags)
             pool.options["queue_timeout"] = seconds_of(given.get("timeout", "")) or 60.0
@@ -215,9 +218,7 @@ def _read_method(
         case (name, *_) if name == "server" or has_no_effect(SourceKind.NGINX, directive.text):
             return
         case _:
-            draft.notes.about(
-                directive, RESOLVER if directive.name == "resolver" else NO_COUNTERPART
-            )
+            draft.notes.about(directive, instead_of(directive))
             return
     if not found:
         draft.notes.about(directive, KNOWN_BY)
@@ -268,13 +269,17 @@ def tls_to_backends(
         tls["ca"] = str(directory / authority.value)
         if not is_snippet and not os.path.isfile(tls["ca"]):
             notes.about(authority, "found no such file; put it there, and import again")
-    if verifies and (crl := scope.last(f"{module}ssl_crl")) is not None:
+    if (crl := scope.last(f"{module}ssl_crl")) is not None and verifies:
         notes.about(crl, "meshlb also accepts revoked certificates from backends", exposes=True)
     name = scope.value(f"{module}ssl_name") or upstream
-    if verifies and fits("pool.*.tls.server_name", name):
-        tls["server_name"] = name
+    is_used = verifies or scope.value(f"{module}ssl_server_name") == "on"
     if name in ("$host", "$http_host", "$ssl_server_name") and module == "proxy_":
         tls["use_request_host"] = True
+    elif is_used and fits("pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)):
+        tls["server_name"] = host
+    elif is_used and name != "$proxy_host":
+        for each in scope.peek(f"{module}ssl_name"):
+            notes.about(each, "expected a fixed name: set `server_name` in `tls` of the pool")
     cert, key = (scope.value(f"{module}ssl_certificate{each}") for each in ("", "_key"))
     if cert and key:
         tls |= {"cert": str(directory / cert), "key": str(directory / key)}
@@ -290,11 +295,24 @@ def demands_on_clients(scope: Scope, directory: Path) -> Options:
     demands: Options = {"client_ca": str(directory / authority)}
     if mode == "optional":
         demands["client_verify"] = mode
-    if (depth := parse_number(scope.value("ssl_verify_depth"))) is not None:
+    if (depth := parse_number(scope.value("ssl_verify_depth") or "1")) is not None:
         demands["client_verify_depth"] = min(depth, VERIFY_DEPTH_MAX)
     if revoked := scope.value("ssl_crl"):
         demands["client_crl"] = str(directory / revoked)
     return demands
+
+
+def tls_versions(scope: Scope, notes: Notes) -> Options:
+    """Return the `min_version` of a server, and note what else its handshakes lose."""
+    for each in scope.group("ssl_verify_client"):
+        if each.value == "optional_no_ca":
+            instead = "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
+            notes.add(each.place, each.name, instead)
+    lines = scope.group("ssl_protocols")
+    versions = {word for each in lines for word in each.words}
+    if versions & {"SSLv3", "TLSv1", "TLSv1.1"}:
+        notes.add(lines[0].place, "ssl_protocols", "clients need at least TLS 1.2")
+    return {"min_version": "1.3"} if versions & {"TLSv1.2", "TLSv1.3"} == {"TLSv1.3"} else {}
 
 
 class HttpBlock:
@@ -305,7 +323,7 @@ class HttpBlock:
         defaults: receives the defaults of nginx that differ in meshlb.
         directory: the folder to which file names are relative.
         upstreams: the `upstream` blocks by name.
-        variables: the variables that the block defines.
+        losses: the lost access rules of the place that is being read.
         zones: the limits to which `limit_req` refers.
         is_snippet: the block is only the frame around a snippet of an Ingress. Its author must
             not make the node look at any path.
@@ -316,13 +334,12 @@ class HttpBlock:
         self.notes, self.defaults = draft.notes, draft.defaults
         self.directory, self.is_snippet = directory, draft.is_part
         self.upstreams = {each.value: each for each in http.all("upstream")}
-        self.variables = Variables(http)
+        self.losses: list[Loss] = []
         self.zones = zones_of(http)
         self._draft = draft
         self._keys = UpstreamKeys(http)
         self._checks = HealthChecks(http, draft.notes)
         self._pools: dict[str, PoolDraft | None] = {}
-        self._routes: dict[int, list[Row]] = {}
 
     def tls_for(self, scope: Scope, module: str, host: str) -> Options:
         """Return the TLS options for backends that `proxy_pass` or `grpc_pass` names."""
@@ -349,22 +366,6 @@ class HttpBlock:
             self._pools[key] = pool
         return self._pools[key]
 
-    def add_route(self, route: Row, blocks: Iterable[Directive]) -> None:
-        """Remember that requests to `route` pass through all of `blocks`."""
-        for key in {id(each) for each in blocks}:
-            self._routes.setdefault(key, []).append(route)
-
-    def lets_in(self, block: Directive) -> Callable[[], bool]:
-        """Return a function that tells whether requests through `block` reach a backend or files.
-
-        The function is called once the new file is complete.
-        """
-        routes = self._routes.setdefault(id(block), [])
-        return lambda: any(route.is_open for route in routes)
-
-    def note_refusal(self, block: Directive, refusing: Directive, instead: str) -> None:
-        """Add a note on what has refused requests in `block`.
-
-        It is a warning if a route that comes from this block lets clients in.
-        """
-        self.notes.about(refusing, instead, exposes=self.lets_in(block))
+    def lose(self, line: Directive, instead: str) -> None:
+        """Have the place that is being read closed, because `line` may have refused clients."""
+        self.losses.append(Loss(line, instead))

@@ -1,19 +1,24 @@
 """Converts what a server of nginx does with requests into rules; the first to match is in force.
 
 `locations` determines which location answers, and `redirects` converts what needs no
-backend.
+backend. Requests are followed in nginx's order: the `if`, `set`, `rewrite` and `return` of the
+server and then of a location, its access rules, and its handler, which may pass them on.
 """
 
+import copy
+import os
 import re
-from collections.abc import Container, Iterator, Mapping, Sequence
-from dataclasses import field
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import field, replace
 from itertools import count, takewhile
 from typing import Final
 
 from meshlb.config.schema.route import OWN_PLACES
+from meshlb.core.expressions import path_expression_of
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.addresses import address_fault
 from meshlb.foreign_config.draft import (
+    NO_ANSWER,
     NOT_FOUND,
     PATTERN_REFUSED,
     REFUSED,
@@ -25,17 +30,25 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.nginx import files as nginx_files
 from meshlb.foreign_config.nginx.access import (
-    allowed,
-    closing_status,
-    counts_alike,
+    chosen_addresses,
     free_methods,
-    is_either,
+    hidden_addresses,
     refused,
-    refused_methods,
     refuses,
-    rules_of,
+    restrictions,
 )
-from meshlb.foreign_config.nginx.conditions import known_at
+from meshlb.foreign_config.nginx.conditions import (
+    SNIPPET_WORK_MAX,
+    WORK_MAX,
+    IfCondition,
+    Variables,
+    certain,
+    escaped,
+    known_at,
+    possible,
+    tells_who,
+)
+from meshlb.foreign_config.nginx.directives import Loss, left_over, loss_of
 from meshlb.foreign_config.nginx.locations import (
     LocationRule,
     Locations,
@@ -43,20 +56,21 @@ from meshlb.foreign_config.nginx.locations import (
     expression_in,
     locations_of,
     named,
+    paths_matching,
 )
 from meshlb.foreign_config.nginx.logins import (
-    LOGIN_OPTIONS,
-    LOGINS,
+    Gates,
+    ServerAccess,
     granted,
-    login_for,
+    leads_to_sign_in,
     passes_cookie,
 )
 from meshlb.foreign_config.nginx.logs import trace_of
 from meshlb.foreign_config.nginx.pools import HttpBlock, seconds_of
 from meshlb.foreign_config.nginx.redirects import answers_of, is_error, is_for_tls, redirects
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
-from meshlb.foreign_config.notes import DASHBOARD
+from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Scope
+from meshlb.foreign_config.notes import DASHBOARD, NO_COUNTERPART
 from meshlb.foreign_config.routing import header_fields
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -65,6 +79,8 @@ from meshlb.foreign_config.routing.criteria import (
     Condition,
     Criterion,
     all_of,
+    any_of,
+    negated,
     one_of,
 )
 from meshlb.foreign_config.routing.expressions import path_expression
@@ -75,6 +91,9 @@ from meshlb.records import dataclass
 
 HANDED_ON_MAX: Final = 10
 """The most internal redirects in a row, as in nginx. A longer chain is noted and left out."""
+
+BREAKS_MAX: Final = 16
+"""The most criteria by which requests skip the rest of a block. Beyond them, it applies to all."""
 
 _STATIC: Final = (
     "set `files` of a route if the files are on this machine; if not, have a web server send "
@@ -87,9 +106,20 @@ _ONLY_PATTERNS: Final = (
     "answer these requests"
 )
 _ACCEL: Final = "meshlb ignores X-Accel-Redirect: have the application send the files itself"
-_ALL_LOG_IN: Final = (
-    "everybody has to log in now: write a route with `from` for clients that did not have to"
+_APPROXIMATE: Final = (
+    "routes test this differently: they know no query in `$request_uri`, port in a host or pattern "
+    "of methods, and try each cookie or decoded parameter of exactly that name. Check these routes"
 )
+_CHOSEN: Final = (
+    "meshlb also reads `Forwarded`, and skips all `trusted_proxies` in X-Forwarded-For, so "
+    "requests in which a client could name its address are refused: have the proxy in front "
+    "replace both"
+)
+_SEARCHES_AGAIN: Final = (
+    "nginx looked for a location again, and applied its rules, but a request takes only one route: "
+    "add them to this one"
+)
+_OWN_REDIRECTS: Final = "the backend's redirects keep its own path: have it use the public one"
 _UNKNOWN: Final = "routes cannot test this; left out"
 _NO_ANSWER: Final = (
     "a route can redirect to one address, or to another site with the same path, or have an "
@@ -106,7 +136,9 @@ _BUFFERING: Final = {
 _STAYS: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
-_STEERS: Final = ("proxy_pass", "return", "rewrite", "set")
+_SCRIPT: Final = ("break", "if", "return", "rewrite", "set")
+_EVERYBODY: Final = IfCondition(ALWAYS, ALWAYS)
+_FOLDERS: Final = one_of([Criterion("path_regex", "/$")])
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
 """Matches the query at the end of an address, which backends get anyway."""
 
@@ -118,26 +150,20 @@ _BACKEND: Final = re.compile(
 _IS_FOR_FILES: Final = re.compile(r"\(\s*!?-[defx]\b")
 
 
-Restrictions = dict[str, Directive]
-
-_BY_SCOPE: Final = (*LOGINS, "deny")
-"""Directives that blocks inherit."""
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class RouteDraft:
     """One route of a server: `options` apply if `where` matches and no earlier route does.
 
     Attributes:
         place: the line from which it comes, with the `comment` above it.
-        blocks: the blocks through which its requests pass.
+        loss: the lost access rule, if the route only closes its place.
     """
 
     where: Condition
     options: Options
     place: SourceLine
-    comment: str
-    blocks: Sequence[Directive]
+    comment: str = ""
+    loss: Loss | None = None
 
 
 @dataclass(slots=True)
@@ -153,88 +179,296 @@ class ServerRoutes:
     locations: Locations = field(init=False)
     pages: Options = field(init=False)
     """The pages for errors, by status."""
+    rules: Sequence[LocationRule] = field(init=False)
+    has_unknown_paths: bool = field(init=False)
+    variables: Variables = field(init=False)
+    """The variables at the point that is being read."""
+    does: set[str] = field(default_factory=set)
+    """What the location that is being read does, for `left_over`."""
 
     def __post_init__(self) -> None:
         self.named = named(self.scope)
         self.locations = locations_of(self.scope)
         self.pages = self._pages_for(self.scope)
+        self.rules = [each for each in self.locations.rules() if each.where]
+        if "/" not in self.locations.prefixes:
+            rest = replace(self.scope, place=self.scope.blocks[0])
+            self.rules = [*self.rules, LocationRule(ALWAYS, rest)]
+        self.has_unknown_paths = not all(certain(each.where) for each in self.rules)
+        hidden = hidden_addresses(self.scope, self.listener.options)
+        work = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
+        self.variables = Variables(self.scope.blocks[-1], self.known, hidden, work)
 
     @property
     def known(self) -> Mapping[str, str]:
-        """Variables that have the same value for all requests of the listener."""
-        return known_at(self.listener.bind.port, has_tls="tls" in self.listener.options)
+        """Variables that have the same value for all requests of the server at the listener."""
+        known = known_at(self.listener.bind.port, has_tls="tls" in self.listener.options)
+        name = next((each.value for each in self.scope.peek("server_name")), "")
+        if not self.http.is_snippet:
+            known["server_name"] = name.lower().removeprefix(".")
+        return known
 
     def read(self) -> Sequence[RouteDraft]:
         """Return the answers, of which the first match is in force, and note what is left out."""
-        if self._answer(self.scope, ALWAYS):
-            return self.answers
-        rules = [*self.locations.rules(), LocationRule(ALWAYS, self.scope)]
-        for rule in rules[:-1]:
-            if not rule.where:
-                continue  # No request reaches it.
-            if rule.folder:
-                to = {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}
-                self._add(rule.where, to, rule.scope)
-            elif not self._answer(rule.scope, rule.where):
-                self._read_place(rule)
-        for scope in self.locations.unsupported:
-            self._note_unsupported(scope)
-        for scope in all_within(self.scope):
+        for scope in (self.scope, *all_within(self.scope)):
+            # Inner locations do not inherit these, and `_read_place` or `_answer` judges each.
+            scope.own(*_SCRIPT, *_STATUS_PAGES, *nginx_files.RUN, "proxy_pass", "grpc_pass")
+            scope.own("health_check", "limit_except", "try_files")
             if scope.blocks[0].last("internal"):
                 self._note_internal(scope.blocks[0])
-        if "/" not in self.locations.prefixes:
-            self._read_place(rules[-1])
+        self._close_losses(ALWAYS, 0)
+        if self._answer(self.scope, ALWAYS):
+            self._note_unused(self.scope)
+            self._close_losses(NEVER, 0)
+        else:
+            of_server = self.variables
+            for rule in self.rules:
+                hidden = hidden_addresses(rule.scope, self.listener.options)
+                self.variables, self.does = of_server.branch(hidden), set()
+                self._read_rule(rule)
+        self._drop_needless(0)
         return self.answers
+
+    def _read_rule(self, rule: LocationRule) -> None:
+        scope, here, first = rule.scope, rule.where, len(self.answers)
+        if not certain(here):
+            if scope.peek("internal") or self._differ([scope], possible(here), after=rule):
+                self._close(possible(here), Loss(scope.blocks[0], PATTERN_REFUSED))
+            else:
+                self.http.notes.about(scope.blocks[0], _ONLY_PATTERNS)
+            return
+        chain, own = [scope], first
+        if scope.last("internal"):
+            self._add(here, refusal(NOT_FOUND), scope)
+        elif rule.folder:
+            self._add(here, {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}, scope)
+            return
+        elif scope.place is self.scope.blocks[0] or not self._answer(scope, here):
+            own = len(self.answers)
+            self._read_place(here, chain)
+        else:
+            own = len(self.answers)  # nginx answers before it checks access.
+        self._note_unused(chain[-1])
+        self.does.clear()
+        for each in chain[:-1]:
+            self._note_unused(each)
+        self._close_losses(here, own)
+        self._drop_needless(first)
+
+    # Lost rules -------------------------------------------------------------------------------
+
+    def _note_unused(self, scope: Scope) -> None:
+        for each in scope.peek("error_page"):
+            is_page = not self.http.is_snippet and nginx_files.page_of(each, scope)
+            if is_page or leads_to_sign_in(scope, each):
+                scope.usage.mark(each)
+        does = self.does | (self.listener.options.keys() & {"tls", "tracing"})
+        if "tls" in does and self.does and scope.value("ssl_verify_client") in ("on", "optional"):
+            does.add("client_ca")
+        self.http.losses += left_over(scope, does, self.http.notes)
+
+    def _close(self, where: Condition, loss: Loss) -> None:
+        """Close `where` for the requests that no route so far has taken."""
+        self.answers.append(RouteDraft(where, {}, loss.line.place, loss=loss))
+
+    def _close_losses(self, here: Condition, position: int) -> None:
+        """Close the place that has been read, whose routes begin at `position`."""
+        self.answers[position:position] = [
+            RouteDraft(all_of([here, each.where]), {}, each.line.place, loss=each)
+            for each in self.http.losses
+        ]
+        self.http.losses.clear()
+
+    def _drop_needless(self, first: int) -> None:
+        """Leave only the note of each loss from `first` on after which nobody gets in anyway."""
+        for position in reversed(range(first, len(self.answers))):
+            answer = self.answers[position]
+            if answer.loss is not None:
+                self.answers[position] = replace(answer, where=NEVER)
+            elif answer.options.keys().isdisjoint(("refuse", "redirect")):
+                return
+
+    def _reached(self, where: Condition, after: LocationRule | None = None) -> Iterator[Scope]:
+        """Yield the locations that may answer the requests of `where`."""
+        for rule in self.rules[self.rules.index(after) + 1 if after else 0 :]:
+            both = all_of([where, rule.where])
+            if both and not rule.folder and (after is None or certain(both)):
+                yield rule.scope
+                if both == where:
+                    return
+
+    def _differ(
+        self, scopes: Iterable[Scope], where: Condition, after: LocationRule | None = None
+    ) -> bool:
+        """Return whether `scopes` have access rules that a location for `where` lacks."""
+        needed = set().union(*map(restrictions, scopes))
+        return bool(needed) and any(needed - restrictions(e) for e in self._reached(where, after))
+
+    def _search_again(self, line: Directive, target: str, scope: Scope, where: Condition) -> bool:
+        """Close `where`, and return True, if a location for the path `target` has other rules."""
+        path, variable, _ = re.split(r"\?|\$is_args", target)[0].partition("$")
+        test = Criterion("path", escaped(path or "/") + "*" * len(variable), is_exact=not variable)
+        found = [self.named[target]] if target in self.named else [*self._reached(one_of([test]))]
+        needed = set().union(*map(restrictions, found))
+        if scope is self.scope:
+            is_lost = self._differ(found, where)
+        else:  # The same `if` may refuse the new path.
+            is_lost = bool(needed - {e for e in restrictions(scope) if "$uri" not in e[0]})
+        if is_lost:
+            self._close(where, Loss(line, _SEARCHES_AGAIN))
+        return is_lost
+
+    def _distrust_headers(self, scope: Scope, tested: Condition, here: Condition) -> None:
+        """If an access rule tests the address, close `here` for clients that may choose theirs."""
+        if any(each.option == "from" for case in tested for each in case):
+            chosen = one_of(chosen_addresses(scope, self.listener.options))
+            for line in scope.peek("set_real_ip_from")[:1] if chosen else ():
+                self._close(all_of([here, chosen]), Loss(line, _CHOSEN, is_doubt=True))
 
     # Without a backend ------------------------------------------------------------------------
 
     def _answer(self, scope: Scope, here: Condition) -> bool:
         """Add the answers that need no backend; return whether they cover all requests."""
-        names = [word for each in scope.group("server_name") for word in each.words]
-        for each in scope.blocks[0].all("if", "return", "rewrite"):
-            does: Directive | None = each
-            where, own = here, scope
+        for block in scope.blocks:
+            for each in (
+                block.all("include") if scope is self.scope or block.name == "location" else ()
+            ):
+                scope.usage.mark(each)
+                self._close(here, Loss(each, NO_SUCH_FILE))
+        running = ALWAYS
+        for each in scope.blocks[0].block or ():
+            own, test = scope, _EVERYBODY
             if each.name == "if":
-                found = self.http.variables.condition_of(each, self.known)
-                does = next(each.all("return", "rewrite"), None)
-                if found == NEVER:
-                    continue
-                if found is None or does is None or not _answers(does):
-                    self._note_condition(each, scope)
-                    continue
-                where, own = all_of([here, found]), scope.within(each)
-            assert does is not None
-            if not _answers(does):
-                if scope is self.scope:
-                    self.http.notes.about(does, _STAYS)
-                continue
-            kind = nginx_files.media_type_of(scope)
-            # An expression in an `if` would replace the groups of the location.
-            groups = expression_in(scope.blocks[0]) if does is each else None
-            answers = answers_of(does, self.known["scheme"], names, kind=kind, groups=groups)
-            if not answers:
-                is_open = is_for_tls(does) and self.http.lets_in(scope.blocks[0])
-                self.http.notes.about(does, _NO_ANSWER, exposes=is_open)
-                if does.name == "return":
-                    answers = [(ALWAYS, refusal(NOT_FOUND))]
-            for there, options in answers:
-                if "answer" in options:
-                    self._edit_fields(options, own)
-                for case in all_of([where, there]):
-                    self._add((case,), options, own)
-            if where == here and answers and answers[0][0] == ALWAYS:
-                return True
+                own, test = scope.within(each), self.variables.condition_of(each)
+                test = self._choose(each, test)
+            for line in (each.block or ()) if each.name == "if" else [each]:
+                if not (running and any(test)):
+                    break
+                if self._run(line, own, test.within(running), here):
+                    if test == _EVERYBODY and running == ALWAYS:
+                        return True
+                    break
+                stops = self._stopped_by(line, own, test)
+                if stops and sum(map(len, (*running, *stops))) <= BREAKS_MAX:
+                    running = all_of([running, negated(stops)])
         return False
 
-    def _note_condition(self, condition: Directive, scope: Scope) -> None:
-        """Add a note on an `if` that tests more than routes can."""
-        text = " ".join(condition.words)
-        inside = condition.block or ()
-        steers = any(each.name in _STEERS for each in inside)
-        refuses = any(map(is_error, inside)) and not _IS_FOR_FILES.match(text)
-        kept_clients_out = refuses or (steers and self.http.variables.tells_who(text))
-        is_open = kept_clients_out and self.http.lets_in(scope.blocks[0])
-        self.http.notes.about(condition, REFUSED if kept_clients_out else _UNKNOWN, exposes=is_open)
+    def _choose(self, condition: Directive, test: IfCondition) -> IfCondition:
+        """Return `test`, without its approximation if it refuses clients and can do so exactly."""
+        is_exact = certain(test.strict) == test.strict
+        return IfCondition(test.strict, test.strict) if is_exact and refuses(condition) else test
+
+    def _stopped_by(self, line: Directive, scope: Scope, test: IfCondition) -> Condition:
+        """Return the requests for which nginx certainly skips the rest of the block."""
+        if line.name == "break":
+            return certain(test.strict)
+        if (
+            line.name == "rewrite"
+            and line.words[2:] == ("break",)
+            and scope.place is scope.blocks[0]
+        ):
+            expression = path_expression(line.value)
+            if expression and expression.rewrite_to(line.words[1]):
+                return expression.where
+        return NEVER
+
+    def _run(self, line: Directive, scope: Scope, test: IfCondition, here: Condition) -> bool:
+        """Convert a line for the requests that pass `test`; return whether it answers them all."""
+        block = scope.blocks[0]
+        if line.name.startswith("set") and line.value.startswith("$"):
+            text = "".join(line.words[1:]) if line.name == "set" else f"${line.name}"
+            self.variables.assign(line.value, text, test)
+            if line.value in ("$args", "$limit_rate"):
+                self.http.notes.about(line, NO_COUNTERPART)
+            return False
+        if line.name not in _SCRIPT and block.name != "if":
+            return False
+        is_guard = self._is_guard(line, scope, test)
+        if is_guard:
+            self._distrust_headers(scope, test.strict, here)
+        if line.name in ("return", "rewrite") and _answers(line):
+            return self._respond(line, scope, test.within(here), is_guard=is_guard)
+        where = possible(all_of([here, test.strict]))
+        if line.name == "rewrite":
+            paths, target = paths_matching(line.value), "".join(line.words[1:2])
+            where = possible(all_of([where, paths]))
+            if line.words[2:] != ("break",) or scope.place is None:
+                self._search_again(line, target, scope if scope.place else self.scope, where)
+            if not line.words[2:] or scope.place is None:
+                self.variables.assign("uri", target.partition("?")[0], test.within(paths))
+            if scope is self.scope:
+                self.http.notes.about(line, _STAYS)
+        if block.name != "if" or (line.name == "break" and certain(test.strict) == test.strict):
+            return False
+        if line.name not in _SCRIPT and (loss := loss_of(line)):
+            self._close(where, loss)
+        elif is_guard:
+            self._close(where, Loss(block, REFUSED, not tells_who(test.strict, surely=True)))
+        else:
+            self.http.notes.about(block, _UNKNOWN)
+        return False
+
+    def _is_guard(self, line: Directive, scope: Scope, test: IfCondition) -> bool:
+        """Return whether a line may keep clients out, rather than merely route them."""
+        text = " ".join(scope.blocks[0].words)
+        if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(text):
+            # A page for maintenance, or a 404 for missing files, restricts nobody.
+            file = (
+                text.strip("() ").partition(" ")[2].replace("$document_root", scope.value("root"))
+            )
+            if not is_error(line) or self.http.is_snippet:
+                return False
+            if "!" in text:
+                return line.value != "404" or bool(scope.peek("proxy_pass"))
+            return line.value != "503" or os.path.exists(file)
+        steers = line.name in ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
+        is_kept = _answers(line) and certain(test.routed) == test.routed
+        is_personal = not is_kept and tells_who(test.strict, surely=True)
+        return steers and (refuses(line) or tells_who(test.strict) or is_personal)
+
+    def _respond(self, line: Directive, scope: Scope, test: IfCondition, *, is_guard: bool) -> bool:
+        """Convert a `return`, or a `rewrite` that redirects; see `_run`."""
+        names = [word for each in scope.peek("server_name") for word in each.words]
+        block, where = scope.blocks[0], certain(test.routed)
+        around = replace(scope, blocks=scope.blocks[block.name == "if" :])
+        kind = nginx_files.media_type_of(around)
+        # An expression in an `if` would replace the groups of the location.
+        answers = answers_of(
+            line, self.known["scheme"], names, kind=kind, groups=expression_in(block)
+        )
+        paths = paths_matching(line.value) if line.name == "rewrite" else ALWAYS
+        is_sure = is_error(line) or tells_who(test.strict, surely=True)
+        if not answers and line.name == "rewrite" and (is_guard or is_for_tls(line)):
+            loss = Loss(line, _NO_ANSWER, is_doubt=not (is_sure or is_for_tls(line)))
+            self._close(possible(all_of([test.routed, paths])), loss)
+        elif not answers:
+            self.http.notes.about(line, _NO_ANSWER)
+            answers = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
+        # nginx skips these lines for the methods that `limit_except` restricts.
+        limits = () if is_guard else around.blocks[0].all("limit_except")
+        methods = all_of(map(free_methods, limits))
+        for there, options in answers:
+            if "answer" in options:
+                self._edit_fields(options, scope)
+            elif "redirect" in options and tells_who(test.strict):
+                options["redirect_always"] = True  # Otherwise its target would be served.
+            elif is_error(line) and int(line.value) not in (options["refuse"], NO_ANSWER) and where:
+                self.http.notes.about(line, f"clients get {options['refuse']} instead")
+            for case in all_of([where, there, methods]):
+                self._add((case,), options, scope)
+        if set(test.strict) != set(where):
+            is_doubt = where == test.routed
+            rest = [
+                e
+                for e in possible(test.strict)
+                if (e,) not in (all_of([(e,), (w,)]) for w in where)
+            ]
+            if is_guard and rest:
+                loss = Loss(block, _APPROXIMATE if is_doubt else REFUSED, is_doubt or not is_sure)
+                self._close(possible(all_of([tuple(rest), paths])), loss)
+            else:
+                self.http.notes.about(block, _APPROXIMATE if is_doubt else _UNKNOWN)
+        return bool(answers) and answers[0][0] == ALWAYS == methods
 
     def _pages_for(self, scope: Scope) -> Options:
         return {} if self.http.is_snippet else nginx_files.pages_for(scope)
@@ -248,78 +482,88 @@ class ServerRoutes:
 
     def _serve(self, scope: Scope, here: Condition) -> bool:
         """Add the route to the files of a location; return whether it has files."""
-        if self.http.is_snippet or self.locations.unsupported:
+        if self.http.is_snippet or self.has_unknown_paths:
             return False
         options = nginx_files.files_for(scope)
         if options is None:
             return False
-        login = self._restrict_access(here, scope)
-        if login is not None:
+        if gates := self._restrict_access(here, scope):
+            self.does |= {"admission", "files"}
+            self._follow_files(scope, here, options)
             self._edit_fields(options, scope)
-            self._add_admitted(here, {**options, **login}, scope)
+            self._limit(options, scope)
+            self._add_admitted(here, options | self._switches(scope), gates, scope)
         return True
+
+    def _follow_files(self, scope: Scope, here: Condition, options: Options) -> None:
+        """Handle the files for which nginx looks for a location again: a fallback, and an index."""
+        tries = scope.blocks[0].last("try_files")
+        if tries and "fallback" in options and (page := tries.words[-1]).startswith("/"):
+            there = self.locations.find(page.partition("?")[0]) or self.scope
+            if not self._search_again(tries, page, scope, here) and _edits(there) != _edits(scope):
+                self.http.notes.about(tries, _SEARCHES_AGAIN)
+        if tries and "$uri/" not in tries.words:
+            if tries.words[:1] == ("$uri",) and {*tries.words} <= {"$uri", "$uri.html", "=404"}:
+                self._add(all_of([here, _FOLDERS]), refusal(NOT_FOUND), scope)
+            return
+        names = nginx_files.index_names(scope)
+        earlier = [*takewhile(lambda name: name != "index.html", names)]
+        earlier = [name for name in earlier if os.path.isfile(f"{options['files']}/{name}")]
+        for line in scope.peek("index") if earlier else ():
+            self.http.notes.about(line, "a folder gets its `index.html`")
+        for there in all_within(self.scope):
+            folders = any_of(_folders_led_to(there, name) for name in (*earlier, "index.html"))
+            if not (where := all_of([here, folders])):
+                continue
+            line = replace(there.blocks[0], name="the index page in location")
+            if restrictions(there) - restrictions(scope):
+                self._close(where, Loss(line, _SEARCHES_AGAIN))
+            elif _edits(there) != _edits(scope):
+                self.http.notes.about(line, _SEARCHES_AGAIN)
+
+    def _switches(self, scope: Scope) -> Options:
+        """Return the options in which a location differs from its listener."""
+        options = trace_of(scope, self.listener)
+        if "on" in (scope.value("gzip"), scope.value("brotli")) and not self.http.is_snippet:
+            options |= {} if "compress" in self.listener.options else {"compress": True}
+        return options
 
     def _edit_fields(self, options: Options, scope: Scope) -> None:
         """Set the header fields of responses that come from no backend."""
         nginx_files.edit_lifetime(options, scope)
-        for each in _fields(scope, "add_header"):
-            if instead := header_fields.edit_by_nginx(options, each):
-                self.http.notes.about(each, instead)
+        for name in ("add_header", "more_set_headers"):
+            for each in _fields(scope, name):
+                if instead := header_fields.edit_by_nginx(options, each):
+                    self.http.notes.about(each, instead)
+                elif "files" in options and each.value.lower() in ("etag", "last-modified"):
+                    self.http.notes.about(each, "a file keeps its own value of this header")
 
     # Access ----------------------------------------------------------------------------------
 
-    def _restrict_access(self, here: Condition, *scopes: Scope) -> Options | None:
-        """Add the refusals in `scopes`, and return their login; None if nobody gets in."""
-        asked = (*scopes, *_limits_with_login(scopes))
-        login = login_for(asked, self.http, find=self.locations.find, named=self.named)
-        for path in (each.value("auth_request") for each in asked if "auth" in login):
-            if path.startswith("/") and (location := self.locations.find(path)):
-                self.timeouts.read_login(location, login["auth"])
-        for scope in scopes:
-            if self._refuse(here, scope, has_login=bool(login)):
-                return None
-        if "refuse" in login:
-            self._add(here, login, *scopes)
-            return None
-        return login
+    def _restrict_access(self, here: Condition, *scopes: Scope) -> Gates:
+        """Add the first refusals in `scopes`, and return the other gates, if there are any."""
+        access = ServerAccess(self.http, self.listener.options, self.locations.find, self.named)
+        gates = [*access.gates(scopes)]
+        for where, login in gates:
+            self._distrust_headers(scopes[0], where, here)
+            for path in (each.value("auth_request") for each in scopes if "auth" in login):
+                if path.startswith("/") and (location := self.locations.find(path)):
+                    self.timeouts.read_login(location, login["auth"])
+        while gates and "refuse" in gates[0][1]:
+            where, options = gates.pop(0)
+            self._add(all_of([here, where]), options, *scopes)
+        return gates
 
-    def _refuse(self, here: Condition, scope: Scope, *, has_login: bool) -> bool:
-        """Refuse clients by method and address; return whether that is everybody."""
-        rules = rules_of(scope)
-        conditions: list[tuple[Condition | None, Sequence[Directive]]] = [
-            (refused_methods(each), [each])
-            for each in scope.blocks[0].all("limit_except")
-            if not any(each.all(*LOGINS))
-        ]
-        if not (has_login and is_either(scope)):
-            conditions.append((refused(rules), rules))
-        knows_address = counts_alike(scope, self.listener.options)
-        for found, lines in conditions:
-            by_address = any(each.option == "from" for case in found or () for each in case)
-            if found is not None and (knows_address or not by_address):
-                self._add(all_of([here, found]), refusal(403), scope)
-                if found == ALWAYS:
-                    return True
-                continue
-            for each in lines:
-                if each.name != "allow":
-                    self.http.note_refusal(scope.blocks[0], each, REFUSED)
-        return False
-
-    def _add_admitted(self, here: Condition, options: Options, *scopes: Scope) -> None:
-        """Add the route for admitted clients, after routes for those exempt from its login."""
-        others = {key: options[key] for key in options if key not in LOGIN_OPTIONS}
-        asking = _limits_with_login(scopes)
-        for each in asking:
-            self._add(all_of([here, free_methods(each.blocks[0])]), others, *scopes)
-        if is_either(scopes[0]) and not options.keys().isdisjoint(LOGIN_OPTIONS):
-            found = allowed(rules_of(scopes[0]))
-            if found is None or not counts_alike(scopes[0], self.listener.options):
-                satisfy = scopes[0].last("satisfy") or scopes[0].blocks[0]
-                self.http.notes.about(satisfy, _ALL_LOG_IN)
-            else:
-                self._add(all_of([here, found]), others, *scopes)
-        self._add(here, options, *scopes, *asking)
+    def _add_admitted(
+        self, here: Condition, options: Options, gates: Gates, *scopes: Scope
+    ) -> None:
+        """Add the routes for the clients that pass `gates`."""
+        for where, gate in gates:
+            self._add(
+                all_of([here, where]),
+                gate if "refuse" in gate else _behind(gate, options, gates),
+                *scopes,
+            )
 
     def _add(self, where: Condition, options: Options, *scopes: Scope) -> None:
         """Add an answer that comes from the innermost block of the first of `scopes`."""
@@ -328,36 +572,57 @@ class ServerRoutes:
         blocks = [block for scope in scopes for block in scope.blocks]
         own = takewhile(lambda block: block.name != "server", blocks[1:])
         comment = next((each.comment for each in (blocks[0], *own) if each.comment), "")
-        self.answers.append(RouteDraft(where, options, blocks[0].place, comment, blocks))
+        self.answers.append(RouteDraft(where, options, blocks[0].place, comment))
 
     # Locations --------------------------------------------------------------------------------
 
-    def _read_place(self, rule: LocationRule) -> None:
-        """Convert what a location does with requests that it has not answered directly."""
-        scope, here = rule.scope, rule.where
-        status = NOT_FOUND if scope.blocks[0].last("internal") else closing_status(scope)
-        if status is not None:
-            self._add(here, refusal(status), scope)
+    def _read_place(self, here: Condition, chain: list[Scope]) -> None:
+        """Convert a location's handler; `chain` has that location, and gets those after it."""
+        scope, moved = chain[0], None
+        if refused(scope.peek("allow", "deny")) == ALWAYS and not self._restrict_access(
+            here, scope
+        ):
             return
         if self._fallback_of(scope) is None and self._serve(scope, here):
             return
         for _ in range(HANDED_ON_MAX):
             passed = scope.blocks[0].last("proxy_pass") or scope.blocks[0].last("grpc_pass")
             if passed is not None:
-                self._read_proxy_pass(here, passed, rule.scope, scope)
+                self._read_proxy_pass(here, passed, chain, moved)
                 return
             found = self._fallback_of(scope)
             if found is None:
                 self._note_unserved(scope)
                 break
             files, scope = found
-            if not self._files_before(rule.scope):
-                self.http.notes.about(
-                    files, f"{self._advice_on_files}. For now, all requests go to {files.words[-1]}"
-                )
-            if self._answer(scope, here):
+            if (target := files.words[-1]).startswith("/"):
+                moved = files
+                if "$" in (path := re.split(r"\?|\$is_args", target)[0]):
+                    self._search_again(files, target, scope, here)
+                self.variables.assign("uri", path, _EVERYBODY)
+            is_answered = self._answer_behind(chain, scope, here)
+            if is_answered or not self._files_before(chain[0]):
+                instead = f"{self._advice_on_files}. For now, all requests go to {target}"
+                self.http.notes.about(files, instead)
+            elif restrictions(scope) - restrictions(chain[0]):
+                self.http.notes.about(files, f"the access rules of {target} apply to the files too")
+            chain.append(scope)
+            if is_answered:
                 return
-        self._add(here, refusal(NOT_FOUND), rule.scope)
+        self._add(here, refusal(NOT_FOUND), chain[0])
+
+    def _answer_behind(self, chain: Sequence[Scope], scope: Scope, here: Condition) -> bool:
+        """Do as `_answer`, for clients that have passed the access rules of `chain`."""
+        first = len(self.answers)
+        is_answered = self._answer(scope, here)
+        answers, self.answers[first:] = self.answers[first:], []
+        gates = self._restrict_access(here, *chain) if answers else ()
+        for each in answers:
+            if each.loss or "refuse" in each.options:
+                self.answers.append(each)
+            else:
+                self._add_admitted(each.where, each.options, gates, scope)
+        return is_answered
 
     def _fallback_of(self, scope: Scope) -> tuple[Directive, Scope] | None:
         """Return the location that gets requests for missing files, and the line that says so."""
@@ -384,40 +649,21 @@ class ServerRoutes:
             )
             self.http.notes.about(each, instead)
             return
-        errors = {each.words[-1] for each in self.scope.group("error_page") if each.words}
+        errors = {each.words[-1] for each in self.scope.peek("error_page") if each.words}
         if (status := next(location.all(*_STATUS_PAGES), None)) is not None:
             self.http.notes.add(location.place, status.name, DASHBOARD)
         elif location is self.scope.blocks[0]:
             if location.last("root") and not self.answers:
                 self.http.notes.add(location.place, "a server with files", self._advice_on_files)
-        elif self.http.is_snippet and not any(map(scope.last, ("root", "alias", "try_files"))):
+        elif self.http.is_snippet and not any(map(scope.peek, ("root", "alias", "try_files"))):
             return  # ingress-nginx has no files of its own, so it responds with 404 too.
         elif "".join(location.words[-1:]) not in errors:
             self.http.notes.about(location, self._advice_on_files)
 
-    def _note_unsupported(self, scope: Scope) -> None:
-        """Add a note on a regular expression that RE2 cannot express."""
-        if not self._note_lost_restrictions(
-            _restrictions(scope), _restrictions(self.scope), PATTERN_REFUSED, self.scope
-        ):
-            self.http.notes.about(scope.blocks[0], _ONLY_PATTERNS)
-
-    def _note_lost_restrictions(
-        self, old: Restrictions, new: Restrictions, instead: str, opened: Scope
-    ) -> bool:
-        """Add notes on restrictions in `old` that are not in `new`; return whether there are any.
-
-        A note is a warning if `opened` lets anybody in.
-        """
-        lost = [old[text] for text in old if text not in new]
-        for each in lost:
-            self.http.note_refusal(opened.blocks[0], each, instead)
-        return bool(lost)
-
     def _note_internal(self, location: Directive) -> None:
         """Add a note on a location that applications use through X-Accel-Redirect."""
         path = "".join(location.words[-1:])
-        errors = {each.words[-1] for each in self.scope.group("error_page") if each.words}
+        errors = {each.words[-1] for each in self.scope.peek("error_page") if each.words}
         logins = {
             each.value
             for scope in (self.scope, *all_within(self.scope))
@@ -429,38 +675,49 @@ class ServerRoutes:
     # Backends ---------------------------------------------------------------------------------
 
     def _read_proxy_pass(
-        self, here: Condition, passed: Directive, around: Scope, scope: Scope
+        self, here: Condition, passed: Directive, chain: Sequence[Scope], moved: Directive | None
     ) -> None:
         """Add the routes for a `proxy_pass` or `grpc_pass`, one for each value of a variable in it.
 
-        `around` is the location that passed the request on to the one in `scope`.
+        It is in the last location of `chain`. `moved` is the `try_files` that changed the path.
         """
-        login = self._restrict_access(here, around, *([scope] if scope is not around else []))
-        if login is None:
+        gates, scope = self._restrict_access(here, *chain), chain[-1]
+        if not gates:
             return
-        target = passed.value
-        made = _set_in(scope)
-        target = re.sub(r"\$\{?(\w+)\}?", lambda name: made.get(name[1], name[0]), target)
-        for name in re.findall(r"\$(\w+)", target)[:1]:
-            for where, value in self.http.variables.values_of(name, self.known) or ():
-                there = target.replace(f"${name}", value)
-                if value:
-                    self._proxy_to(all_of([here, where]), passed, there, login, around, scope)
-                else:
-                    self._add(all_of([here, where]), refusal(502), around, scope)
-                if where == ALWAYS:
-                    return
-        self._proxy_to(here, passed, target, login, around, scope)
+        for each in scope.blocks[0].all("try_files"):
+            instead = "the backend also gets the requests for which there is no file"
+            if (last := "".join(each.words[-1:])).startswith("="):
+                self._close(here, Loss(each, instead, is_doubt=True))
+            elif not self._search_again(each, last, scope, here):
+                self.http.notes.about(each, instead)
+        if chain[1:] and (files := self._files_before(chain[0])):
+            self._follow_files(chain[0], here, files)
+        targets = self.variables.values_of(passed.value)
+        strict = self.variables.values_of(passed.value, strictly=True)
+        tested = tuple(case for where, _ in targets for case in where)
+        self._distrust_headers(scope, tested, here)
+        if certain(tested) != tested:
+            targets = [(ALWAYS, passed.value)]
+        elif strict != targets and tells_who(tested):
+            self._close(here, Loss(passed, _APPROXIMATE, is_doubt=True))
+        elif strict != targets:
+            self.http.notes.about(passed, _APPROXIMATE)
+        for where, target in targets:
+            if re.fullmatch(r"(?:\w+://)?(?:/.*|\$request_uri)?", target) and "$" in passed.value:
+                self._add(all_of([here, where]), refusal(502), *chain)
+            else:
+                self._proxy_to(all_of([here, where]), passed, target, gates, chain, moved)
 
     def _proxy_to(
         self,
         here: Condition,
         passed: Directive,
         target: str,
-        login: Options,
-        around: Scope,
-        scope: Scope,
+        gates: Gates,
+        chain: Sequence[Scope],
+        moved: Directive | None,
     ) -> None:
+        scope = chain[-1]
         module = passed.name.removesuffix("pass")
         if module == "grpc_" and "://" not in target:
             target = f"grpc://{target}"
@@ -475,24 +732,19 @@ class ServerRoutes:
             if "$" not in target:
                 instead = address_fault(target)
             self.http.notes.about(passed, instead)
-            self._add(here, refusal(NOT_FOUND), around, scope)
+            self._add(here, refusal(NOT_FOUND), *chain)
             return
-        options: Options = {"pool": pool.name, **login}
-        if around is not scope:
-            options |= self._files_before(around)
-        tells_host = self._set_upstream_host(scope, options, match[2], module)
-        self._read_timeouts(scope, pool, module)
-        self._limit(scope, options)
-        options |= trace_of(scope, self.listener)
-        if module == "proxy_":
-            self._note_defaults(scope, pool)
-            self._buffer(scope, options)
-        self._edit_headers(scope, options, match[2], module)
-        if any(scope.blocks[0].all("error_page")) and (pages := self._pages_for(scope)):
-            options["error_pages"] = pages
+        self.does |= {"admission", "pool", module, f"{module}tls" if has_tls else module}
+        options, tells_host = self._options_for(pool, chain, gates, match[2], module)
         # nginx rewrites only redirects to the name by which it knows the application.
-        is_kept = scope.value("proxy_redirect") == "off"
+        is_kept = _keeps_redirects(scope)
         ways = [*self._path_changes(scope, passed, match[3])]
+        if moved is not None and match[4] != "$request_uri":
+            change = _rewrite_for(moved.words[-1])
+            if change and ways == [(ALWAYS, {})] and "files" not in options:
+                ways = [(ALWAYS, change)]
+            else:
+                self.http.notes.about(moved, "the backend gets the client's path instead")
         cookies = self._place_cookies(scope, {change.get("strip_prefix") for _, change in ways})
         for where, change in ways:
             for case in all_of([here, where]):
@@ -507,7 +759,27 @@ class ServerRoutes:
                     if not fits("listener.*.routes.*.rewrite", own["rewrite"]):
                         self.http.notes.about(passed, _STAYS)
                         del own["rewrite"]
-                self._add_admitted((case,), own, around, scope)
+                self._add_admitted((case,), own, gates, *chain)
+
+    def _options_for(
+        self, pool: PoolDraft, chain: Sequence[Scope], gates: Gates, upstream: str, module: str
+    ) -> tuple[Options, bool]:
+        """Return the options of a route to `pool`, and whether `Host` is the upstream's name."""
+        scope = chain[-1]
+        options = {"pool": pool.name, **self._switches(scope)}
+        if chain[1:]:
+            options |= self._files_before(chain[0])
+        tells_host = self._set_upstream_host(scope, options, upstream, module)
+        self._read_timeouts(scope, pool, module)
+        self._limit(options, *chain)
+        if module == "proxy_":
+            self._note_defaults(scope, pool)
+            self._buffer(scope, options)
+        logins = {option for _, gate in gates for option in gate}
+        self._edit_headers(scope, options, upstream, module, logins)
+        if any(scope.blocks[0].all("error_page")) and (pages := self._pages_for(scope)):
+            options["error_pages"] = pages
+        return options, tells_host
 
     def _path_changes(
         self, scope: Scope, passed: Directive, uri: str | None
@@ -522,7 +794,11 @@ class ServerRoutes:
             if redirects(each):
                 continue
             new = "".join(each.words[1:2])
-            if own is None and (stripped := stripping(each.value, new)):
+            if (
+                own is None
+                and not self._leaves(scope, each)
+                and (stripped := stripping(each.value, new))
+            ):
                 yield from ((where, _strips(strip)) for where, strip in stripped)
                 continue
             expression = path_expression(each.value)
@@ -547,13 +823,16 @@ class ServerRoutes:
             is_joined = uri.endswith("/") and not text.endswith("/") and uri != "/"
             if strip is not None:
                 yield one_of([Criterion("path", text)]) if is_joined else ALWAYS, _strips(strip)
+            elif not _keeps_redirects(scope):
+                self.http.notes.about(passed, _OWN_REDIRECTS)
             if strip is None or is_joined:
                 yield one_of([Criterion("path", f"{text}*")]), {"rewrite": f"{uri}{{1}}"}
 
     def _leaves(self, scope: Scope, rewrite: Directive) -> bool:
         """Return whether nginx lets another location answer after a `rewrite`."""
         path = re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
-        return rewrite.words[2:] != ("break",) and self.locations.find(path) is not scope
+        stays = rewrite.words[2:] == ("break",) or (scope.own("break") and not rewrite.words[2:])
+        return not stays and self.locations.find(path) is not scope
 
     def _place_cookies(self, scope: Scope, prefixes: Container[object]) -> Options:
         """Return the option that puts cookie paths below the stripped prefix, if nginx does so."""
@@ -573,7 +852,7 @@ class ServerRoutes:
             if name == "proxy_hide_header":
                 is_set = any(each.value == "Server" for each in scope.group("proxy_pass_header"))
             else:
-                is_set = scope.last(name) is not None
+                is_set = bool(scope.peek(name))
             if not is_set and (name != "proxy_next_upstream" or pool.backends[1:]):
                 self.http.defaults[default] = instead
 
@@ -588,10 +867,16 @@ class ServerRoutes:
         if options.get("buffer_requests") and scope.value("client_max_body_size") == "0":
             options["max_body"] = _ANY_SIZE_BYTES
 
-    def _limit(self, scope: Scope, options: Options) -> None:
+    def _limit(self, options: Options, *chain: Scope) -> None:
         """Limit how many requests of each client are passed on, and how large they may be."""
-        if size_bytes := bytes_of(scope.value("client_max_body_size")):
-            options["max_body"] = size_bytes
+        sizes = [bytes_of(each.value("client_max_body_size")) for each in chain]
+        if any(sizes):
+            options["max_body"] = min(filter(None, sizes))
+        # nginx applies only the limits of the first location that has any.
+        scope = next((each for each in chain if each.peek("limit_req")), chain[0])
+        for each in chain:
+            each.group("limit_req")
+            each.last("limit_req_dry_run")
         for order in () if scope.value("limit_req_dry_run") == "on" else scope.group("limit_req"):
             limit = by_zone(order, self.http.zones)
             if instead := ONE_LIMIT if limit is None else add_limit(options, limit):
@@ -604,28 +889,30 @@ class ServerRoutes:
             if (seconds := seconds_of(scope.value(f"{module}{name}"))) is not None:
                 self.listener.wait_for_client(seconds, only_tunnels="upgrade" in fields)
 
-    def _edit_headers(self, scope: Scope, options: Options, upstream: str, module: str) -> None:
+    def _edit_headers(
+        self, scope: Scope, options: Options, upstream: str, module: str, logins: Container[str]
+    ) -> None:
         known = {
-            **{name: value for name, value in _set_in(scope).items() if "$" not in value},
-            **self.known,
+            **self.variables.constants(),
             "proxy_host": upstream,
-            **({"remote_user": "{user}"} if "users_file" in options else {}),
+            **({"remote_user": "{user}"} if "users_file" in logins else {}),
         }
-        if scope.value(f"{module}pass_request_headers") == "off":
+        if any(each.value == "off" for each in scope.peek(f"{module}pass_request_headers")):
             for name in ("Authorization", "Cookie"):
                 header_fields.edit(options, "remove_request", name)
-        by_login = [each for each, _ in granted(scope)] if "auth" in options else []
+        by_login = [each for each, _ in granted(scope)] if "auth" in logins else []
         is_believed = self.listener.options.keys() & {"trusted_proxies", "proxy_protocol"}
         nginx_files.edit_lifetime(options, scope)
         others = "proxy_" if module == "grpc_" else "grpc_"
         for name in header_fields.BY_NGINX:
             for each in () if name.startswith(others) else _fields(scope, name):
-                if each in by_login or ("auth" in options and passes_cookie(scope, each)):
+                if each in by_login or ("auth" in logins and passes_cookie(scope, each)):
                     continue
                 instead = header_fields.edit_by_nginx(options, each, known)
                 if instead and not (is_believed and instead == header_fields.TRUST):
-                    is_open = instead == header_fields.FORGED and self.http.lets_in(scope.blocks[0])
-                    self.http.notes.about(each, instead, exposes=is_open)
+                    self.http.notes.about(each, instead, exposes=instead == header_fields.FORGED)
+                elif is_believed and "$realip_remote_addr" in each.text:
+                    self.http.notes.about(each, "has the address of the client, not of the proxy")
 
     def _set_upstream_host(
         self, scope: Scope, options: Options, upstream: str, module: str
@@ -639,10 +926,57 @@ class ServerRoutes:
         return header_fields.edit(options, "set_request", "Host", host)
 
 
-def _limits_with_login(scopes: Sequence[Scope]) -> Sequence[Scope]:
-    """Return each `limit_except` in `scopes` that asks for a login."""
-    limits = ((scope, limit) for scope in scopes for limit in scope.blocks[0].all("limit_except"))
-    return [scope.within(limit) for scope, limit in limits if any(limit.all(*LOGINS))]
+def _behind(gate: Options, options: Options, gates: Gates) -> Options:
+    """Return a route with the login in `gate`. Those who skip a login must not name a user."""
+    options = copy.deepcopy(options) | gate
+    told = options.get("headers", {}).get("set_request", {})
+    names = [name for name in told if "{user}" in told[name] and "users_file" not in gate]
+    for _, other in () if "auth" in gate else gates:
+        names += [each.partition("=")[0] for each in other.get("auth", {}).get("fields", ())]
+    for name in names:
+        told.pop(name, None)
+        header_fields.edit(options, "remove_request", name)
+    return options
+
+
+def _keeps_redirects(scope: Scope) -> bool:
+    return any(each.value == "off" for each in scope.peek("proxy_redirect"))
+
+
+def _edits(scope: Scope) -> list[str]:
+    names = ("add_header", "expires", "limit_req", "proxy_pass", "return")
+    return [each.text for name in names for each in scope.peek(name)]
+
+
+def _folders_led_to(location: Scope, index: str) -> Condition:
+    """Return the folders whose file `index` may be in `location`, although they are not."""
+    block = location.blocks[0]
+    text = "".join(block.words[-1:])
+    if (expression := expression_in(block)) is None:
+        folder, _, begun = text.rpartition("/")
+        is_index = begun == index or (begun and index.startswith(begun) and block.value != "=")
+        return one_of([Criterion("path", f"{escaped(folder)}/", is_exact=True)] if is_index else ())
+    compiled = path_expression_of(expression.text)
+    folder = compiled.beginning.decode(errors="replace").rpartition("/")[0]
+    samples = [f"{folder}/", f"{folder}/a/", *(f"/{w}/" for w in re.findall(r"\w[\w/-]*\w", text))]
+    is_index = any(
+        compiled.matches((each + index).encode()) > compiled.matches(each.encode())
+        for each in samples
+    )
+    below = one_of([Criterion("path_regex", f"(?i)^{re.escape(folder)}(?:/.*)?/$")])
+    return (
+        below
+        if is_index or re.search(rf"\b{re.escape(index.rpartition('.')[2])}\b", text)
+        else NEVER
+    )
+
+
+def _rewrite_for(target: str) -> Options | None:
+    """Return the options by which a backend gets the last path of a `try_files`."""
+    path = re.sub(r"(?:\$is_args|[?&])\$(?:args|query_string)\Z", "", target)
+    expression = path_expression("^(/.*)")
+    assert expression is not None
+    return expression.rewrite_to(re.sub(r"\$uri\b", "$1", path) + "?" * (path == target))
 
 
 def _answers(directive: Directive) -> bool:
@@ -670,35 +1004,10 @@ def _path_after(case: Case, begins: str) -> str | None:
     return rest if path.startswith(begins) else None
 
 
-def _restrictions(scope: Scope) -> Restrictions:
-    """Return the directives that restrict access to a location, by their text."""
-    location, rules = scope.blocks[0], rules_of(scope)
-    found = {
-        f"{each.text} {scope.value('auth_basic_user_file')}": each
-        for name in LOGINS
-        if (each := scope.last(name)) and each.words != ("off",)
-    }
-    own = (each for each in location.block or () if refuses(each) and each.name != "location")
-    named = [each for each in (*own, *location.all("internal")) if each.name not in _BY_SCOPE]
-    denies = [each for each in rules if each.name == "deny"]
-    if denies and refused(rules) != NEVER:
-        found["; ".join(each.text for each in rules)] = denies[-1]
-    return found | {each.text: each for each in named}
-
-
 def _fields(scope: Scope, name: str) -> Sequence[Directive]:
     """Return the `name` directives in force; `add_header_inherit merge` adds all outer blocks'."""
     inherits = scope.value("add_header_inherit") if name == "add_header" else ""
-    if inherits == "merge":
+    scope.group(name)
+    if inherits == "merge" or name.startswith("more_"):
         return [each for block in reversed(scope.blocks) for each in block.all(name)]
     return tuple(scope.blocks[0].all(name)) if inherits == "off" else scope.group(name)
-
-
-def _set_in(scope: Scope) -> dict[str, str]:
-    """Return the variables to which `set` gives a single value, by name."""
-    return {
-        each.words[0].strip("${}"): each.words[1]
-        for block in reversed(scope.blocks)
-        for each in block.all("set")
-        if len(each.words) == 2
-    }

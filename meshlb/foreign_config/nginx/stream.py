@@ -8,10 +8,10 @@ from typing import Final
 
 from meshlb.config.values.pool_weights import POOLS_MAX
 from meshlb.foreign_config.addresses import listener_addresses
-from meshlb.foreign_config.draft import Draft, ListenerDraft, Options, PoolDraft, fits
-from meshlb.foreign_config.nginx.access import clients_of, rules_of
+from meshlb.foreign_config.draft import REFUSED, Draft, ListenerDraft, Options, PoolDraft, fits
+from meshlb.foreign_config.nginx.access import OTHER_ADDRESS, clients_of, counts_alike, refuses
 from meshlb.foreign_config.nginx.checks import HealthChecks
-from meshlb.foreign_config.nginx.directives import STREAM_REFUSING, instead_of
+from meshlb.foreign_config.nginx.directives import left_over
 from meshlb.foreign_config.nginx.key_variables import UpstreamKeys
 from meshlb.foreign_config.nginx.logs import read_log
 from meshlb.foreign_config.nginx.pools import (
@@ -20,6 +20,7 @@ from meshlb.foreign_config.nginx.pools import (
     demands_on_clients,
     seconds_of,
     tls_to_backends,
+    tls_versions,
 )
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
@@ -29,8 +30,7 @@ from meshlb.model import WEIGHT_MAX, Address
 _REFUSED: Final = (
     "this listener cannot refuse the same clients: restrict the port with a packet filter"
 )
-_OTHER_NAMES: Final = "clients that ask for another server name are let in too"
-_OFF: Final = ("off", "0", "none")
+_OTHER_NAMES: Final = "nginx had no backend for some server names, but a listener has one for all"
 _SHARED: Final = (
     "another `server` already listens on this address, and gets all of its clients; left out"
 )
@@ -60,51 +60,53 @@ class _Stream:
         self.splits = {"".join(each.words[1:2]): each for each in stream.all("split_clients")}
         self.pools: dict[str, PoolDraft | None] = {}
         self.timeouts = PoolTimeouts(draft)
-        self.served: set[tuple[Address, str]] = set()
-        self.converted: list[Directive] = []
+        self.served: dict[tuple[Address, str], ListenerDraft] = {}
 
     def read(self) -> None:
-        servers = [*self.stream.all("server")]
-        clients = [self._clients(Scope((server, self.stream))) for server in servers]
-        targets = {Scope((server,)).value("proxy_pass") for server in servers}
-        self.converted += [each for name, each in self.splits.items() if name in targets]
-        self._note(self.stream)
-        for server, options in zip(servers, clients, strict=True):
-            passed = server.last("proxy_pass")
-            scope = Scope((server, self.stream))
-            self._note(server)
+        top = Scope((self.stream,))
+        for server in self.stream.all("server"):
+            scope, first = (
+                Scope((server, self.stream), top.usage, server),
+                len(self.draft.listeners),
+            )
+            passed, listens = scope.last("proxy_pass"), scope.own("listen")
+            # These only serve `proxy_pass` and the checks of its pool.
+            scope.own("health_check", "set")
+            for name in ("health_check_timeout", "split_clients"):
+                scope.group(name)
             if passed is None or not passed.words:
                 self.draft.notes.add(
                     server.place, "a server of `stream`", "has no `proxy_pass`; left out"
                 )
-                continue
-            for listen in server.all("listen"):
-                self._listen(scope, listen, passed, options)
+            else:
+                for listen in listens:
+                    self._listen(scope, listen, passed)
+            listeners = self.draft.listeners[first:]
+            does = {"admission", "proxy_"} if listeners else set()
+            does |= {"proxy_tls"} if scope.value("proxy_ssl") == "on" else set()
+            for each in listeners:
+                does |= {"tls", *each.options.get("tls", ())} if each.certificates else set()
+            for loss in left_over(scope, does, self.draft.notes):
+                self._close(
+                    loss.line, _REFUSED if loss.instead == REFUSED else loss.instead, *listeners
+                )
 
-    def _clients(self, scope: Scope) -> Options:
-        """Return the options by which a listener admits the same clients; empty if it cannot."""
-        rules = rules_of(scope)
+    def _close(self, line: Directive, instead: str, *listeners: ListenerDraft) -> None:
+        self.draft.close(line, instead, lambda: listeners)
+
+    def _restrict(self, scope: Scope, listener: ListenerDraft) -> None:
+        """Make a listener admit the same clients, or else none."""
+        rules = scope.group("allow", "deny")
         options = clients_of(rules)
-        if options is None:
-            return {}
-        self.converted += rules
-        return options
+        listener.options |= options or {}
+        scope.group("set_real_ip_from")
+        for each in [each for each in rules if each.name == "deny"][-1:]:
+            if options is None:
+                self._close(each, _REFUSED, listener)
+            elif options and not counts_alike(scope, listener.options):
+                self._close(each, OTHER_ADDRESS, listener)
 
-    def _note(self, block: Directive) -> None:
-        """Add notes on directives of a block that refused clients, or that have no counterpart."""
-        notes = self.draft.notes
-        for each in block.block or ():
-            if each.name in STREAM_REFUSING and each.value in _OFF:
-                continue
-            if each in self.converted:
-                continue  # The listener carries it over.
-            if each.name in STREAM_REFUSING:
-                by_name = each.name == "ssl_reject_handshake"
-                notes.about(each, _OTHER_NAMES if by_name else _REFUSED, exposes=True)
-            elif instead := instead_of(each, in_stream=True):
-                notes.about(each, instead)
-
-    def _listen(self, scope: Scope, listen: Directive, passed: Directive, clients: Options) -> None:
+    def _listen(self, scope: Scope, listen: Directive, passed: Directive) -> None:
         text, *flags = listen.words or ("",)
         found = listener_addresses(f"*:{text}" if re.fullmatch(r"[\d-]+", text) else text)
         if not found:
@@ -112,14 +114,16 @@ class _Stream:
         for address in found:
             protocol = "udp" if "udp" in flags else "tcp"
             if (address, protocol) in self.served:
-                self.draft.notes.about(listen, _SHARED)
+                others = [self.served[address, protocol]] * refuses(scope.blocks[0])
+                self._close(listen, _SHARED, *others)
                 continue
-            self.served.add((address, protocol))
             name = f"{protocol}-{address.port}" + ("-ipv6" if ":" in address.host else "")
             listener = self.draft.add_listener(listen.place, name, address, f"listen {address}")
-            listener.options |= {"protocol": protocol, **clients}
+            listener.options["protocol"] = protocol
+            self.served[address, protocol] = listener
             if "proxy_protocol" in flags and protocol == "tcp":
                 listener.options["proxy_protocol"] = True
+            self._restrict(scope, listener)
             if "ssl" in flags:
                 certificates, keys = (
                     scope.group("ssl_certificate"),
@@ -128,10 +132,12 @@ class _Stream:
                 for cert, key in zip(certificates, keys, strict=False):
                     files = [str(self.directory / each.value) for each in (cert, key)]
                     listener.add_certificate(cert.place, files[0], files[1])
-                if demands := demands_on_clients(scope, self.directory):
-                    listener.options["tls"] = demands
-                if (versions := scope.last("ssl_protocols")) and versions.words == ("TLSv1.3",):
-                    listener.options.setdefault("tls", {})["min_version"] = "1.3"
+                tls = tls_versions(scope, self.draft.notes)
+                if tls := tls | demands_on_clients(scope, self.directory):
+                    listener.options["tls"] = tls
+            for each in scope.group("proxy_next_upstream", "proxy_next_upstream_tries"):
+                if each.value not in ("on", "0"):
+                    self.draft.notes.about(each, "meshlb tries other backends until one accepts")
             seconds = seconds_of(scope.value("proxy_timeout"))
             if seconds is not None:
                 key_ = "idle" if protocol == "udp" else "tunnel_idle"
@@ -156,13 +162,15 @@ class _Stream:
             self.draft.notes.about(names, instead)
             return
         found: dict[str, list[str]] = {}
+        if not names.last("default"):
+            self._close(names, _OTHER_NAMES, listener)
         for each in names.block or ():
-            if each.name == "hostnames":
+            if not each.words:
                 continue
             pool = self._pool(scope, each.place, each.value)
             if pool is None:
-                continue
-            if each.name == "default":
+                self._close(each, _OTHER_NAMES, listener)
+            elif each.name == "default":
                 listener.options["pool"] = pool.name
             elif fits("listener.*.sni.*.names", each.name):
                 found.setdefault(pool.name, []).append(each.name)

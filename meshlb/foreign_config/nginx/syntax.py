@@ -11,7 +11,7 @@ from dataclasses import field
 from pathlib import Path
 from typing import Final
 
-from meshlb.foreign_config.notes import Notes
+from meshlb.foreign_config.notes import Notes, Usage
 from meshlb.foreign_config.source import (
     FILE_BYTES_MAX,
     SourceLine,
@@ -37,6 +37,20 @@ HARMLESS: Final = ("mime.types", "fastcgi.conf", "fastcgi_params", "scgi_params"
 MODULES: Final = "modules-enabled"
 """The folder where packages put files that only load modules."""
 
+NO_SUCH_FILE: Final = "found no such file; put it there, and import again"
+
+_is_well_known = re.compile(
+    r"(?:^|/)(?:(?:options-ssl-nginx|fastcgi-php|self-signed|snakeoil|ssl-params)\.conf"
+    r"|proxy_params|koi-utf|koi-win|win-utf|sites-(?:available|enabled)/[^/]+)$"
+).search
+"""Finds the names of files that have no access rules for the block that includes them."""
+
+_names_rules = re.compile(r"acl|access|allow|auth|deny|(?:black|block|white)list").search
+_ONE_LIST: Final = {"allow", "deny"}
+_KEYWORDS: Final = ("any", "off", "on", "optional")
+"""Values that nginx accepts in either case."""
+
+_NEEDLESS_BRACES: Final = re.compile(r"\$\{(\w+)\}(?![\w.-])")
 _TOKEN: Final = re.compile(
     r"""(?P<space>\s+|\#[^\n]*)
     |(?P<mark>[;{}])
@@ -73,6 +87,11 @@ class Directive:
         """The first argument; empty if there is none."""
         return "".join(self.words[:1])
 
+    @property
+    def names(self) -> set[str]:
+        """The names of the directives in the block."""
+        return set(self._places) or {each.name for each in self.block or ()}
+
     def all(self, *names: str) -> "Iterator[Directive]":
         """Return the directives of these names in the block, in order."""
         block = self.block or ()
@@ -89,26 +108,61 @@ class Directive:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A block and those around it, the innermost first."""
+    """A block and those around it, the innermost first.
+
+    A translator gets its directives from here, which marks them as used at this place. It has to
+    convert them or to add a note; code that only needs to know about them calls `peek`.
+
+    Attributes:
+        place: the block that handles the requests; None for the settings of a whole server.
+    """
 
     blocks: tuple[Directive, ...]
+    usage: Usage = field(default_factory=Usage, compare=False)
+    place: Directive | None = field(default=None, compare=False)
 
     def within(self, block: Directive) -> "Scope":
         """Return the scope of a block inside this one."""
-        return Scope((block, *self.blocks))
+        place = block if block.name == "location" else self.place
+        return Scope((block, *self.blocks), self.usage, place)
+
+    def peek(self, *names: str) -> Sequence[Directive]:
+        """Return the directives in force; a block inherits them only without its own."""
+        return next((found for each in self.blocks if (found := tuple(each.all(*names)))), ())
+
+    def group(self, *names: str) -> Sequence[Directive]:
+        """Use all directives of these names that are in force."""
+        found = self.peek(*names)
+        self.usage.mark(*found, at=self.place)
+        return found
+
+    def own(self, *names: str) -> Sequence[Directive]:
+        """Use the innermost block's directives of these names, which other blocks never inherit."""
+        found = tuple(self.blocks[0].all(*names))
+        self.usage.mark(*found)
+        return found
 
     def last(self, name: str) -> Directive | None:
-        """Return the directive in force, which may be inherited."""
-        return next((found for each in self.blocks if (found := each.last(name))), None)
-
-    def group(self, name: str) -> Sequence[Directive]:
-        """Return all directives of a name in force; a block inherits them only without its own."""
-        return next((found for each in self.blocks if (found := tuple(each.all(name)))), ())
+        """Use the last directive of a name that is in force."""
+        found = self.peek(name)[-1:]
+        self.usage.mark(*found, at=self.place)
+        return found[0] if found else None
 
     def value(self, name: str) -> str:
-        """Return the first argument of the directive in force; empty if there is none."""
-        found = self.last(name)
-        return "" if found is None else found.value
+        """Return the first argument of the directive in force; with others, it stays unused."""
+        for found in self.peek(name)[-1:]:
+            if not found.words[1:]:
+                self.usage.mark(found, at=self.place)
+            return found.value.lower() if found.value.lower() in _KEYWORDS else found.value
+        return ""
+
+    def unused(self) -> Iterator[Directive]:
+        """Yield the directives in force that no translator has used at this place."""
+        inner: set[str] = set()
+        for block in self.blocks:
+            names = block.names - inner - {"geo", "location", "map", "server", "upstream"}
+            yield from (each for each in block.all(*names) if not self.usage.has(each, self.place))
+            inner |= names | (_ONE_LIST if names & _ONE_LIST else set())
 
 
 class Files:
@@ -155,7 +209,7 @@ class Files:
                 if words and words[0].endswith("_by_lua_block"):
                     end = _end_of_lua(text, match.end())
                     line += text.count("\n", at, end)
-                    found[-1].append(Directive(place, words[0], ()))
+                    found[-1].append(Directive(place, words[0], tuple(words[1:])))
                     at, words = end, []
                     continue
                 opened.append((place if words else SourceLine(start.file, line), tuple(words)))
@@ -186,13 +240,14 @@ class Files:
         paths = self._included(words[1])
         named = Path(words[1])
         if not paths and named.name not in HARMLESS and MODULES not in named.parts:
-            if not glob.has_magic(words[1]):
-                self._notes.add(
-                    place,
-                    f"include {words[1]}",
-                    "found no such file; put it there, and import again",
-                )
-            elif not self._is_empty(words[1]):
+            is_pattern = glob.has_magic(words[1])
+            is_missing = not (is_pattern and self._is_empty(words[1]))
+            may_refuse = _names_rules(words[1]) if is_pattern else not _is_well_known(words[1])
+            if is_missing and may_refuse:
+                yield Directive(place, "include", (words[1],))  # Its block decides what is lost.
+            elif not is_pattern:
+                self._notes.add(place, f"include {words[1]}", NO_SUCH_FILE)
+            elif is_missing:
                 instead = (
                     "found no such files; if the folder has sites, copy it here, and import again"
                 )
@@ -261,6 +316,7 @@ def _arguments(name: str, *words: str) -> tuple[str, ...]:
 
 def _word(match: re.Match[str]) -> str:
     word = match["double"] or match["single"] or match["word"] or ""
+    word = _NEEDLESS_BRACES.sub(r"$\1", word)
     return _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[1], escape[1]), word)
 
 

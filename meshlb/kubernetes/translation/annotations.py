@@ -260,6 +260,7 @@ class Annotations:
         """Take an object's annotations with their prefixes, and the controller's `defaults`."""
         self.findings: list[Finding] = []
         self._defaults, self._own = defaults, dict[str, str]()
+        self._used: set[str] = set()
         for key, value in given.items():
             domain, slash, name = key.partition("/")
             if key == SHARED_KEY:
@@ -304,6 +305,16 @@ class Annotations:
             return not {" ".join(each.split()) for each in value.split(";")} <= _SENT_ANYWAY
         return not name or value not in ("", *TABLE[name].harmless)
 
+    def note_unused(self) -> None:
+        """Note each annotation that is listed as served, but that the translation has not read."""
+        known = self._used | {each.subject for each in self.findings}
+        for name, value in self._own.items():
+            is_served = name in TABLE and TABLE[name].treatment is Treatment.SERVED
+            # Its switch has been read, and has made it needless.
+            is_detail = not known.isdisjoint((*_SWITCHES.get(name, ()), _OUTRANKED_BY.get(name)))
+            if is_served and name not in known and not is_detail and value.lower() not in _OFF:
+                self.add(Finding(name, "has no effect on the paths of this host"))
+
     def has(self, name: str) -> bool:
         """Return whether the object itself has an annotation."""
         return name in self._own
@@ -316,6 +327,7 @@ class Annotations:
     def text(self, name: str) -> str:
         """Return the value of an annotation, or its default; empty if there is neither."""
         assert name in TABLE, name
+        self._used.add(name)
         return self._own.get(name) or self._defaults.get(name, "")
 
     def flag(self, name: str, *, default: bool = False) -> bool:
@@ -344,6 +356,8 @@ class Annotations:
             return
         if len(self.findings) < FINDINGS_MAX or (finding.is_guard and not self.unenforced):
             self.findings.append(finding)
+        elif finding.is_guard and (first := self.unenforced):  # The first one stands for the rest.
+            self.findings[self.findings.index(first)] = first._replace(where="[{}]")
 
     @property
     def unenforced(self) -> Finding | None:

@@ -79,6 +79,8 @@ def translate_host(
     while not add_routes(host):
         pass
     for each in host.objects:
+        if each.rejected is None and each.paths:
+            each.asked.note_unused()
         host.draft.findings[each.name] = each.asked.findings
         if each.rejected is not None:
             host.draft.rejected[each.name] = each.rejected

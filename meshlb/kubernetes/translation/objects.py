@@ -66,6 +66,7 @@ class Finding(NamedTuple):
         value: the value of the annotation, if it matters.
         is_guard: it is an access rule, so ignoring it would let in clients that nginx refused.
         line: the line within a snippet; 0 for anything else.
+        where: a guard concerns only requests that meet one of these tables of `also`, in JSON.
     """
 
     subject: str
@@ -73,6 +74,7 @@ class Finding(NamedTuple):
     value: str = ""
     is_guard: bool = False
     line: int = 0
+    where: str = "[{}]"
 
     @property
     def quoted(self) -> str:

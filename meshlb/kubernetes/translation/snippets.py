@@ -8,9 +8,10 @@ to paths of the snippet's namespace, and to regular expressions only if that nam
 and the snippet has no `^~`. Its other locations come first, and a path that they hide gets a note.
 """
 
+import json
 import re
 import tomllib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
@@ -19,9 +20,9 @@ from urllib.parse import unquote
 from meshlb.core.protocols.http.paths import compared_path
 from meshlb.foreign_config import toml_text
 from meshlb.foreign_config.closing import close_places
-from meshlb.foreign_config.draft import Draft
+from meshlb.foreign_config.draft import Draft, Requests
 from meshlb.foreign_config.nginx.syntax import Directive, Files
-from meshlb.foreign_config.source import SourceLine, UnreadableError
+from meshlb.foreign_config.source import SourceLine, UnreadableError, printable
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.drafts import Location, services_in
 from meshlb.kubernetes.translation.locations import plain_beginning, takes
@@ -50,6 +51,7 @@ _RARE_QUOTING: Final = ("[]", "[^]", "[:", "\\Q")
 """After these, `plain_beginning` may miscount parentheses, and so overlook an alternative."""
 
 _PATH_OPTIONS: Final = ("path", "path_regex", "exact")
+_NOT_IN_ALSO: Final = ("also", "from", "not_from", "unless")
 _PODS: Final = "pods-of-the-ingress"
 _TO_PODS: Final = f"proxy_pass http://{_PODS};"
 _SERVER: Final = (
@@ -109,9 +111,10 @@ def _routes_for(
         asked.add(Finding(name, f"left out: {error}", is_guard=bool(may_refuse(text))))
         return [{"pool": _PODS}]
     elsewhere = tuple(f"{each.text}: " for each in rewrites_in(text)) if name == SERVER else ()
-    for place, note, is_guard in draft.notes.each():
-        if not note.startswith(elsewhere):
-            asked.add(Finding(name, note, is_guard=is_guard, line=place.line))
+    draft.lost = [each for each in draft.lost if not f"{each.what}: ".startswith(elsewhere)]
+    for each in _findings(name, draft, is_reviewed=surroundings.is_reviewed):
+        if not each.advice.startswith(elsewhere):
+            asked.add(each)
     document = tomllib.loads(toml_text.written(draft, source=name))
     listener, *others = document.get("listener", [{}])
     routes, pools = listener.get("routes", []), document.get("pool", {})
@@ -139,6 +142,30 @@ def _routes_for(
             route |= with_condition(route, {"host_regex": route["host_regex"]})
             del route["host_regex"]
     return list(routes)
+
+
+def _findings(name: str, draft: Draft, *, is_reviewed: bool) -> Iterator[Finding]:
+    """Yield the notes of a snippet, and its lost access rules.
+
+    A node refuses nobody for a doubt. If a rule applied only to a location of a `server-snippet`,
+    the node closes that location, rather than reject the object and with it the whole host.
+    """
+    lost, draft.lost = draft.lost, []
+    for rule in lost:
+        places = [each.conditions for each in rule.places() if isinstance(each, Requests)]
+        if not places or (rule.is_doubt and not is_reviewed):
+            draft.notes.add(rule.place, rule.what, rule.instead)
+        elif name == SERVER and not is_reviewed and all("path" in each for each in places):
+            draft.lost.append(rule)
+        else:
+            tables = [
+                {key: each[key] for key in each if key not in _NOT_IN_ALSO} for each in places
+            ]
+            note = f"{printable(rule.what)}: {rule.instead}"
+            yield Finding(name, note, is_guard=True, line=rule.place.line, where=json.dumps(tables))
+    close_places(draft)
+    for place, note, is_guard in draft.notes.each():
+        yield Finding(name, note, is_guard=is_guard, line=place.line)
 
 
 def rewrites_in(text: str) -> Sequence[Directive]:
@@ -196,7 +223,6 @@ def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Dr
         listener.options.pop("tls", None)
         listener.certificates.clear()
     draft.finish(Path())
-    close_places(draft, leave_open=True)
     return draft
 
 

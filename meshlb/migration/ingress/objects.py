@@ -1,22 +1,27 @@
 """Reads Ingress objects of Kubernetes into a draft, by the translation that nodes use for them.
 
 The result is a static file, so Services become DNS names, and Secrets become mounted files. An
-access rule that cannot be enforced only causes a warning, as an operator reviews the result.
+access rule that cannot be enforced closes the routes of its object, by a line that can be removed.
 """
 
+import json
 import re
 from collections.abc import Iterator, Sequence
+from functools import cached_property, partial
 from pathlib import Path, PurePath
 from typing import Final
 
 from meshlb.config.loader import read_users
-from meshlb.config.schema.route import FURTHER_CONDITIONS
+from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.addresses import backend_address
 from meshlb.foreign_config.draft import (
     NOT_FOUND,
     Draft,
+    ListenerDraft,
+    LostRule,
     Options,
+    Requests,
     Row,
     fits,
     label,
@@ -40,7 +45,9 @@ from meshlb.kubernetes.translation.objects import (
     HostIngress,
     RejectedError,
     external_backends,
+    may_refuse,
 )
+from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
 from meshlb.model import Address
@@ -88,17 +95,19 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     draft.defaults |= defaults.OF_INGRESS_NGINX
     for kind, objects in found.items():
         for each in objects:
-            _note_other(kind, each, draft.notes)
+            _note_other(kind, each, draft)
 
 
-def _note_other(kind: str, other: YamlNode, notes: Notes) -> None:
+def _note_other(kind: str, other: YamlNode, draft: Draft) -> None:
     """Add notes on an object that is not an Ingress, if a controller has read it."""
-    name = _name(other).name
+    name, notes = _name(other).name, draft.notes
     if kind == "configmap" and "nginx" in name:
         for key, value in other["data"].items():
             why = other_controllers.why_open(key, value.text)
-            instead = why or "the import does not read the controller's ConfigMap"
-            notes.add(value.place, key, instead, exposes=bool(why))
+            if why and (may_refuse(value.text) or not key.endswith(("snippet", "snippets"))):
+                draft.lost.append(LostRule(value.place, key, why, lambda: draft.listeners))
+            else:
+                notes.add(value.place, key, "the import does not read the controller's ConfigMap")
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
         notes.add(other.place, f"{other['kind'].text} {name}", "is not an Ingress; left out")
 
@@ -112,9 +121,6 @@ def _note_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
     classes: dict[str, SourceLine] = {}
     for name in filter(None, map(_class_of, ingresses)):
         classes.setdefault(name.text, name.place)
-    for each, place in classes.items():
-        if re.search(r"internal|private", each):
-            notes.add(place, f"the class {each}", other_controllers.INTERNAL, exposes=True)
     if len(classes) > 1:
         (place, *_), names = classes.values(), " and ".join(classes)
         instead = "they share the same listeners now: import each class on its own to part them"
@@ -207,6 +213,8 @@ class _Reader:
         while name in self.objects:
             name = Name(name.namespace, f"{name.name}+")
         self.objects[name] = ingress
+        if re.search(r"internal|private", (kind := _class_of(ingress)).text):
+            self._close(name, kind.place, f"the class {kind.text}", other_controllers.INTERNAL)
         annotations = self._annotations(name, ingress)
         default = spec["defaultBackend"] or spec["backend"]
         shared: Options = {"defaultBackend": self._backend(name, default)} if default else {}
@@ -339,7 +347,8 @@ class _Reader:
         for key, value in known.at("metadata", "annotations").items():
             if found := other_controllers.finding_of(key, value.text):
                 instead = _label_of(found, value) + found.advice
-                self.notes.add(value.place, found.quoted, instead, exposes=found.is_guard)
+                note = partial(self._close, ingress.name) if found.is_guard else self.notes.add
+                note(value.place, found.quoted, instead)
         if pool.keys() & {"sticky", "hash_by"} and not is_headless:
             instead = (
                 "sticky sessions need the addresses of the pods: use a headless Service here "
@@ -401,7 +410,39 @@ class _Reader:
             places = [each for each, _ in node.lines()]
             place = places[min(finding.line, len(places)) - 1]
             what, _, instead = instead.partition(": ")
-        self.notes.add(place, what, _label_of(finding, node) + instead, exposes=finding.is_guard)
+        if finding.is_guard:
+            self._close(name, place, what, instead, finding)
+        else:
+            self.notes.add(place, what, _label_of(finding, node) + instead)
+
+    def _close(
+        self, name: Name, place: SourceLine, what: str, instead: str, guard: Finding | None = None
+    ) -> None:
+        """Have the routes of an object closed, and those of its hosts if `guard` was for these."""
+
+        def places() -> Iterator[Requests]:
+            rows = self._open_rows.get(str(name), [])
+            if guard and guard.subject.endswith(("server-snippet", "server-snippets")):
+                hosts = (h for h, parts in self.hosts.items() if any(p.name == name for p in parts))
+                names = {str(part.name) for host in hosts for part in self.hosts[host]}
+                rows = [each for other in sorted(names) for each in self._open_rows.get(other, ())]
+            for listener, row in rows:
+                own = {key: row.options[key] for key in CONDITIONS if key in row.options}
+                for table in json.loads(guard.where) if guard else [{}]:
+                    conditions = with_condition(own, table) if table else own
+                    yield Requests(listener, conditions, row.position)
+
+        self.draft.lost.append(LostRule(place, what, instead, places))
+
+    @cached_property
+    def _open_rows(self) -> dict[str, list[tuple[ListenerDraft, Row]]]:
+        """The routes of the finished draft that let clients in, by the name of their object."""
+        found: dict[str, list[tuple[ListenerDraft, Row]]] = {}
+        for listener in self.draft.listeners:
+            for row in listener.all_routes:
+                if row.options.keys().isdisjoint(("redirect", "refuse")):
+                    found.setdefault(row.title, []).append((listener, row))
+        return found
 
     # Listeners -------------------------------------------------------------------------------
 

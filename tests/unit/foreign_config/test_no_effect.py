@@ -94,13 +94,13 @@ def annotated(annotation: str) -> str:
         (f"global\n maxconnrate 10\n{HAPROXY % ''}", "maxconnrate"),
         (f"{HAPROXY % ''} server s2 10.0.0.2:80 proto fcgi", "must speak HTTP"),
         (annotated("mirror-target: 'http://a.example'"), "mirror-target"),
-        (annotated("auth-urls: 'http://a.example'"), "OPEN NOW: auth-urls"),
+        (annotated("auth-urls: 'http://a.example'"), "CLOSED NOW: auth-urls"),
         (annotated("proxy-next-upstream: http_502"), "proxy-next-upstream"),
         (f"{INGRESS % ''}---\nkind: HTTPRoute", "HTTPRoute"),
         (
             f"{INGRESS % ''}---\nkind: ConfigMap\nmetadata: {{name: ingress-nginx}}\n"
             "data: {global-auth-url: 'http://a.example'}",
-            "OPEN NOW: global-auth-url",
+            "CLOSED NOW: global-auth-url",
         ),
     ],
     ids=lambda value: "" if "\n" in value else value,

@@ -92,5 +92,5 @@ def test_networks_are_asked_for_first() -> None:
         "if ($remote_addr ~ ^10) { return 403; }",
     ],
 )
-def test_a_restriction_on_more_than_the_method_is_flagged_open(order: str) -> None:
+def test_a_restriction_on_more_than_the_method_is_closed(order: str) -> None:
     assert list(read("", order).notes.warnings())

@@ -97,15 +97,16 @@ def test_satisfy_any_lets_allowed_addresses_skip_the_login(
         ("set_real_ip_from proxy.example; real_ip_header X-Forwarded-For;", "deny 192.0.2.1;"),
     ],
 )
-def test_a_deny_that_routes_cannot_express_is_flagged_open(around: str, inside: str) -> None:
-    notes = [note for note in read(around, inside).notes.lines() if " OPEN NOW: " in note]
+def test_a_deny_that_routes_cannot_express_is_closed(around: str, inside: str) -> None:
+    notes = [note for note in read(around, inside).notes.lines() if " CLOSED NOW: " in note]
     assert notes
     assert all("deny" in note for note in notes)
 
 
 def test_set_real_ip_from_becomes_trusted_proxies() -> None:
     found = read("set_real_ip_from 10.0.0.1; real_ip_header X-Forwarded-For;", "deny 192.0.2.1;")
-    assert not found.notes
+    (note,) = found.notes.lines()
+    assert "a client could name its address" in note
     assert 'trusted_proxies = ["10.0.0.1"]' in found.text
 
 

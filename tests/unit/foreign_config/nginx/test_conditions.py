@@ -42,10 +42,10 @@ def test_scheme_and_port_conditions_are_decided_per_listener(
 ) -> None:
     text = f"if ({condition}) {{ return 301 https://$host; }}"
     (directive,) = Files(Notes(), Path()).read(text, SourceLine("x", 1))
-    variables = Variables(Directive(SourceLine("x", 1), "http", (), ()))
+    http = Directive(SourceLine("x", 1), "http", (), ())
     for port, is_true in ((80, by_http), (443, by_https)):
-        found = variables.condition_of(directive, known_at(port, has_tls=port == 443))
-        assert found == (ALWAYS if is_true else NEVER)
+        found = Variables(http, known_at(port, has_tls=port == 443)).condition_of(directive)
+        assert found.routed == found.strict == (ALWAYS if is_true else NEVER)
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_scheme_and_port_conditions_are_decided_per_listener(
         ("$http_user_agent ~ ^$", "g"),
         ("$http_x_beta", "d"),
         ("$cookie_beta = yes", "e"),
-        ("$arg_lang != de", "abcdeg"),
+        ("$arg_lang != de", "abcdefg"),
         ("$request_uri ~ ^/private", "g"),
         ("$remote_addr = 10.1.1.1", "d"),
         ("$is_bot", "ab"),
@@ -69,7 +69,7 @@ def test_scheme_and_port_conditions_are_decided_per_listener(
 def test_an_if_with_return_403_refuses_the_matching_requests(condition: str, refused: str) -> None:
     site = f"server {{ if ({condition}) {{ return 403; }} location / {{ proxy_pass http://a; }} }}"
     found = imported(MADE + site)
-    assert not found.notes, [*found.notes.lines()]
+    assert len(found.notes) == condition.startswith(("$arg_", "$cookie_"))
     (listener,) = parse(found.text, directory=Path()).listeners
     pools: Any = {"a-80": SimpleNamespace(cookie_name=None, settings=PoolSettings())}
     routes = ListenerPools(listener, pools).routes
@@ -94,7 +94,7 @@ def test_an_if_with_return_403_refuses_the_matching_requests(condition: str, ref
 
 
 @pytest.mark.parametrize(
-    "condition", ["-f $request_filename", "$http_x_api_key != s3cret", "$unknown", "$args ~ a"]
+    "condition", ["-f $request_filename", "$http_a != $http_b", "$unknown", "$args ~ a"]
 )
 def test_an_unsupported_condition_is_noted(condition: str) -> None:
     site = f"server {{ if ({condition}) {{ return 403; }} location / {{ proxy_pass http://a; }} }}"

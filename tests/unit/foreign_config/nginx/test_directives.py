@@ -9,31 +9,31 @@ import pytest
 from meshlb.foreign_config.draft import IDLE_S_MAX
 from tests.unit.migration.importing import imported, served
 
-OPEN_NOW = """
+CLOSED_NOW = """
     auth_basic auth_jwt auth_jwt_require auth_request auth_require deny js_access
 """
 NOTED = """
     add_after_body add_before_body add_trailer auth_jwt_header_set charset early_hints error_page
-    expires grpc_bind if image_filter internal_redirect js_body_filter js_header_filter
+    expires image_filter internal_redirect js_body_filter js_header_filter
     limit_conn limit_rate limit_req mirror proxy_bind proxy_cache proxy_cookie_domain
     proxy_cookie_flags proxy_cookie_path proxy_limit_rate proxy_method proxy_redirect
     proxy_set_body proxy_store rewrite slice split_clients
     ssi sub_filter tunnel_pass userid xslt_stylesheet access_log types resolver dav_methods
-    disable_symlinks proxy_intercept_errors proxy_next_upstream
-    ssl_ciphers ssl_stapling send_timeout
+    proxy_intercept_errors proxy_next_upstream
+    send_timeout try_files http2 real_ip_header
 """
 SILENT = """
     add_trailer_inherit addition_types alias allow auth_basic_user_file
     auth_jwt_claim_set auth_request_set autoindex charset_map client_body_buffer_size
     client_header_buffer_size directio geo geoip_city grpc_allow_upstream gunzip_buffers
-    gzip_buffers http2 http2_body_preread_size http3_hq image_filter_buffer index js_content
-    keepalive_disable large_client_header_buffers limit_conn_dry_run limit_except
+    gzip_buffers http2_body_preread_size http3_hq image_filter_buffer index js_content
+    keepalive_disable limit_conn_dry_run limit_except
     limit_req_dry_run lingering_close map map_hash_bucket_size open_file_cache
     proxy_buffering proxy_request_buffering
-    proxy_allow_upstream quic_active_connection_id_limit real_ip_header referer_hash_bucket_size
-    root satisfy secure_link_md5 server_name server_tokens set
+    proxy_allow_upstream quic_active_connection_id_limit referer_hash_bucket_size
+    root satisfy secure_link_md5 server_tokens set
     ssi_last_modified ssl_buffer_size sub_filter_last_modified subrequest_output_buffer_size
-    try_files tunnel_allow_upstream types_hash_bucket_size userid_domain
+    tunnel_allow_upstream types_hash_bucket_size userid_domain
     variables_hash_bucket_size xslt_last_modified
 """
 """One of each family: carried over, of no concern to users, or more about another one."""
@@ -43,19 +43,19 @@ SERVER = "server { listen 80; location / { %s proxy_pass http://10.0.0.1; } }"
 TELLS_HOST = SERVER.replace("%s", "%s proxy_set_header Host $host;")
 
 
-@pytest.mark.parametrize("kind", ["open", "noted", "silent"])
-def test_each_directive_is_flagged_open_noted_or_silent_as_listed(kind: str) -> None:
-    names = {"open": OPEN_NOW, "noted": NOTED, "silent": SILENT}[kind].split()
+@pytest.mark.parametrize("kind", ["closed", "noted", "silent"])
+def test_each_directive_is_closed_noted_or_silent_as_listed(kind: str) -> None:
+    names = {"closed": CLOSED_NOW, "noted": NOTED, "silent": SILENT}[kind].split()
     for name in names:
         line = f"{name} on {{ }}" if name in BLOCKS else f"{name} on;"
         notes = list(imported(SERVER % line).notes.lines())
-        found = "silent" if not notes else "open" if " OPEN NOW: " in notes[0] else "noted"
+        found = "silent" if not notes else "closed" if " CLOSED NOW: " in notes[0] else "noted"
         assert (name, found) == (name, kind), notes
 
 
 def test_a_directive_that_nobody_knows_is_noted() -> None:
     (note,) = imported(SERVER % "frobnicate on;").notes.lines()
-    assert note == "file:1: frobnicate: has no counterpart in meshlb"
+    assert note.startswith("file:1: CLOSED NOW: frobnicate on: has no counterpart in meshlb")
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,9 @@ server {
     [
         "location /a { try_files $uri @b; } location @b { deny unix:; proxy_pass http://b; }",
         "location /a { error_page 404 = @b; } location @b { auth_basic x; proxy_pass http://b; }",
-        "if ($http_x_token = '0a') { return 302 https://login.example/; }",
+        "if ($http_x_token != $secret) { return 302 https://login.example/; }",
         "location /a { if ($known = 0) { rewrite ^ /login last; } proxy_pass http://b; }",
-        "location /a { if ($remote_addr != 10.0.0.1) { set $to c; } proxy_pass http://b; }",
+        "location /a { if ($remote_addr != 10.0.0.1) { proxy_pass http://c; } proxy_pass http://b; }",
         "location /a { if ($cookie_session = 'A') { return 302 /login; } proxy_pass http://b; }",
         "location ~ (?<!index)\\.php$ { deny all; }",
         "location ~ /private(?=[0-9]) { internal; }",
@@ -92,8 +92,8 @@ server {
         "location /a { location /a/b { auth_request /c$x; proxy_pass http://b; } }",
     ],
 )
-def test_an_untranslatable_restriction_is_flagged_open(line: str) -> None:
-    assert [note for note in imported(PROTECTED % line).notes.lines() if " OPEN NOW: " in note]
+def test_an_untranslatable_restriction_is_closed(line: str) -> None:
+    assert [note for note in imported(PROTECTED % line).notes.lines() if " CLOSED NOW: " in note]
 
 
 @pytest.mark.parametrize(
@@ -190,12 +190,11 @@ def test_backends_are_verified_where_they_were() -> None:
     assert "verify = false" in imported((SERVER % "").replace("http:", "https:")).text
 
 
-STREAM_OPEN_NOW = "deny js_access ssl_ocsp ssl_reject_handshake"
+STREAM_CLOSED_NOW = "deny js_access js_preread"
 STREAM_NOTED = """
-    access_log geo health_check js_filter js_preread limit_conn mqtt_set_connect pass proxy_bind
+    access_log health_check js_filter limit_conn mqtt_set_connect pass proxy_bind
     proxy_download_rate proxy_requests proxy_responses proxy_session_drop proxy_upload_rate return
-    server_name split_clients js_periodic resolver ssl_alpn ssl_ciphers proxy_ssl_ciphers
-    proxy_ssl_protocols ssl_stapling
+    server_name js_periodic resolver
 """
 STREAM_SILENT = """
     allow geoip_city geoip_country geoip_org js_context_reuse js_engine js_fetch_buffer_size
@@ -204,7 +203,7 @@ STREAM_SILENT = """
     limit_conn_log_level limit_conn_zone log_format map map_hash_bucket_size map_hash_max_size match
     mqtt mqtt_buffers mqtt_preread mqtt_rewrite_buffer_size num_map open_log_file_cache
     preread_buffer_size preread_timeout proxy_bind_dynamic proxy_buffer_size proxy_connect_timeout
-    proxy_half_close proxy_next_upstream proxy_next_upstream_timeout proxy_next_upstream_tries
+    proxy_half_close proxy_next_upstream proxy_next_upstream_timeout
     proxy_protocol proxy_protocol_timeout proxy_socket_keepalive proxy_socket_rcvbuf
     proxy_socket_sndbuf proxy_ssl_name proxy_timeout
     resolver_timeout server_names_hash_bucket_size set set_real_ip_from
@@ -213,21 +212,24 @@ STREAM_SILENT = """
 """
 
 
-@pytest.mark.parametrize("kind", ["open", "noted", "silent"])
-def test_each_stream_directive_is_flagged_open_noted_or_silent_as_listed(kind: str) -> None:
-    names = {"open": STREAM_OPEN_NOW, "noted": STREAM_NOTED, "silent": STREAM_SILENT}[kind].split()
+@pytest.mark.parametrize("kind", ["closed", "noted", "silent"])
+def test_each_stream_directive_is_closed_noted_or_silent_as_listed(kind: str) -> None:
+    names = {"closed": STREAM_CLOSED_NOW, "noted": STREAM_NOTED, "silent": STREAM_SILENT}[
+        kind
+    ].split()
     for name in names:
         line = f"{name} on {{ }}" if name in (*BLOCKS, "match") else f"{name} on;"
         server = f"server {{ listen 5432; {line} proxy_pass 10.0.0.1:5432; }}"
         notes = list(imported(f"stream {{ {server} }}").notes.lines())
-        found = "silent" if not notes else "open" if " OPEN NOW: " in notes[0] else "noted"
+        found = "silent" if not notes else "closed" if " CLOSED NOW: " in notes[0] else "noted"
         assert (name, found) == (name, kind), notes
 
 
 def test_a_directive_that_nobody_knows_is_noted_within_stream_too() -> None:
     text = "stream { frobnicate on; server { listen 5432; proxy_pass 10.0.0.1:5432; } }"
     assert list(imported(text).notes.lines()) == [
-        "file:1: frobnicate on: has no counterpart in meshlb"
+        "file:1: CLOSED NOW: frobnicate on: has no counterpart in meshlb, and may have refused "
+        "clients"
     ]
 
 

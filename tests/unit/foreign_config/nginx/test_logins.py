@@ -80,9 +80,9 @@ def test_a_service_is_asked_as_before_and_tells_the_backend_the_same(tmp_path: P
         "auth_request /auth; auth_basic a; auth_basic_user_file users;",
     ],
 )
-def test_a_login_that_no_route_can_ask_for_is_open_by_name(tmp_path: Path, line: str) -> None:
+def test_a_login_that_no_route_can_ask_for_closes_its_place(tmp_path: Path, line: str) -> None:
     (note,) = converted(line, tmp_path).notes.lines()
-    assert " OPEN NOW: auth_" in note
+    assert " CLOSED NOW: auth_" in note
 
 
 @pytest.mark.parametrize(
@@ -113,8 +113,8 @@ def test_some_methods_need_no_login(tmp_path: Path) -> None:
     found = imported(text, tmp_path)
     assert not found.notes, [*found.notes.lines()]
     listener = listener_of(found)
-    free, guarded = listener["routes"]
-    assert (free["method"], "users_file" in free) == (["OPTIONS"], False)
+    guarded, free = listener["routes"]
+    assert (guarded["unless"], "users_file" in free) == ([{"method": ["OPTIONS"]}], False)
     assert guarded["users_file"] == str(tmp_path / "users")
 
 
@@ -124,4 +124,4 @@ def test_some_methods_need_no_login(tmp_path: Path) -> None:
 def test_a_login_location_that_does_more_than_ask_its_service_gets_a_warning(line: str) -> None:
     site = (LOCATIONS % "auth_request /auth;").rstrip().removesuffix("}")
     found = imported(site + SERVICE.replace("internal", line))
-    assert any("OPEN NOW" in note and "auth.path" in note for note in found.notes.lines())
+    assert any("CLOSED NOW" in note and "auth.path" in note for note in found.notes.lines())

@@ -124,7 +124,7 @@ BOT = "if ($http_user_agent ~* 'bot(?!tle)') { return 403; }"
         ("rewrite ^/(?=a)(.*) https://$host/$1 permanent; location / { return 404; }", False),
     ],
 )
-def test_an_untranslatable_refusal_is_flagged_open_only_if_a_backend_is_reachable(
+def test_an_untranslatable_refusal_is_closed_only_if_a_backend_is_reachable(
     server: str, is_open: bool
 ) -> None:
     text = (

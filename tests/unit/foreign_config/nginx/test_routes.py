@@ -39,7 +39,7 @@ def test_locations_hand_a_request_on_as_often_as_with_nginx(more: int) -> None:
         ("", "", False),
     ],
 )
-def test_an_untranslatable_restricted_location_is_refused_or_flagged_open(
+def test_an_untranslatable_restricted_location_is_refused_or_closed(
     place: str, is_known: bool, server: str, location: str, is_door: bool
 ) -> None:
     text = f"{server} {place % location}"
@@ -47,7 +47,7 @@ def test_an_untranslatable_restricted_location_is_refused_or_flagged_open(
     found = imported(f"server {{ {text} }}")
     assert bool(list(found.notes.warnings())) == (is_door and not is_known)
     is_closed = http_answer(served(found), "x", "/a/b") in ("403", "404")
-    assert is_closed == is_known
+    assert is_closed == (is_known or is_door)
 
 
 def test_a_condition_on_the_host_is_for_those_of_its_server_alone() -> None:
@@ -90,7 +90,9 @@ location ~ ^/a(/.*)$ { proxy_pass http://app$1; }
 @pytest.mark.parametrize(("server", "answers"), rows(SITES))
 def test_requests_end_where_the_locations_of_nginx_lead_them(server: str, answers: str) -> None:
     expected = dict(each.split(": ") for each in answers.split(", "))
-    assert ends(imported(f"server {{ {server} }}"), *expected) == [*expected.values()]
+    assert ends(imported(f"server {{ proxy_redirect off; {server} }}"), *expected) == [
+        *expected.values()
+    ]
 
 
 def test_locations_that_share_a_pool_get_the_longest_connect_timeout() -> None:

@@ -38,10 +38,10 @@ def test_allow_and_deny_become_address_lists_of_the_listener(
     ("rules", "listen"),
     [("allow unix:; deny all;", "53 udp"), ("allow unix:; deny all;", "5432")],
 )
-def test_rules_that_a_listener_cannot_express_are_flagged_open(rules: str, listen: str) -> None:
+def test_rules_that_a_listener_cannot_express_are_closed(rules: str, listen: str) -> None:
     options, notes = read(rules, listen=listen)
     assert not options.keys() & {"from", "not_from"}
-    assert "OPEN NOW" in notes[0]
+    assert "CLOSED NOW" in notes[0]
 
 
 @pytest.mark.parametrize(

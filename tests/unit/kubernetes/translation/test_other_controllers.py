@@ -91,11 +91,11 @@ def annotated(key: str, value: str, service: str = "shop", port: str = "number: 
     return imported(text)
 
 
-@pytest.mark.parametrize("kind", ["open", "noted", "silent"])
-def test_each_annotation_is_flagged_open_noted_or_silent_as_listed(kind: str) -> None:
-    for line in {"open": CLOSED, "noted": NOTED, "silent": SILENT}[kind].strip().splitlines():
+@pytest.mark.parametrize("kind", ["closed", "noted", "silent"])
+def test_each_annotation_is_closed_noted_or_silent_as_listed(kind: str) -> None:
+    for line in {"closed": CLOSED, "noted": NOTED, "silent": SILENT}[kind].strip().splitlines():
         notes = list(annotated(*line.split(" ", 1)).notes.lines())
-        found = "silent" if not notes else "open" if " OPEN NOW: " in notes[0] else "noted"
+        found = "silent" if not notes else "closed" if " CLOSED NOW: " in notes[0] else "noted"
         assert (line, found) == (line, kind), notes
 
 
@@ -109,15 +109,15 @@ spec: {ports: [{port: 80}]}
 """
     text = INGRESS % ("a/b", "", "shop", "number: 80") + service
     found = imported(text)
-    assert any("OPEN NOW: alb" in line for line in found.notes.lines())
+    assert any("CLOSED NOW: alb" in line for line in found.notes.lines())
 
 
 @pytest.mark.parametrize("name", ["nginx-internal", "gce-internal", "private"])
 def test_a_class_for_clients_inside_is_named(name: str) -> None:
     (note,) = annotated("kubernetes.io/ingress.class", name).notes.lines()
-    assert f"OPEN NOW: the class {name}: " in note
+    assert f"CLOSED NOW: the class {name}: " in note
 
 
-def test_a_denylist_of_all_addresses_is_flagged_open_and_such_an_allowlist_is_not() -> None:
+def test_a_denylist_of_all_addresses_is_closed_and_such_an_allowlist_is_not() -> None:
     assert why_open("denylist", "0.0.0.0/0")
     assert not why_open("allow-list", "0.0.0.0/0")

@@ -87,15 +87,15 @@ def test_a_secret_with_users_is_a_file_without_which_the_route_is_closed(tmp_pat
     assert route.realm == "Staff"
 
 
-def test_digest_auth_is_flagged_open(tmp_path: Path) -> None:
+def test_digest_auth_is_closed(tmp_path: Path) -> None:
     (note,), _ = annotated(tmp_path, auth_type="digest", auth_secret="a")
-    assert "OPEN NOW: auth-type: digest" in note
+    assert "CLOSED NOW: auth-type: digest" in note
 
 
-def test_a_login_service_that_no_route_can_ask_is_open_by_name(tmp_path: Path) -> None:
+def test_a_login_service_that_no_route_can_ask_closes_its_place(tmp_path: Path) -> None:
     """The application itself must not be taken for it."""
     (note,), route = annotated(tmp_path, auth_url="https://sso.example/verify?user=$cookie_user")
-    assert "OPEN NOW: auth-url: " in note
+    assert "CLOSED NOW: auth-url: " in note
     assert route.auth is None
 
 
