@@ -187,8 +187,8 @@ sim: $(STAMP) ## simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200,
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness)
 
-beside: $(STAMP) ## compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500
-	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500)
+beside: $(STAMP) ## compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500; ONLY=access or routing
+	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500) $(if $(ONLY),--only $(ONLY))
 
 twins: $(STAMP) ## send the same traffic to two nodes, and reload and upgrade one: SEED=7, or SEEDS=200; WORKERS=2. COMPILED=2000: compare compiled and plain on that many configurations; SANITIZE=1
 ifdef COMPILED

@@ -6,17 +6,18 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.peers.beside.access.comparison import LET_IN, SILENT, AccessDialect, Comparison, Finding
+from tests.peers.beside.access.haproxy import HAProxyAccess
+from tests.peers.beside.access.nginx import NginxAccess
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.trial import Dialect, Difference, Trial
 from tests.peers.harness.child import Child
 
 DIALECTS: dict[str, Dialect] = {"haproxy": HAProxy(), "nginx": Nginx()}
+ACCESS_DIALECTS: dict[str, AccessDialect] = {"haproxy": HAProxyAccess(), "nginx": NginxAccess()}
 BATCH = 50
 """Configurations for one process of the old proxy."""
-
-SHOWN = 4
-"""Differences of each kind, as few lines as each needs."""
 
 
 def main() -> None:
@@ -24,13 +25,19 @@ def main() -> None:
     parser.add_argument("proxies", nargs="*", choices=[[], *DIALECTS], default=[])
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--samples", type=int, default=500, help="of each proxy")
+    parser.add_argument("--only", choices=["routing", "access"])
+    parser.add_argument("--shown", type=int, default=4, help="findings of each kind to shrink")
     chosen = parser.parse_args()
     print(f"seed {chosen.seed}", flush=True)
     try:
         found = [
             difference
             for proxy in chosen.proxies or DIALECTS
-            for difference in compared(proxy, random.Random(chosen.seed), chosen.samples)
+            for name, compare in (("routing", compare_routing), ("access", compare_access))
+            if chosen.only in (None, name)
+            for difference in compare(
+                proxy, random.Random(chosen.seed), chosen.samples, chosen.shown
+            )
         ]
     finally:
         for child in Child.started:
@@ -38,7 +45,24 @@ def main() -> None:
     sys.exit(bool(found))
 
 
-def compared(proxy: str, chance: random.Random, count: int) -> list[Difference]:
+def compare_access(proxy: str, chance: random.Random, count: int, shown: int) -> list[Finding]:
+    """Return the worst finding of each configuration, and print some of each kind."""
+    with tempfile.TemporaryDirectory() as folder:
+        comparison = Comparison(ACCESS_DIALECTS[proxy], Path(folder))
+        samples = [comparison.sample(chance) for _ in range(count)]
+        found = [each for each in comparison.findings(samples) if each]
+        print(f"{proxy}, access rules: {comparison.summary()}", flush=True)
+        examples = []
+        for fault in (LET_IN, SILENT):
+            if alike := [each for each in found if each.fault == fault]:
+                print(f"{fault}: {len(alike)} configurations", flush=True)
+                examples += alike[:shown]
+        for each in comparison.shrunk(examples):
+            print(comparison.describe(each), flush=True)
+    return found
+
+
+def compare_routing(proxy: str, chance: random.Random, count: int, shown: int) -> list[Difference]:
     """What differs, the first one of each configuration; prints some of each kind."""
     found: dict[tuple[str, object], Difference] = {}
     with tempfile.TemporaryDirectory() as folder:
@@ -51,7 +75,7 @@ def compared(proxy: str, chance: random.Random, count: int) -> list[Difference]:
         for fault in sorted({fault for fault, _ in found}):
             alike = [each for each in found.values() if each.fault == fault]
             print(f"\n{fault}: {len(alike)} configurations")
-            for each in alike[:SHOWN]:
+            for each in alike[:shown]:
                 print(trial.smallest(each), flush=True)
     return list(found.values())
 
