@@ -183,11 +183,6 @@ def unset(proxy: str, *variables: str) -> str:
     )
 
 
-def table(read: str, noted: Mapping[str, str]) -> dict[str, str]:
-    """Return {keyword: advice} for another proxy's keywords.
-
-    `read` lists the converted keywords, whose advice is empty. `noted` has the advice for others.
-    Both separate keywords by spaces. Unlisted keywords get a note too, unless `no_effect` has them.
-    """
-    found = dict.fromkeys(read.split(), "")
-    return found | {word: instead for words, instead in noted.items() for word in words.split()}
+def table(noted: Mapping[str, str]) -> dict[str, str]:
+    """Return {keyword: advice}; each key of `noted` has keywords that are separated by spaces."""
+    return {word: instead for words, instead in noted.items() for word in words.split()}

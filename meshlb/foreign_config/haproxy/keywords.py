@@ -43,7 +43,7 @@ _NOT_HERE: Final = "is not converted in this place, or with these arguments; lef
 
 def _with_values(noted: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
     """Return ({keyword: advice}, the keywords that take a value); a final `=` marks these."""
-    found = table("", noted)
+    found = table(noted)
     values = frozenset(word[:-1] for word in found if word.endswith("="))
     advice = {word.rstrip("="): instead for word, instead in found.items()}
     return advice, values.union(_OTHERS_WITH_VALUE.split())
@@ -62,7 +62,6 @@ _OTHERS_WITH_VALUE: Final = """
 """The other options of `bind` and `server` that take a value."""
 
 PROXY: Final = table(
-    "",
     {
         "appsession balance bind compression cookie default-server dynamic-cookie-key http-check "
         "http-reuse maxconn mode no retries server server-template stats stick stick-table "
@@ -97,7 +96,6 @@ PROXY: Final = table(
 """Keywords of `defaults`, `frontend`, `listen` and `backend`."""
 
 GLOBAL: Final = table(
-    "",
     {
         "log": _OWN_LOG,
         "ssl-default-bind-ciphers ssl-default-bind-ciphersuites ssl-default-bind-curves": OWN_TLS,
@@ -124,7 +122,6 @@ _ARGUMENTS: Final = {
 """The advice for lines whose keyword is read, but not with these arguments."""
 
 OPTIONS: Final = table(
-    "",
     {
         "accept-invalid-http-request accept-invalid-http-response": _ENCODING,
         "accept-unsafe-violations-in-http-request": _ENCODING,
@@ -141,7 +138,6 @@ OPTIONS: Final = table(
 """Arguments of `option`."""
 
 ACTIONS: Final = table(
-    "",
     {
         "accept add-header allow del-header replace-path replace-pathq replace-uri set-header "
         "set-path set-pathq set-uri expect-proxy": _NOT_HERE,

@@ -23,6 +23,7 @@ from meshlb.foreign_config.notes import (
     RESOLVER,
     TICKETS,
     Notes,
+    table,
 )
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
 from meshlb.foreign_config.source import SourceKind
@@ -86,7 +87,7 @@ _REFUSING_WORDS: Final = """
     access_by_lua access_by_lua_block access_by_lua_file app_protect_enable auth_basic auth_digest
     auth_gss auth_jwt auth_jwt_require auth_ldap auth_oidc auth_pam auth_request auth_require deny
     js_access modsecurity rewrite_by_lua rewrite_by_lua_block rewrite_by_lua_file secrulesenabled
-    ssl_ocsp ssl_reject_handshake testcookie
+    ssl_crl ssl_ocsp ssl_reject_handshake testcookie
 """
 REFUSING: Final = frozenset(_REFUSING_WORDS.split())
 """Directives that refuse some requests. Others, such as `valid_referers`, leave that to an `if`."""
@@ -147,10 +148,8 @@ _NOTED_IN_STREAM: Final = {
     "through: see `sni`",
 }
 
-_HTTP, _STREAM = (
-    {name: advice for names, advice in each.items() for name in names.split()}
-    for each in (_NOTED, _NOTED_IN_STREAM)
-)
+_HTTP: Final = table(_NOTED)
+_STREAM: Final = table(_NOTED_IN_STREAM)
 
 
 class Loss(NamedTuple):

@@ -216,6 +216,8 @@ class ServerRoutes:
             scope.own("health_check", "limit_except", "try_files")
             if scope.blocks[0].last("internal"):
                 self._note_internal(scope.blocks[0])
+        for each in self.scope.group("alias"):
+            self.http.notes.about(each, "move it into a location, as nginx demands")
         self._close_losses(ALWAYS, 0)
         if self._answer(self.scope, ALWAYS):
             self._note_unused(self.scope)
@@ -263,7 +265,9 @@ class ServerRoutes:
             if is_page or leads_to_sign_in(scope, each):
                 scope.usage.mark(each)
         does = self.does | (self.listener.options.keys() & {"tls", "tracing"})
-        if "tls" in does and self.does and scope.value("ssl_verify_client") in ("on", "optional"):
+        if self.http.is_snippet:  # Its host may have both.
+            does |= {"client_ca", "tls"}
+        elif "tls" in does and self.does and scope.value("ssl_verify_client") in ("on", "optional"):
             does.add("client_ca")
         self.http.losses += left_over(scope, does, self.http.notes)
 
@@ -351,6 +355,10 @@ class ServerRoutes:
                 stops = self._stopped_by(line, own, test)
                 if stops and sum(map(len, (*running, *stops))) <= BREAKS_MAX:
                     running = all_of([running, negated(stops)])
+                elif stops:
+                    self.http.notes.about(
+                        line, "later lines of its block apply to its requests too"
+                    )
         return False
 
     def _choose(self, condition: Directive, test: IfCondition) -> IfCondition:

@@ -19,7 +19,6 @@ _HARMLESS: Final = re.compile(
 """Finds the families of directives that refuse no request, except for those in `_REFUSING`."""
 
 _ADVICE: Final = table(
-    "",
     {
         "cache no_cache cache_dir cache_mem refresh_pattern maximum_object_size icp_port "
         "maximum_object_size_in_memory minimum_object_size cache_replacement_policy icp_access "
@@ -47,7 +46,6 @@ _ADVICE: Final = table(
 )
 
 _REFUSING: Final = table(
-    "",
     {
         "url_rewrite_program redirect_program icap_service ecap_service": (
             "meshlb runs no filters: put the hosts that this one refused into `deny` of `access`"

@@ -87,8 +87,6 @@ def annotated(annotation: str) -> str:
         (NGINX % ("mail { }", "", ""), "mail"),
         (NGINX % ("", "drain", ""), "drain of a server"),
         (in_server("listen 443 quic;"), "HTTP/3"),
-        (in_server("ssl_verify_client optional_no_ca;"), "certificates that it verifies"),
-        (in_server("ssl_protocols TLSv1 TLSv1.2;"), "at least TLS 1.2"),
         (in_server("merge_slashes off;"), "several slashes"),
         (in_server("limit_req_status 444;"), "get 429"),
         (f"global\n maxconnrate 10\n{HAPROXY % ''}", "maxconnrate"),
@@ -129,6 +127,13 @@ def test_a_line_that_means_something_is_noted(text: str, note: str) -> None:
 )
 def test_a_limit_for_clients_is_carried_over(text: str, option: str, value: object) -> None:
     assert listener_of(imported(text))[option] == value
+
+
+def test_what_a_handshake_loses_is_noted() -> None:
+    lines = "listen 443 ssl; ssl_verify_client optional_no_ca; ssl_protocols TLSv1 TLSv1.2;"
+    notes = " ".join(imported(in_server(lines)).notes.lines())
+    assert "certificates that it verifies" in notes
+    assert "at least TLS 1.2" in notes
 
 
 def test_a_limit_that_nginx_only_logged_refuses_nobody() -> None:

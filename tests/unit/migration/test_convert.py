@@ -125,11 +125,11 @@ def test_json_with_tabs_is_read() -> None:
     assert list(document(text)["pool"]) == ["a"]
 
 
-def test_open_now_notes_come_first_and_are_in_the_new_file() -> None:
+def test_closed_now_notes_come_first_and_are_in_the_new_file() -> None:
     lines = "bind :80\n    monitor-uri /up\n    http-request deny if x"
     found = imported(HAPROXY.replace("bind :80", lines))
     first, second = found.notes.lines()
-    assert first.startswith("file:7: OPEN NOW: http-request deny if x: ")
+    assert first.startswith("file:7: CLOSED NOW: http-request deny if x: ")
     assert second.startswith("file:6: monitor-uri: ")
     assert f"# {first}" in found.text
 
@@ -153,18 +153,18 @@ server {
         "location /a { access_by_lua_block { ngx.exit(403) } proxy_pass http://10.0.0.1; }",
     ],
 )
-def test_an_untranslatable_nginx_refusal_is_flagged_open(line: str) -> None:
+def test_an_untranslatable_nginx_refusal_is_closed(line: str) -> None:
     (note,) = imported(CLOSED_BY_NGINX % line).notes.lines()
-    assert note.startswith("file:5: OPEN NOW: ")
+    assert note.startswith("file:5: CLOSED NOW: ")
 
 
 @pytest.mark.parametrize("kind", ["server", "configuration"])
-def test_an_untranslatable_refusal_in_an_ingress_snippet_is_flagged_open(kind: str) -> None:
+def test_an_untranslatable_refusal_in_an_ingress_snippet_is_closed(kind: str) -> None:
     snippet = "if ($arg_key != x) { return 403; }"
     (note,) = imported(
         INGRESS % f"nginx.ingress.kubernetes.io/{kind}-snippet: '{snippet}'"
     ).notes.lines()
-    assert note.startswith("file:5: OPEN NOW: if ($arg_key != x): ")
+    assert note.startswith("file:5: CLOSED NOW: if ($arg_key != x): ")
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_an_ingress_sends_clients_where_it_did(annotation: str, route: dict[str,
     assert any(route.items() <= each.items() for each in listener["routes"])
 
 
-def test_a_refusal_of_an_unrouted_path_is_not_flagged_open() -> None:
+def test_a_refusal_of_an_unrouted_path_is_not_closed() -> None:
     text = CLOSED_BY_NGINX % "location /hidden { return 403; }"
     found = imported(text.replace("location / ", "location /app "))
     assert not found.notes

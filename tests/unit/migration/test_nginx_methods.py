@@ -44,7 +44,7 @@ def test_a_server_level_method_condition_applies_to_all_locations(
     condition: str, expected: str
 ) -> None:
     found = read(f"if ({condition}) {{ return 403; }}")
-    assert not found.notes, list(found.notes.lines())
+    assert len(found.notes) == ("$is_odd" in condition)  # Its pattern matches unlisted methods too.
     assert answers(found, "/x") == expected
     assert answers(found, "/a/b") == expected.replace("b1", "b2")
 

@@ -84,7 +84,7 @@ server {
         "location /a { error_page 404 = @b; } location @b { auth_basic x; proxy_pass http://b; }",
         "if ($http_x_token != $secret) { return 302 https://login.example/; }",
         "location /a { if ($known = 0) { rewrite ^ /login last; } proxy_pass http://b; }",
-        "location /a { if ($remote_addr != 10.0.0.1) { proxy_pass http://c; } proxy_pass http://b; }",
+        "location /a { if ($remote_addr != ::1) { proxy_pass http://c; } proxy_pass http://b; }",
         "location /a { if ($cookie_session = 'A') { return 302 /login; } proxy_pass http://b; }",
         "location ~ (?<!index)\\.php$ { deny all; }",
         "location ~ /private(?=[0-9]) { internal; }",

@@ -122,7 +122,7 @@ def test_a_lifetime_that_depends_on_the_answer_is_noted(root) -> None:
     "line",
     [
         "location / { } location ~ /private(?=[0-9]) { internal; }",
-        "auth_jwt staff; location / { }",
+        "location / { location ~ /private(?=[0-9]) { internal; } }",
     ],
 )
 def test_files_that_a_route_cannot_guard_are_left_to_a_web_server(root, line) -> None:

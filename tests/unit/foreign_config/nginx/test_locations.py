@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.foreign_config.nginx.conditions import certain
 from meshlb.foreign_config.nginx.locations import Locations, locations_of
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import Notes
@@ -65,8 +66,9 @@ def test_locations_become_rules_in_the_order_of_nginx_precedence(
 
 def test_a_pattern_that_no_route_can_name_is_left_to_the_reader() -> None:
     found = locations("/", r"~ (?<=a)\.php$", "~ /hidden/")
-    assert [each.blocks[0].words[-1] for each in found.unsupported] == [r"(?<=a)\.php$"]
-    assert len([*found.rules()]) == 2
+    unknown = [each.scope for each in found.rules() if not certain(each.where)]
+    assert [each.blocks[0].words[-1] for each in unknown] == [r"(?<=a)\.php$"]
+    assert len([*found.rules()]) == 3
 
 
 def test_many_locations_are_read_in_time_that_grows_with_their_number() -> None:

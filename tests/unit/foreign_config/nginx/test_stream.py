@@ -40,7 +40,7 @@ def test_allow_and_deny_become_address_lists_of_the_listener(
 )
 def test_rules_that_a_listener_cannot_express_are_closed(rules: str, listen: str) -> None:
     options, notes = read(rules, listen=listen)
-    assert not options.keys() & {"from", "not_from"}
+    assert options["not_from"] == ["0.0.0.0/0", "::/0"]
     assert "CLOSED NOW" in notes[0]
 
 

@@ -20,7 +20,7 @@ def test_words_are_those_that_nginx_reads() -> None:
         r"""log_format  # a comment; {
         "a \"b\" {c}" 'd;e' ${host}:$port a#b \;;"""
     )
-    assert directive.words == ('a "b" {c}', "d;e", "${host}:$port", "a#b", r"\;")
+    assert directive.words == ('a "b" {c}', "d;e", "$host:$port", "a#b", r"\;")
     assert directive.place.line == 1
 
 
