@@ -59,26 +59,26 @@ _TRACKING: Final = {
 """The advice for each `track_*` block of a VRRP instance or sync group."""
 
 _INSTANCE: Final = table(
-    """
+    {
+        """
     accept advert_int authentication debug down_timer_adverts garp_extra_if
     interface lvs_sync_daemon_interface mcast_dst_ip mcast_src_ip native_ipv6 no_accept nopreempt
     preempt preempt_delay priority state strict_mode unicast_peer unicast_src_ip
     unicast_ttl use_vmac version virtual_ipaddress virtual_ipaddress_excluded virtual_router_id
     vmac_xmit_base
-    """,
-    {
+    """: "",
         "dont_track_primary": "a node always watches the interface of a floating address",
         "notify": _SCRIPTS,
     },
 )
-_GROUP: Final = table("global_tracking group sync_group_tracking_weight", {"notify": _SCRIPTS})
+_GROUP: Final = table({"global_tracking group sync_group_tracking_weight": "", "notify": _SCRIPTS})
 _SERVER: Final = table(
-    """
+    {
+        """
     alpha connect_timeout delay_before_retry delay_loop ha_suspend hysteresis ip_family lb_algo
     lb_kind lvs_method lvs_sched nat_mask omega persistence_timeout protocol
     quorum real_server retry sorry_server virtualhost warmup
-    """,
-    {
+    """: "",
         "notify": _SCRIPTS,
         "persistence_engine": "meshlb recognises these clients only by their address",
         "persistence_granularity": "meshlb treats each address as one client",

@@ -424,7 +424,7 @@ class ServerRoutes:
             file = (
                 text.strip("() ").partition(" ")[2].replace("$document_root", scope.value("root"))
             )
-            if not is_error(line) or self.http.is_snippet:
+            if not (_answers(line) and refuses(line)) or self.http.is_snippet:
                 return False
             if "!" in text:
                 return line.value != "404" or bool(scope.peek("proxy_pass"))
@@ -513,12 +513,22 @@ class ServerRoutes:
         if tries and "$uri/" not in tries.words:
             if tries.words[:1] == ("$uri",) and {*tries.words} <= {"$uri", "$uri.html", "=404"}:
                 self._add(all_of([here, _FOLDERS]), refusal(NOT_FOUND), scope)
+            elif options.get("fallback", "index.html") != "index.html":
+                self.http.notes.about(tries, "a folder gets its `index.html`, if it has one")
             return
         names = nginx_files.index_names(scope)
         earlier = [*takewhile(lambda name: name != "index.html", names)]
         earlier = [name for name in earlier if os.path.isfile(f"{options['files']}/{name}")]
         for line in scope.peek("index") if earlier else ():
             self.http.notes.about(line, "a folder gets its `index.html`")
+        block = scope.blocks[0]
+        if block.value in ("=", "~", "~*") and re.search(
+            r"/[?)]*\$" if "~" in block.value else "/$", text := block.words[-1]
+        ):
+            # The location may match a folder, but not the files in it.
+            page = f"{text}index.html" if block.value == "=" else "/$1"
+            line = replace(block, name="the index page of location")
+            self._search_again(line, page, scope, all_of([here, _FOLDERS]))
         for there in all_within(self.scope):
             folders = any_of(_folders_led_to(there, name) for name in (*earlier, "index.html"))
             if not (where := all_of([here, folders])):

@@ -130,3 +130,9 @@ def test_the_command_writes_its_file_with_each_flag(flag: str, code: int, mark: 
     assert done.exit_code == code
     assert f"{mark} NOW: frobnicate" in done.stdout
     assert ("refuse = 403" in done.stdout) == (mark == "CLOSED")
+
+
+def test_a_status_that_no_route_has_still_refuses_with_a_note() -> None:
+    found = site("location /a { return 401; }")
+    assert http_answer(served(found), "x", "/a") == "403"
+    assert next(found.notes.lines()).endswith("clients get 403 instead")

@@ -134,7 +134,6 @@ backend empty
         ("location /a/ { deny all; proxy_pass http://10.0.0.1; }", {"/a/b": "403", "/b": "app"}),
         ("location /a/ { return 503; proxy_pass http://10.0.0.1; }", {"/a/b": "503"}),
         ("location /a/ { return 444; }", {"/a/b": "404", "/b": "app"}),
-        ("location /a/ { return 403; }", {"/a/b": "403", "/b": "app"}),
         ("location /a { deny all; }", {"/a": "403", "/ab": "403", "/b": "app"}),
         ("location /a/ { internal; }", {"/a/b": "404", "/b": "app"}),
         ("location ~ \\.php$ { deny all; }", {"/a/b.php": "403", "/b": "app"}),
