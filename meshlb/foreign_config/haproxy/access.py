@@ -102,7 +102,7 @@ def changed_by(line: Line) -> str:
     if action.endswith(("-header", "-value")):
         name = "" if line.words[3:4] == ("-m",) else "".join(line.words[2:3]).lower()
         header = rf"hdr\w*\({re.escape(name)}[,)]" if name else r"hdr\w*\((?!host\))"
-        return header + r"|^(req.)?cook" * (name == "cookie")
+        return header + {"cookie": "|^(req.)?cook", "authorization": "|^http_auth"}.get(name, "")
     if action.endswith(("-acl", "-map")):
         return "-f " + re.escape(line.value.partition("(")[2].rstrip(")"))
     parts = {"path": "^(path|url(?!p|_param))", "query": "^url", "method": "^method"}

@@ -61,10 +61,14 @@ def own_status(line: Line) -> int | None:
     return None
 
 
-def answer_options(line: Line) -> Options:
+def answer_options(line: Line, notes: Notes) -> Options:
     """Return the options of a route for a rule that answers; empty if its text is in a file."""
     status = own_status(line) or 0
     if status >= 400 or line.value in ("deny", "tarpit"):
+        is_other = status != refusal(status)["refuse"] and str(status) in line.words
+        if is_other or re.search(r" (?:errorfiles?|(?:lf-)?(?:file|string)|hdr) ", line.text):
+            instead = "clients get meshlb's own page with status {refuse}: see `answer` of a route"
+            notes.about(line, instead.format(**refusal(status)))
         return refusal(status)
     if line.words[1:2] == ("use-service",):
         return {"status_page": METRICS}
@@ -104,11 +108,20 @@ def redirection_by(line: Line, notes: Notes) -> Options:
     site = re.sub(r"\?%\[query\]$", QUERY, site)
     if not fits("listener.*.routes.*.redirect", site):
         return {}
-    for word in ("append-slash", "clear-cookie", "drop-query", "set-cookie"):
+    for word in (
+        "append-slash",
+        "clear-cookie",
+        "drop-query",
+        "keep-query",
+        "set-cookie",
+        "set-cookie-fmt",
+    ):
         if word in words and (word != "drop-query" or kind != "location"):
             instead = "a route redirects to the same path and query, and cannot do this in addition"
             notes.add(line.place, f"{line.text}: {word}", instead)
     status = given.get("code", "")
+    if status == "303":
+        notes.about(line, "a route cannot send 303, so clients get 302")
     return {
         "redirect": site,
         "redirect_status": int(status) if status in ("301", "307", "308") else 302,

@@ -76,6 +76,7 @@ _NO_REDIRECT: Final = (
     "a route keeps the path of the request, or redirects to one fixed address; left out"
 )
 _NO_BACKEND: Final = "refers to a backend that does not exist; left out"
+_NORMALISED: Final = "routes read `/a/../%62` as `/b`, so the application must do so too"
 _AFTER_EDIT: Final = "tests the request after a change, but routes match what clients send"
 
 TOLD_CASES_MAX: Final = 10
@@ -417,7 +418,10 @@ class ListenerRoutes:
             ):
                 client = replace(client, bias=0)
         elif own_status(line) is not None:
-            options, instead = answer_options(line), "set the `answer` of a route to its text"
+            options, instead = (
+                answer_options(line, self.draft.notes),
+                "set the `answer` of a route to its text",
+            )
             target = replace(target, options=options or target.options)
             if "refuse" in options:
                 self._refuse(target, line, section, allowed, first)
@@ -452,6 +456,8 @@ class ListenerRoutes:
             over = [each for each in case if each.option == "over"]
             rest: Condition = (case.difference(logins, over),)
             rate = rates[over[0].value] if len(over) == 1 and over[0].holds else None
+            if any(each.option.startswith("path") for each in case):
+                self.draft.defaults["access rules test the raw path"] = _NORMALISED
             if logins and not over:
                 change = narrowed(target, logins, after(line.words, "realm") or self.own.name)
             elif rate is None or logins or not (self.is_http or rate.is_of_connections):
@@ -616,10 +622,14 @@ class ListenerRoutes:
     ) -> Iterator[tuple[Case, TargetEdit]]:
         """Yield (case, edit) for each path rewrite on the way to the servers of `served`."""
         changing = [(line, served) for line in served.lines if rewrite_of(line) is not None]
+        is_later = False
         for line, section in (*((line, self.own) for line in self.rewrites), *changing):
             own = Target(served.name, title=line.text, place=line.place)
             self.known.used.mark(line, at=section.lines)
             ways = _path_changes(line)
+            if ways and is_later:
+                self.draft.notes.about(line, "does not apply to paths that an earlier line changed")
+            is_later = True
             for there, options in ways:
                 if options.get("strip_prefix") != "":
                     where = self._expressible(all_of([there, self._condition(line, section)]), own)

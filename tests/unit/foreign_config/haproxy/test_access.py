@@ -90,6 +90,12 @@ def test_a_condition_of_access_is_exact(rules: str, refused: str, admitted: str)
         (f"http-request return file a if {{ path /a }} !{OFFICE}", "/a", "/"),
         ("http-request redirect location /in?%[url] unless { cook(a) b }", "/", "/ Cookie: a=b"),
         (f"http-request set-path /no if {{ path /a }} !{OFFICE}", "/a", "/"),
+        (
+            "http-request del-header Authorization => http-request auth unless { http_auth(a) }; "
+            "userlist a; user b insecure-password c",
+            "/",
+            "",
+        ),
         ("use_backend elsewhere if { path /a }", "/a", "/"),
         ("use_backend %[hdr(host)] => backend b", "/", ""),
         (
@@ -113,6 +119,10 @@ def test_a_lost_rule_closes_its_place(rules: str, refused: str, admitted: str) -
         DENY + " if { sc0_http_err_rate gt 9 }",
         "tcp-request connection reject unless { src_conn_cur lt 9 }",
         "use_backend b if { nbsrv(app) eq 0 } => backend b",
+        DENY + " deny_status 405 if METH_PUT",
+        DENY + " content-type text/plain string no if METH_PUT",
+        "redirect location /a code 303 if METH_PUT",
+        f"=> {STRIP}; {STRIP}",
         "use_backend %[hdr(host)]",
         "http-request redirect prefix http://%[hdr(host),regsub(^w,)] if { hdr_beg(host) w }",
         "http-request return status 204 hdr A b if METH_OPTIONS",
