@@ -65,7 +65,7 @@ from meshlb.foreign_config.routing.criteria import (
     one_of,
     options_of,
 )
-from meshlb.foreign_config.routing.expressions import path_expression
+from meshlb.foreign_config.routing.expressions import path_expression, paths_of
 from meshlb.foreign_config.routing.limits import add_limit
 from meshlb.foreign_config.routing.ordered_rules import OrderedRules
 from meshlb.foreign_config.routing.path_prefixes import prefixes, stripping
@@ -394,6 +394,11 @@ class ListenerRoutes:
             used.mark(line, at=section.lines)
         if page and self.is_http:
             self._add(page[1], at_page)
+            uri = last_line(section.lines, "stats", "uri")
+            serves = section.has_answers or any(each.words[0] in _CHOICES for each in section.rules)
+            if serves and uri and uri.words[-1] == page[0] != "/":  # The page hid this prefix.
+                rest = Target("", {"refuse": 404}, title=uri.text, place=uri.place)
+                self._add(rest, all_of([first, paths_of(f"^{re.escape(page[0])}") or NEVER]))
         elif page and has_requests:
             self._lose(page[1], NO_ROUTES, frozenset())
 

@@ -19,7 +19,7 @@ STRIP = r"http-request replace-path ^/api/(.*) /\1"
 def read(rules: str, mode: str = "http") -> Conversion:
     """Import the rules of a frontend and, after `=>`, those of its backend."""
     front, _, back = rules.replace("; ", "\n").partition("=>")
-    return imported(HAPROXY.replace("http", mode) % front + back)
+    return imported(HAPROXY.replace("http", mode) % front + back, has_files=True)
 
 
 def is_refused(found: Conversion, text: str) -> bool:
@@ -58,6 +58,7 @@ def is_refused(found: Conversion, text: str) -> bool:
         ("=>" + DENY + " if { path /a }; " + STRIP, "/a", "/api/a"),
         ("tcp-request content silent-drop if { path /a }", "/a", "/"),
         (f"=> stats uri /s; stats http-request deny unless {OFFICE}", "/s", "/"),
+        ("=> stats uri /s", "/s/a", "/a"),
         ("use_backend b if { path -i /a } => backend b", "/A", "/"),
     ],
 )

@@ -59,14 +59,15 @@ def test_the_page_of_the_usual_backend_is_that_of_the_listener() -> None:
         "backend app\n  stats uri /stats\n  server s1 10.0.0.1:80\n"
     )
     listener = listener_of(imported(text))
-    other, route = listener["routes"]
+    other, route, rest = listener["routes"]
+    assert rest == {"path_regex": "^/stats", "refuse": 404}
     assert (other["pool"], listener["pool"]) == ("other", "app")
     assert (route["path"], route["status_page"]) == ("/stats", True)
 
 
 def test_a_deny_rule_comes_before_the_stats_page(tmp_path) -> None:
     said = "    http-request deny if !{ src 10.0.0.0/8 }\n    stats uri /stats\n    stats auth a:b"
-    refused, page = listener_of(read(said, tmp_path)[1])["routes"]
+    refused, page, _ = listener_of(read(said, tmp_path)[1])["routes"]
     assert (refused["not_from"], refused["refuse"]) == (["10.0.0.0/8"], 403)
     assert page["status_page"]
 
