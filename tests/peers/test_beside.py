@@ -5,12 +5,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.peers.beside.access import samples as access
+from tests.peers.beside.access.comparison import LET_IN, AccessDialect, Comparison
+from tests.peers.beside.access.haproxy import HAProxyAccess
+from tests.peers.beside.access.nginx import NginxAccess
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.trial import Dialect, Rule, Sample, Trial
 from tests.peers.harness.backends import require
 
 SAMPLES = 12
+ACCESS_SAMPLES = 25
 
 
 @pytest.mark.parametrize("dialect", [HAProxy(), Nginx()], ids=lambda each: each.kind)
@@ -35,3 +40,28 @@ def test_a_door_that_is_open_now_is_noticed(tmp_path: Path) -> None:
     trial = Trial(HAProxy(), tmp_path, lambda text: text.replace("http-request deny", "# "))
     (found,) = trial.differences([Sample(rules, (("GET", "x", "/a"), ("GET", "x", "/b")))])
     assert (found.fault, found.before, found.now) == ("open now", "403", "b0 /a")
+
+
+@pytest.mark.parametrize("dialect", [HAProxyAccess(), NginxAccess()], ids=lambda each: each.kind)
+def test_a_node_refuses_what_the_old_proxy_refused(dialect: AccessDialect, tmp_path: Path) -> None:
+    require("haproxy", "nginx")
+    chance = random.Random(7)
+    comparison = Comparison(dialect, tmp_path)
+    samples = [comparison.sample(chance) for _ in range(ACCESS_SAMPLES)]
+    found = [comparison.describe(each) for each in comparison.findings(samples) if each]
+    assert not found, "\n".join(found)
+    assert comparison.counts["refused"]
+    assert comparison.counts["still served"] > comparison.counts["served"] / 2
+
+
+def test_a_lost_access_rule_is_found_in_spite_of_a_note(tmp_path: Path) -> None:
+    require("nginx")
+    server = "server { listen 127.0.0.1:%port%; location / { deny all; proxy_pass http://%app%; } }"
+    sample = access.Sample((access.Line(server),), (access.Request("/x"),))
+    comparison = Comparison(
+        NginxAccess(), tmp_path, lambda text: text.replace("deny all", "proxy_cache pages")
+    )
+    (found,) = comparison.findings([sample])
+    assert found is not None
+    assert found.notes
+    assert (found.fault, found.before, found.now) == (LET_IN, "403", "200 app /x")

@@ -13,6 +13,7 @@ from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.trial import Dialect, Difference, Trial
 from tests.peers.harness.child import Child
+from tests.peers.harness.loaded import REPOSITORY, Loader
 
 DIALECTS: dict[str, Dialect] = {"haproxy": HAProxy(), "nginx": Nginx()}
 ACCESS_DIALECTS: dict[str, AccessDialect] = {"haproxy": HAProxyAccess(), "nginx": NginxAccess()}
@@ -29,6 +30,7 @@ def main() -> None:
     parser.add_argument("--shown", type=int, default=4, help="findings of each kind to shrink")
     chosen = parser.parse_args()
     print(f"seed {chosen.seed}", flush=True)
+    Child.loaders = [Loader(REPOSITORY)]
     try:
         found = [
             difference
@@ -42,6 +44,7 @@ def main() -> None:
     finally:
         for child in Child.started:
             child.kill()
+        Child.loaders[0].close()
     sys.exit(bool(found))
 
 

@@ -2,6 +2,9 @@
 
 What the old proxy refuses, the node must refuse, whatever the notes say. Any other difference needs
 a note. Each configuration has its own port, so one start of each program serves a whole batch.
+
+One known exception is counted separately. Routes compare the normalised path, and HAProxy the path
+as it was sent. So a node may serve `/admin/../open/x` to a client that got only `/open/x` before.
 """
 
 import random
@@ -35,8 +38,8 @@ from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
 from tests.peers.twins.compiled.configurations import as_toml
 
-BATCH = 200
-LET_IN, SILENT = "let in", "differs without a note"
+BATCH = 100
+LET_IN, RESPELT, SILENT = "let in", "respelt", "differs without a note"
 
 _HASH = "{SHA}" + b64encode(sha1(b"secret").digest()).decode()
 FILES = {
@@ -60,7 +63,7 @@ SERVERS = {
         for name in ("app", "other")
     },
     "login": 'if ($cookie_key = "") { return 401; } '
-    'set $asked "$cookie_key $http_x_group$arg_group$http_x_original_uri"; '
+    'set $asked "$cookie_key $http_x_group$arg_group$http_x_path"; '
     'if ($asked ~ "^bad /?admin") { return 403; } return 200;',
 }
 """The backends, whose addresses are `%app%` and so on."""
@@ -131,7 +134,7 @@ class Comparison:
         old = self.dialect.start(texts, [*batch][-1], self._folder)
         old.log.unlink(missing_ok=True)
         backends.start([old])
-        before = {port: [ask(port, it) for it in each.requests] for port, each in batch.items()}
+        before = {port: _old_responses(port, each) for port, each in batch.items()}
         old.kill()
         imports = {port: self._import(each, port) for port, each in batch.items()}
         self._start_node({port: each for port, each in imports.items() if each})
@@ -187,7 +190,11 @@ class Comparison:
         wait_until(lambda: node.is_ready, "the node is ready")
 
     def _judge(
-        self, sample: Sample, imported: Conversion | None, before: list[str], now: list[str]
+        self,
+        sample: Sample,
+        imported: Conversion | None,
+        before: dict[Request, str],
+        now: list[str],
     ) -> Finding | None:
         lines = imported.notes.lines() if imported else ["old: nothing to serve"]
         notes = tuple(line.partition(":")[2] for line in lines)
@@ -196,14 +203,15 @@ class Comparison:
             refusals += ("404",)  # Otherwise it is about a missing file.
         self.counts.update(configurations=1, noted=bool(notes), closed="CLOSED NOW" in str(notes))
         found: dict[str, Finding] = {}
-        for request, old, new in zip(sample.requests, before, now, strict=True):
+        for request, new in zip(sample.requests, now, strict=True):
+            old = before[request]
             self.counts["requests"] += 1
             self.counts["refused"] += old.startswith(refusals)
             self.counts["served"] += old[0] == "2"
             self.counts["still served"] += old[0] == new[0] == "2"
             is_alike = old == new or (old[0] not in "23" and new[0] not in "23")
             if old.startswith(refusals) and new[0] == "2":
-                fault = LET_IN
+                fault = RESPELT if before[request.normalised()][0] == "2" else LET_IN
             elif not (is_alike or notes or request.is_borderline):
                 fault = SILENT
             else:
@@ -252,6 +260,7 @@ class Comparison:
             f"{counts['configurations']} configurations, {counts['noted']} with notes, "
             f"{counts['closed']} with a closed place; {counts['requests']} requests\n"
             f"    let in: {counts[LET_IN]} of {counts['refused']} that were refused\n"
+            f"    let in as another spelling of a path that was served: {counts[RESPELT]}\n"
             f"    still served: {counts['still served'] / max(counts['served'], 1):.1%} "
             f"of {counts['served']}\n"
             f"    different without a note: {counts[SILENT]}"
@@ -265,6 +274,11 @@ def _renamed(value: Any, names: dict[str, str], key: str = "") -> Any:
     if isinstance(value, list):
         return [_renamed(each, names, key) for each in value]
     return names.get(value, value) if key.endswith(("pool", "_file")) else value
+
+
+def _old_responses(port: int, sample: Sample) -> dict[Request, str]:
+    requests = {*sample.requests, *(each.normalised() for each in sample.requests)}
+    return {each: ask(port, each) for each in requests}
 
 
 def ask(port: int, request: Request) -> str:

@@ -39,7 +39,7 @@ LOGIN_SERVICES = (
     "proxy_pass http://%login%;",
     "proxy_pass http://%login%/check?group=admins;",
     "proxy_pass http://%login%; proxy_set_header X-Group admins;",
-    "proxy_pass http://%login%; proxy_set_header X-Original-URI $request_uri;",
+    "proxy_pass http://%login%; proxy_set_header X-Path $request_uri;",
     "proxy_pass http://%login%; if ($http_x_key = bad) { return 403; }",
     "return 403;",
 )
@@ -154,7 +154,10 @@ def _location(chance: random.Random, match: str, density: float) -> Line:
     if prefix[0] == prefix[-1] == "/" and chance.random() < 0.25:
         inner = (f"{prefix}admin/", f"= {prefix}x", r"~ \.php$", f"{prefix}open/")
         block.append(_location(chance, chance.choice(inner), density))
-    block.append(Line(chance.choice(CONTENT), is_needed=True))
+    content = chance.choice(CONTENT)
+    if content.startswith("try_files") and any("limit_except" in each.text for each in block):
+        content = ""  # nginx would skip it for the limited methods, which is not imitated.
+    block.append(Line(content, is_needed=True))
     return Line(f"location {match}", tuple(block))
 
 

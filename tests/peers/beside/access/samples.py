@@ -5,6 +5,7 @@ import re
 from base64 import b64encode
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, replace
+from urllib.parse import unquote
 
 OFFICE, BALANCER, STRANGER = "127.0.1.1", "127.0.2.1", "127.0.3.1"
 REQUESTS = 60
@@ -28,14 +29,12 @@ def _login(user: str) -> str:
     return f"Authorization: Basic {b64encode(f'{user}:secret'.encode()).decode()}"
 
 
+KEYS = tuple(f"X-Key: {each}" for each in ("good", "good", "bad", "0"))
+ODD_KEYS = tuple(f"X-Key: {each}" for each in ("GOOD", "", "goodx", "bad, good", "good, bad"))
 FIELDS = {
-    "x.key": (
-        ("X-Key: good", "X-Key: good", "X-Key: bad", "X-Key: 0"),
-        (
-            *("X-Key: GOOD", "X-Key:", "X-Key: goodx", "X-Key: bad, good", "X-Key: good, bad"),
-            *("X-Key: bad\r\nX-Key: good", "X-Key: good\r\nX-Key: bad", "X_Key: good"),
-        ),
-    ),
+    # nginx gets no repeated field: it reads the first one up to 1.22, and all of them since.
+    "x_key": (KEYS, (*ODD_KEYS, "X_Key: good")),
+    "x-key": (KEYS, (*ODD_KEYS, "X-Key: bad\r\nX-Key: good", "X-Key: good\r\nX-Key: bad")),
     "user.agent": (("User-Agent: bot", "User-Agent: a bot/1"), ("User-Agent: a, BOT",)),
     "cook|auth_request": (
         ("Cookie: key=good", "Cookie: key=bad", "Cookie: a=b; key=good"),
@@ -100,6 +99,12 @@ class Request:
     method: str = "GET"
     fields: tuple[str, ...] = ("Host: x.example",)
     is_borderline: bool = False
+
+    def normalised(self) -> "Request":
+        """Return the request without escapes, dot segments and repeated slashes in its path."""
+        path, mark, query = self.target.partition("?")
+        path = re.sub(r"/(\w+/\.\.|\.|)/", "/", unquote(path))
+        return replace(self, target=path + mark + query)
 
     def __str__(self) -> str:
         return f"{self.method} {self.target} {[*self.fields]} from {self.client}"
