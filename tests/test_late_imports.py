@@ -53,6 +53,8 @@ from meshlb.kubernetes.translation import snippets
 os.unlink(link), os.symlink(sys.argv[2], link), importlib.invalidate_caches()
 draft = snippets._read(snippets.LOCATION, "deny 192.0.2.7;", "http", {})
 assert "192.0.2.7" in str(draft.listeners[0].routes), draft.listeners
+assert "192.0.2.7" in snippets.toml_text.written(draft, source="snippet")
+assert [*snippets._read(snippets.LOCATION, "auth_jwt a;", "http", {}).notes.warnings()]
 from meshlb.foreign_config.source import UnreadableError
 assert UnreadableError is snippets.UnreadableError, "the node would not catch the reader's errors"
 """

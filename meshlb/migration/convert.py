@@ -147,6 +147,11 @@ def convert_text(
     draft.finish(directory)
     share_sessions(draft)
     close_places(draft, leave_open=leave_open)
+    return _checked(draft, text, name, directory)
+
+
+def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
+    """Write the finished draft of the file `name`, and check it as a node would."""
     if not draft.listeners:
         hint = "; it looks like a template: render it first" if "{{" in text else ""
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())

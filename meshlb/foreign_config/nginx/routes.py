@@ -78,6 +78,7 @@ from meshlb.foreign_config.routing.criteria import (
     Case,
     Condition,
     Criterion,
+    TooManyCasesError,
     all_of,
     any_of,
     negated,
@@ -91,6 +92,9 @@ from meshlb.records import dataclass
 
 HANDED_ON_MAX: Final = 10
 """The most internal redirects in a row, as in nginx. A longer chain is noted and left out."""
+
+SNIPPET_STEPS_MAX: Final = 30_000
+"""How often a snippet's lines are compared with its locations. Beyond that it is too large."""
 
 BREAKS_MAX: Final = 16
 """The most criteria by which requests skip the rest of a block. Beyond them, it applies to all."""
@@ -180,6 +184,7 @@ class ServerRoutes:
     pages: Options = field(init=False)
     """The pages for errors, by status."""
     rules: Sequence[LocationRule] = field(init=False)
+    steps: int = 0
     has_unknown_paths: bool = field(init=False)
     variables: Variables = field(init=False)
     """The variables at the point that is being read."""
@@ -259,7 +264,13 @@ class ServerRoutes:
 
     # Lost rules -------------------------------------------------------------------------------
 
+    def _count(self, steps: int) -> None:
+        self.steps += steps
+        if self.http.is_snippet and self.steps > SNIPPET_STEPS_MAX:
+            raise TooManyCasesError
+
     def _note_unused(self, scope: Scope) -> None:
+        self._count(sum(1 for _ in scope.unused()))
         for each in scope.peek("error_page"):
             is_page = not self.http.is_snippet and nginx_files.page_of(each, scope)
             if is_page or leads_to_sign_in(scope, each):
@@ -295,6 +306,7 @@ class ServerRoutes:
     def _reached(self, where: Condition, after: LocationRule | None = None) -> Iterator[Scope]:
         """Yield the locations that may answer the requests of `where`."""
         for rule in self.rules[self.rules.index(after) + 1 if after else 0 :]:
+            self._count(1)
             both = all_of([where, rule.where])
             if both and not rule.folder and (after is None or certain(both)):
                 yield rule.scope
@@ -458,7 +470,7 @@ class ServerRoutes:
         for there, options in answers:
             if "answer" in options:
                 self._edit_fields(options, scope)
-            elif "redirect" in options and tells_who(test.strict):
+            elif "redirect" in options and tells_who(test.strict) and not self.http.is_snippet:
                 options["redirect_always"] = True  # Otherwise its target would be served.
             elif is_error(line) and int(line.value) not in (options["refuse"], NO_ANSWER) and where:
                 self.http.notes.about(line, f"clients get {options['refuse']} instead")
@@ -513,8 +525,10 @@ class ServerRoutes:
         if tries and "$uri/" not in tries.words:
             if tries.words[:1] == ("$uri",) and {*tries.words} <= {"$uri", "$uri.html", "=404"}:
                 self._add(all_of([here, _FOLDERS]), refusal(NOT_FOUND), scope)
-            elif options.get("fallback", "index.html") != "index.html":
-                self.http.notes.about(tries, "a folder gets its `index.html`, if it has one")
+            elif options.get("fallback", "index.html") != "index.html" and os.path.exists(
+                f"{options['files']}/index.html"
+            ):
+                self.http.notes.about(tries, "a folder gets its `index.html`")
             return
         names = nginx_files.index_names(scope)
         earlier = [*takewhile(lambda name: name != "index.html", names)]

@@ -1,20 +1,24 @@
-"""A compatibility alias of `foreign_config.nginx.http`, for running nodes of 0.3.0 and 0.3.1.
+"""An adapter to `foreign_config.nginx.http`, for running nodes of releases up to 0.3.1.
 
 Such a node imports this module at its first nginx snippet, possibly after a newer release was
-installed. It has already loaded a part of `foreign_config` under the name `migration`. The reader
-must use those modules, or it would raise errors of classes that the node does not catch.
+installed. It has its own `Draft`, and catches only the errors of its own `migration.source`.
 """
 
 import sys
+from typing import Any
 
-if "meshlb.migration.draft" in sys.modules:
-    for name, module in list(sys.modules.items()):
-        has_moved = name.startswith("meshlb.migration.") and name != __name__
-        if has_moved and not hasattr(module, "__path__"):  # A package would lead to its old folder.
-            sys.modules[name.replace("migration", "foreign_config", 1)] = module
-    # The reader imports this name, which these releases lack. No snippet gets such a note.
-    vars(sys.modules["meshlb.migration.notes"]).setdefault("NOT_STICKY", "NOT STICKY: ")
+if "meshlb.migration.source" in sys.modules:
+    sys.modules["meshlb.foreign_config.source"] = sys.modules["meshlb.migration.source"]
 
-from meshlb.foreign_config.nginx.http import read
+from meshlb.foreign_config.draft import Draft
+from meshlb.foreign_config.nginx import http
+from meshlb.foreign_config.source import SourceLine
 
-__all__ = ["read"]
+
+def read(text: str, start: SourceLine, draft: Any) -> None:
+    """Fill the node's draft; a lost access rule becomes a warning, which rejects its Ingress."""
+    own = Draft(notes=draft.notes, listeners=draft.listeners, pools=draft.pools, is_part=True)
+    http.read(text, start, own)
+    for rule in own.lost:
+        exposes = any(rule.places()) and not rule.is_doubt
+        draft.notes.add(rule.place, rule.what, rule.instead, exposes=exposes)

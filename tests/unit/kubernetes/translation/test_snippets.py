@@ -35,6 +35,20 @@ def test_a_snippet_keeps_the_guards_of_its_object() -> None:
     assert all(route.auth and route.path == "/app" for route in made.plain[1:])
 
 
+@pytest.mark.parametrize(
+    ("snippet", "expected"),
+    [
+        ("frobnicate on;", ["web", "web"]),
+        ("if ($arg_debug) { return 403; }", ["web", "web"]),
+        ("location /a { auth_jwt a; proxy_pass http://b.example; }", ["403", "web"]),
+        ("auth_jwt a;", ["503", "503"]),
+    ],
+)
+def test_only_paths_that_lose_a_real_access_rule_are_refused(snippet, expected) -> None:
+    made = translated(ingress("web", "/", {"server-snippet": snippet}), allows_snippets=True)
+    assert answers(made, "/a", "/b") == expected
+
+
 def test_a_shorter_location_of_a_snippet_does_not_bypass_the_guard_of_a_path() -> None:
     snippet = {"server-snippet": "location /a { proxy_pass http://b.example; }"}
     objects = ingress("web", "/", snippet), ingress("admin", "/a/admin", OFFICE)
