@@ -123,6 +123,9 @@ _SEARCHES_AGAIN: Final = (
     "nginx looked for a location again, and applied its rules, but a request takes only one route: "
     "add them to this one"
 )
+_ALL_METHODS: Final = (
+    "nginx skipped `if`, `return`, `rewrite` and `try_files` for other methods, and routes may not"
+)
 _OWN_REDIRECTS: Final = "the backend's redirects keep its own path: have it use the public one"
 _UNKNOWN: Final = "routes cannot test this; left out"
 _NO_ANSWER: Final = (
@@ -219,6 +222,9 @@ class ServerRoutes:
             # Inner locations do not inherit these, and `_read_place` or `_answer` judges each.
             scope.own(*_SCRIPT, *_STATUS_PAGES, *nginx_files.RUN, "proxy_pass", "grpc_pass")
             scope.own("health_check", "limit_except", "try_files")
+            if scope.own("if", "return", "rewrite", "try_files"):
+                for each in scope.own("limit_except"):
+                    self.http.notes.about(each, _ALL_METHODS)
             if scope.blocks[0].last("internal"):
                 self._note_internal(scope.blocks[0])
         for each in self.scope.group("alias"):
@@ -374,9 +380,22 @@ class ServerRoutes:
         return False
 
     def _choose(self, condition: Directive, test: IfCondition) -> IfCondition:
-        """Return `test`, without its approximation if it refuses clients and can do so exactly."""
+        """Return `test`, without its approximation if it decides on access and can be exact."""
         is_exact = certain(test.strict) == test.strict
-        return IfCondition(test.strict, test.strict) if is_exact and refuses(condition) else test
+        decides = refuses(condition) or any(e.value[:1] == "2" for e in condition.all("return"))
+        return IfCondition(test.strict, test.strict) if is_exact and decides else test
+
+    @property
+    def _has_new_path(self) -> bool:
+        """Whether nginx may have changed the path, so that routes would test another one."""
+        return self.variables.values_of("$uri") != [(ALWAYS, "$uri")]
+
+    def _paths_of(self, rewrite: Directive) -> Condition:
+        """Return the requests whose path, after earlier changes, matches that of a `rewrite`."""
+        if not self._has_new_path:
+            return paths_matching(rewrite.value)
+        test = replace(rewrite, words=("($uri", "~", rewrite.value, ")"))
+        return self.variables.condition_of(test).strict
 
     def _stopped_by(self, line: Directive, scope: Scope, test: IfCondition) -> Condition:
         """Return the requests for which nginx certainly skips the rest of the block."""
@@ -388,7 +407,7 @@ class ServerRoutes:
             and scope.place is scope.blocks[0]
         ):
             expression = path_expression(line.value)
-            if expression and expression.rewrite_to(line.words[1]):
+            if expression and expression.rewrite_to(line.words[1]) and not self._has_new_path:
                 return expression.where
         return NEVER
 
@@ -410,7 +429,7 @@ class ServerRoutes:
             return self._respond(line, scope, test.within(here), is_guard=is_guard)
         where = possible(all_of([here, test.strict]))
         if line.name == "rewrite":
-            paths, target = paths_matching(line.value), "".join(line.words[1:2])
+            paths, target = self._paths_of(line), "".join(line.words[1:2])
             where = possible(all_of([where, paths]))
             if line.words[2:] != ("break",) or scope.place is None:
                 self._search_again(line, target, scope if scope.place else self.scope, where)
@@ -456,7 +475,9 @@ class ServerRoutes:
         answers = answers_of(
             line, self.known["scheme"], names, kind=kind, groups=expression_in(block)
         )
-        paths = paths_matching(line.value) if line.name == "rewrite" else ALWAYS
+        paths = self._paths_of(line) if line.name == "rewrite" else ALWAYS
+        if line.name == "rewrite" and is_guard and self._has_new_path:
+            answers = []
         is_sure = is_error(line) or tells_who(test.strict, surely=True)
         if not answers and line.name == "rewrite" and (is_guard or is_for_tls(line)):
             loss = Loss(line, _NO_ANSWER, is_doubt=not (is_sure or is_for_tls(line)))

@@ -52,6 +52,8 @@ location /a { rewrite ^/a(.*) /c/$1 last; PASS } location /c { deny 10.0.0.1; PA
     closed
 rewrite ^/a$ /c; location /c { deny 10.0.0.1; PASS }
     closed
+location /a { try_files $uri /c; } location /c { rewrite ^/a /d break; return 403; PASS }
+    refused
 if ($may = 0) { return 403; }
     refused
 if ($listed) { return 403; }
