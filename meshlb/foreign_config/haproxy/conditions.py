@@ -339,6 +339,8 @@ def _of_text(
         or name.startswith(("x-forwarded", "forwarded"))
     ):
         return None
+    if (option, method) == ("cookie", "found") and client.bias < 0:
+        method, values = "reg", ["."]  # HAProxy may miss an empty cookie.
     is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
     if method == "found" or not (is_exact or is_secret or method == "reg"):
         found = _named_values(option, match["name"], method, values)
@@ -395,7 +397,7 @@ def _exact_value(
     """
     option, name, index = _OPTION_OF_SAMPLE[match["what"]], match["name"], match["index"]
     text = _expression(method, value)
-    is_list = client.bias > 0 or (client.is_exact and match["what"] == "hdr")
+    is_list = client.is_exact and (client.bias >= 0 or match["what"] == "hdr")
     if option == "header" and is_list and name.lower() != "host":
         start, end = "^" if index == "1" else r"(?:^|,\s*)", "$" if index == "-1" else r"(?:\s*,|$)"
         text = _expression(method, value, start, end)

@@ -76,7 +76,9 @@ _NO_REDIRECT: Final = (
     "a route keeps the path of the request, or redirects to one fixed address; left out"
 )
 _NO_BACKEND: Final = "refers to a backend that does not exist; left out"
-_NORMALISED: Final = "routes read `/a/../%62` as `/b`, so the application must do so too"
+_NORMALISED: Final = (
+    "routes read `/a/../%62` as `/b`, and normalise hosts and queries too: so must the application"
+)
 _AFTER_EDIT: Final = "tests the request after a change, but routes match what clients send"
 
 TOLD_CASES_MAX: Final = 10
@@ -390,10 +392,15 @@ class ListenerRoutes:
                 is_of_page = page and line.text.startswith(("stats", f"{DOUBTFUL} stats"))
                 self._add_answer(line, section, before, at_page if is_of_page else first)
             else:
+                if before and access.changed_by(line):
+                    self.draft.notes.about(line, "an earlier `allow` no longer skips this line")
                 continue
             used.mark(line, at=section.lines)
         if page and self.is_http:
             self._add(page[1], at_page)
+            behind_edits = Line(page[1].place, ("redirect", "if", "{", "path", page[0], "}"))
+            if page[1].is_closed and (edited := self._changes(behind_edits, section)[1]):
+                self.close(page[1], _AFTER_EDIT, all_of([first, edited]))
             uri = last_line(section.lines, "stats", "uri")
             serves = section.has_answers or any(each.words[0] in _CHOICES for each in section.rules)
             if serves and uri and uri.words[-1] == page[0] != "/":  # The page hid this prefix.

@@ -1,5 +1,7 @@
 """An access rule of HAProxy is converted exactly, or its place is closed and nothing else."""
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,12 +30,17 @@ def is_refused(found: Conversion, text: str) -> bool:
     lines = [f"GET {target} HTTP/1.1", "Host: x" * ("Host" not in header), header]
     request = RequestParser().parse("\r\n".join([*filter(None, lines), "", ""]).encode())
     assert request is not None
-    listener = served(found)
-    pools: Any = {
-        name: SimpleNamespace(name=name, connector=name, cookie_name=None, settings=PoolSettings())
-        for name in listener.pools
-    }
-    routes = ListenerPools(listener, pools).routes
+    with TemporaryDirectory() as folder:
+        for name, content in found.files.items():
+            Path(folder, name).write_text(content)
+        listener = served(found, Path(folder))
+        pools: Any = {
+            name: SimpleNamespace(
+                name=name, connector=name, cookie_name=None, settings=PoolSettings()
+            )
+            for name in listener.pools
+        }
+        routes = ListenerPools(listener, pools).routes
     return routes.answering(request, client=b"192.168.0.1", secure=False).action.refuses
 
 
@@ -58,6 +65,12 @@ def is_refused(found: Conversion, text: str) -> bool:
         ("=>" + DENY + " if { path /a }; " + STRIP, "/a", "/api/a"),
         ("tcp-request content silent-drop if { path /a }", "/a", "/"),
         (f"=> stats uri /s; stats http-request deny unless {OFFICE}", "/s", "/"),
+        (DENY + " unless { cook(a) -m found }", "/ Cookie: a=", "/ Cookie: a=b"),
+        (
+            f"use_backend b if !{{ req.fhdr(a) b }} => {DENY}; backend b; server s 10.0.0.2:80",
+            "/ A: b\r\nA: c",
+            "/",
+        ),
         ("=> stats uri /s", "/s/a", "/a"),
         ("use_backend b if { path -i /a } => backend b", "/A", "/"),
     ],
@@ -97,6 +110,7 @@ def test_a_condition_of_access_is_exact(rules: str, refused: str, admitted: str)
             "/",
             "",
         ),
+        (f"=> {STRIP}; stats uri /s; stats auth a:b", "/api/s", "/"),
         ("use_backend elsewhere if { path /a }", "/a", "/"),
         ("use_backend %[hdr(host)] => backend b", "/", ""),
         (
@@ -123,6 +137,7 @@ def test_a_lost_rule_closes_its_place(rules: str, refused: str, admitted: str) -
         DENY + " deny_status 405 if METH_PUT",
         DENY + " content-type text/plain string no if METH_PUT",
         "redirect location /a code 303 if METH_PUT",
+        f"=> http-request allow if {OFFICE}; {STRIP}",
         f"=> {STRIP}; {STRIP}",
         "use_backend %[hdr(host)]",
         "http-request redirect prefix http://%[hdr(host),regsub(^w,)] if { hdr_beg(host) w }",
