@@ -3,8 +3,9 @@
 What the old proxy refuses, the node must refuse, whatever the notes say. Any other difference needs
 a note. Each configuration has its own port, so one start of each program serves a whole batch.
 
-One known exception is counted separately. Routes compare the normalised path, and HAProxy the path
-as it was sent. So a node may serve `/admin/../open/x` to a client that got only `/open/x` before.
+One known exception is counted separately. Routes normalise the host, path and query, where the old
+proxy may compare what was sent. So a node may serve `/admin/../open/x` to a client that got only
+`/open/x` before.
 """
 
 import random
@@ -152,7 +153,7 @@ class Comparison:
         return text
 
     def _import(self, sample: Sample, port: int) -> Conversion | None:
-        """Return the imported configuration, or None if it has nothing to serve."""
+        """Return the imported configuration, or None if the import refuses the file."""
         folder = self._node.folder / str(port) / "new"
         folder.mkdir(parents=True, exist_ok=True)
         text = self._edit(self._text(sample, port, lost=self._folder / "lost"))
@@ -161,8 +162,6 @@ class Comparison:
             found = convert_text(text, name, kind, directory=folder, secrets=folder, has_files=True)
         except Exception as error:
             if isinstance(error, UnreadableError):
-                if "nothing in it that meshlb" not in str(error):
-                    print("REFUSED", error, text)
                 return None
             error.add_note(text)
             raise
@@ -196,12 +195,13 @@ class Comparison:
         before: dict[Request, str],
         now: list[str],
     ) -> Finding | None:
-        lines = imported.notes.lines() if imported else ["old: nothing to serve"]
+        lines = imported.notes.lines() if imported else ["old: not imported"]
         notes = tuple(line.partition(":")[2] for line in lines)
         refusals = ("closed", "401", "403", "410", "302 /login")
         if re.search("internal;|return 404", self.dialect.text(sample.lines)):
             refusals += ("404",)  # Otherwise it is about a missing file.
         self.counts.update(configurations=1, noted=bool(notes), closed="CLOSED NOW" in str(notes))
+        self.counts["not imported"] += imported is None
         found: dict[str, Finding] = {}
         for request, new in zip(sample.requests, now, strict=True):
             old = before[request]
@@ -258,9 +258,10 @@ class Comparison:
         counts = self.counts
         return (
             f"{counts['configurations']} configurations, {counts['noted']} with notes, "
-            f"{counts['closed']} with a closed place; {counts['requests']} requests\n"
+            f"{counts['closed']} with a closed place, {counts['not imported']} not imported; "
+            f"{counts['requests']} requests\n"
             f"    let in: {counts[LET_IN]} of {counts['refused']} that were refused\n"
-            f"    let in as another spelling of a path that was served: {counts[RESPELT]}\n"
+            f"    let in as another spelling of a request that was served: {counts[RESPELT]}\n"
             f"    still served: {counts['still served'] / max(counts['served'], 1):.1%} "
             f"of {counts['served']}\n"
             f"    different without a note: {counts[SILENT]}"

@@ -101,10 +101,10 @@ class Request:
     is_borderline: bool = False
 
     def normalised(self) -> "Request":
-        """Return the request without escapes, dot segments and repeated slashes in its path."""
-        path, mark, query = self.target.partition("?")
-        path = re.sub(r"/(\w+/\.\.|\.|)/", "/", unquote(path))
-        return replace(self, target=path + mark + query)
+        """Return the request with its host, path and query spelt as routes compare them."""
+        target = re.sub(r"/(\w+/\.\.|\.|)/", "/", unquote(self.target))
+        host = self.fields[0].split()[1].lower().removesuffix(":80").rstrip(".")
+        return replace(self, target=target, fields=(f"Host: {host}", *self.fields[1:]))
 
     def __str__(self) -> str:
         return f"{self.method} {self.target} {[*self.fields]} from {self.client}"
