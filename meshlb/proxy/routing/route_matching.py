@@ -16,7 +16,8 @@ the request wins, however specific its place is.
 Paths are compared without their query. `%` escapes, dot segments and repeated slashes are resolved
 first, so that a path cannot reach another pool than the one whose backend would serve it. Servers
 differ in which other paths they treat as equal, such as `/admin;v=1` and `/admin`: a route with
-`refuse` refuses all of these, and one with a login protects them all.
+`refuse` refuses all of these, and one with a login protects them all. Some servers do not resolve
+dot segments, so `/admin/../x` is refused if `/admin` is refused, or has a login that `/x` lacks.
 """
 
 import re
@@ -31,7 +32,14 @@ from meshlb.config.schema.client_checks import ChecksByHost
 from meshlb.core.expressions import Expression, host_expression_of
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.protocols.http import path_patterns
-from meshlb.core.protocols.http.paths import compared_path, is_ambiguous, plain_path, served_path
+from meshlb.core.protocols.http.paths import (
+    compared_path,
+    has_dot_segment,
+    is_ambiguous,
+    plain_path,
+    plain_pattern,
+    served_path,
+)
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
@@ -328,7 +336,14 @@ class RouteTable:
             if self.closes and not route.action.refuses and is_ambiguous(path) is not None:
                 others = (first(read(path)) for read in (plain_path, served_path))
                 closed = _most_closed([route, *others], is_decided=takes is not None)
-                return closed or self.refusing(403)
+                route = closed or self.refusing(403)
+            is_decided = takes is not None or route.is_final
+            if self.closes and is_decided and not route.action.refuses and has_dot_segment(path):
+                literal = first(plain_pattern(path))
+                if literal.action.refuses or (takes is None and not literal.is_final):
+                    return literal
+                if literal.login and literal.login.key != (route.login and route.login.key):
+                    return self.refusing(403)
         except TooCostlyError as error:
             return self.refusing(error.status)
         return route

@@ -11,6 +11,8 @@ _needs_care = re.compile(rb"%|/\.").search
 is_ambiguous = re.compile(rb"//|;|\\|%2[Ff]|%5[Cc]").search
 """Returns whether `served_path` may differ from `compared_path`."""
 
+has_dot_segment = re.compile(rb"/(?:\.|%2[Ee]){1,2}(?:/|\Z)").search
+
 _slashes = re.compile(rb"//+")
 _separators = re.compile(rb"/|\\|%2F|%5C")
 _escaped = re.compile(rb"%(?:([0-9A-Fa-f]{2})|(?=[0-9A-Fa-f]?%[0-9A-Fa-f]{2}))")

@@ -184,7 +184,9 @@ async def test_a_response_that_breaks_off_ends_there(session: Known):
     assert await session.client.rest() == b""
 
 
-@pytest.mark.parametrize("target", [b"/a", b"//a", b"/b;/../a", b"/b%2f../a", b"/a;b", b"/b/..\\a"])
+@pytest.mark.parametrize(
+    "target", [b"/a", b"//a", b"/b;/../a", b"/b%2f../a", b"/a;b", b"/b/..\\a", b"/a/%2e./b"]
+)
 async def test_a_known_session_opens_no_closed_path(tmp_path, target):
     closed = 'routes = [{ path = "/a", refuse = 403 }]'
     async with known(tmp_path, listener=closed) as session:
