@@ -12,7 +12,7 @@ from meshlb.foreign_config.haproxy.answers import own_status
 from meshlb.foreign_config.haproxy.keywords import ACTIONS, OPTIONS, PROXY
 from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.no_effect import has_no_effect
-from meshlb.foreign_config.routing.criteria import ALWAYS, Case, Condition
+from meshlb.foreign_config.routing.criteria import ALWAYS, Case, Condition, Criterion
 from meshlb.foreign_config.routing.expressions import paths_of
 from meshlb.foreign_config.source import SourceKind
 
@@ -32,6 +32,7 @@ _REFUSING: Final = re.compile(
 
 _OF_CLIENTS: Final = ("from", "cookie", "header", "query", "certificate", "login")
 _TURNS_AWAY: Final = re.compile(r"admin|auth|block|denied|forbid|log[io]n|sign.?in|\bsso\b")
+_CLAIM_OF_TLS: Final = re.compile(r"(?i) `\S*hdr\w*\([\w-]*(?:forwarded|proto|scheme|visitor)")
 
 
 def rule_set_of(line: Line) -> int:
@@ -77,6 +78,11 @@ def turns_away(text: str, case: Case) -> bool:
     )
 
 
+def is_claim_of_tls(unknown: Criterion) -> bool:
+    """Return whether any client could pass a test by a header such as X-Forwarded-Proto."""
+    return _CLAIM_OF_TLS.search(str(unknown.value)) is not None
+
+
 def is_page(line: Line, case: Case) -> bool:
     """Return whether a line only serves a single page, a CORS preflight, or an error page."""
     if (
@@ -97,16 +103,25 @@ def is_page(line: Line, case: Case) -> bool:
 def changed_by(line: Line) -> str:
     """Return a regular expression for the tests whose result a rule may change; empty if none."""
     action = action_of(line) if "-request" in line.words[0] else ""
+    field = re.match(r"\^?([\w-]+):", line.value)
+    if re.fullmatch("reqadd|reqi?del|reqi?rep" if field else "reqi?del", line.words[0]):
+        return _tests_of_header(field[1] if field else "")
     if line.words[0] in ("reqrep", "reqirep") or action.endswith(("-uri", "-pathq")):
         return "^(path|url)" + r"|\(host\b" * ("://" in line.text or "host" in line.value.lower())
-    if action.endswith(("-header", "-value")):
-        name = "" if line.words[3:4] == ("-m",) else "".join(line.words[2:3]).lower()
-        header = rf"hdr\w*\({re.escape(name)}[,)]" if name else r"hdr\w*\((?!host\))"
-        return header + {"cookie": "|^(req.)?cook", "authorization": "|^http_auth"}.get(name, "")
+    if action.endswith(("-header", "-value", "-headers-bin")):
+        is_pattern = line.words[3:4] == ("-m",) or action.endswith("-bin")
+        return _tests_of_header("" if is_pattern else "".join(line.words[2:3]))
     if action.endswith(("-acl", "-map")):
         return "-f " + re.escape(line.value.partition("(")[2].rstrip(")"))
     parts = {"path": "^(path|url(?!p|_param))", "query": "^url", "method": "^method"}
     return (parts | {"dst-port": "^dst_port"}).get(action.partition("-")[2], "")
+
+
+def _tests_of_header(name: str) -> str:
+    """Return a regular expression for the tests of a header, or of any if `name` is empty."""
+    header = rf"hdr\w*\({re.escape(name)}[,)]" if name else r"hdr\w*\((?!host\))"
+    others = {"cookie": "|^(req.)?cook", "authorization": "|^http_auth"}
+    return header + others.get(name.lower(), "")
 
 
 def paths_changed_by(line: Line) -> Condition:

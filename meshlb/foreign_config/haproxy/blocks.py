@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.foreign_config.haproxy.access import may_refuse
+from meshlb.foreign_config.haproxy.access import action_of, advice_on, may_refuse
 from meshlb.foreign_config.haproxy.syntax import (
     DOUBTFUL,
     SECTIONS,
@@ -35,7 +35,7 @@ _REDUCED: Final = (
 
 _LOOKS_AT_VARIABLES: Final = re.compile(r"\$|defined\(|streq\(|strneq\(|strstr\(")
 _GUESSED: Final = (
-    "HAProxy may have used this line: remove the `.if` around it, or the line, and import again"
+    "HAProxy may have taken another branch: remove the `.if`, or this line, and import again"
 )
 
 
@@ -96,6 +96,9 @@ def lines_of(
                 words[at] = filled_in(words[at], variables)
             # Elsewhere, `${NAME}` is usually a placeholder that another tool fills in first.
             filled = tuple([filled_in(word, variables, _BRACED) for word in words])
+            admits = action_of(line) in ("allow", "accept") and advice_on(line)
+            if admits and any(each.is_guess for each in blocks):
+                yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
             yield Line(line.place, filled, comment)
         else:
             _note_left_out(blocks, notes)

@@ -329,6 +329,9 @@ def _of_text(
             return None
         if not is_exact:
             return _paths(method, values, ignores_case=ignores_case)
+        if {*converters} - {"lower"} and re.search(r"(?a)[^\w/.~-]", "".join(values)):
+            # Only expressions see `%3A` as `:`.
+            method, values = "reg", [_expression(method, each) for each in values]
         return any_of(
             _exact_path(what, method, v, client, ignores_case=ignores_case) for v in values
         )

@@ -77,7 +77,7 @@ _NO_REDIRECT: Final = (
 )
 _NO_BACKEND: Final = "refers to a backend that does not exist; left out"
 _NORMALISED: Final = (
-    "routes read `/a/../%62` as `/b`, and normalise hosts and queries too: so must the application"
+    "routes read `//%62` as `/b`, and normalise hosts and queries too: so must the application"
 )
 _AFTER_EDIT: Final = "tests the request after a change, but routes match what clients send"
 
@@ -210,6 +210,13 @@ class ListenerRoutes:
         elif self.own.has_answers:
             line = Line(self.listener.place, ("listen", self.own.name))
             self._use_backend(line, self.own.name, ALWAYS)
+        elif any(_has_path(case) for case, target in self.rules.routes if target.section):
+            self._refuse_dot_segments(self.listener.place)
+
+    def _refuse_dot_segments(self, place: SourceLine) -> None:
+        """Keep `/admin/../x` from passing a rule for `/admin` that has no `refuse` or login."""
+        self.draft.defaults["paths may have `..`"] = "a route refuses them, as they bypass a rule"
+        self._add(Target("", {"refuse": 403}, place=place), paths_of(r"/\.\.(?:/|$)") or ALWAYS)
 
     def rows(self) -> list[Row]:
         """Return the routes, with the comments above their rules."""
@@ -309,8 +316,7 @@ class ListenerRoutes:
         return any_of([plain, all_of([edited, doubt])])
 
     def _looks_at_path(self, line: Line, section: ProxySection) -> bool:
-        condition = self._condition(line, section)
-        return any(each.option in ("path", "path_regex") for case in condition for each in case)
+        return any(map(_has_path, self._condition(line, section)))
 
     def _add(
         self, target: Target, condition: Condition, changes: Sequence[tuple[Case, TargetEdit]] = ()
@@ -346,7 +352,7 @@ class ListenerRoutes:
             )
         else:
             closes = target.is_closed or access.turns_away(target.title, case)
-        if closes or (target.is_for_tls and not unknown):
+        if closes or (target.is_for_tls and not any(map(access.is_claim_of_tls, unknown))):
             self.close(target, instead, (case,))
         else:
             self.draft.notes.add(target.place, target.title, instead, exposes=target.is_for_tls)
@@ -442,6 +448,12 @@ class ListenerRoutes:
             client = replace(client, changed="^(?!src |status )")
         for case in all_of([first, self._where(line, section, allowed, client)]):
             if options and self.is_http:
+                if (
+                    _has_path(case)
+                    and access.turns_away(title, case)
+                    and "status_page" not in options
+                ):
+                    self._refuse_dot_segments(line.place)
                 self._add(target, (case,))
             elif access.is_page(line, case):
                 self._lose(
@@ -468,7 +480,7 @@ class ListenerRoutes:
             over = [each for each in case if each.option == "over"]
             rest: Condition = (case.difference(logins, over),)
             rate = rates[over[0].value] if len(over) == 1 and over[0].holds else None
-            if any(each.option.startswith("path") for each in case):
+            if _has_path(case):
                 self.draft.defaults["access rules test the raw path"] = _NORMALISED
             if logins and not over:
                 change = narrowed(target, logins, after(line.words, "realm") or self.own.name)
@@ -720,6 +732,10 @@ def _sets_address(line: Line) -> bool:
     return action in ("set-src", "expect-netscaler-cip") or (
         action == "expect-proxy" and len(line.words) > 4
     )
+
+
+def _has_path(case: Case) -> bool:
+    return any(each.option in ("path", "path_regex") for each in case)
 
 
 def _is_in_routes(criterion: Criterion) -> bool:

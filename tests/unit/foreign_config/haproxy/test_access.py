@@ -72,6 +72,17 @@ def is_refused(found: Conversion, text: str) -> bool:
             "/",
         ),
         ("=> stats uri /s", "/s/a", "/a"),
+        (DENY + " if { path,url_dec -m beg /a:b }", "/a%3Ab", "/a"),
+        (DENY + " if { path_beg /a }", "/a/../b", "/c/../b"),
+        (f"{DENY} if {{ path_beg /a }} !{OFFICE}", "/%61/.%2E/b", "/c/../b"),
+        (DENY + " unless { path_beg /a }", "/b/../a", "/a/b/../c"),
+        (f"redirect location /in if {{ path_beg /a }} !{OFFICE}", "/a/../b", "/b/..c"),
+        (
+            "http-request auth if { path_beg /a } !{ http_auth(a) } => "
+            "userlist a; user b insecure-password c",
+            "/a/../b",
+            "/a/b/../c",
+        ),
         ("use_backend b if { path -i /a } => backend b", "/A", "/"),
     ],
 )
@@ -98,6 +109,12 @@ def test_a_condition_of_access_is_exact(rules: str, refused: str, admitted: str)
         (DENY + " if { path /a } { urlp(b) c }", "/a?d;b=c", "/"),
         (f'acl a src "$NO_SUCH"; acl a src ::1; {DENY} if a {{ path /a }}', "/a", "/"),
         (f".if defined(NO_SUCH); {DENY}; .endif", "/", ""),
+        (f".if !defined(NO_SUCH); http-request allow; .endif; {DENY}", "/", ""),
+        ("redirect scheme https if { path /a } { base_beg x }", "/a", "/"),
+        (f"reqidel ^A: => {DENY} unless {{ hdr(a) b }}", "/ A: b", ""),
+        (f"reqadd A:b => {DENY} if {{ hdr(a) b }}", "/", ""),
+        (f"reqirep ^A:.* A:b => {DENY} if {{ hdr(a) b }}", "/ A: c", ""),
+        (f"http-request del-headers-bin x; {DENY} unless {{ hdr(a) b }}", "/ A: b", ""),
         ('stats uri /s; stats auth "a:$NO_SUCH"', "/s", "/"),
         ("http-request brand-new if { path /a }", "/a", "/"),
         ("http-request use-service lua.gate if { path_beg /a }", "/a", "/"),
@@ -170,6 +187,17 @@ def test_a_tcp_listener_that_loses_a_rule_is_closed(rules: str) -> None:
 def test_a_tcp_listener_for_certain_server_names_only_is_closed() -> None:
     text = HAPROXY.replace("http", "tcp") % "use_backend app if { req.ssl_sni a.test }"
     assert "not_from" in listener_of(imported(text.replace("default_backend app", "")))
+
+
+def test_dot_segments_do_not_lead_into_the_only_paths_that_have_a_backend() -> None:
+    text = HAPROXY % "use_backend app if { path_beg /a }"
+    found = imported(text.replace("default_backend app", ""))
+    assert is_refused(found, "/b/../a")
+    assert not is_refused(found, "/a/b/../c")
+
+
+def test_a_redirect_to_https_that_any_client_could_avoid_closes_nothing() -> None:
+    assert not is_refused(read("redirect scheme https if { hdr(x-forwarded-proto) http }"), "/")
 
 
 def test_an_allow_of_shared_defaults_does_not_skip_the_rules_of_the_backend() -> None:
