@@ -60,9 +60,10 @@ assert UnreadableError is snippets.UnreadableError, "the node would not catch th
 """
 
 
-def test_a_node_of_an_earlier_release_reads_its_first_snippet(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["0.3.0", "0.3.1"])
+def test_a_node_of_an_earlier_release_reads_its_first_snippet(release: str, tmp_path: Path) -> None:
     link = tmp_path / "installed"
-    link.symlink_to(compiled(RELEASES["0.3.1"]))
+    link.symlink_to(compiled(RELEASES[release]))
     command = [sys.executable, "-c", FIRST_SNIPPET, str(link), str(REPOSITORY)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

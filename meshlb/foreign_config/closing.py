@@ -7,8 +7,15 @@ user opens it by removing that line. Readers name the places with `Draft.close`.
 from collections.abc import Iterator
 from typing import Final
 
-from meshlb.config.schema.route import CONDITIONS
-from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Options, Requests, Row
+from meshlb.foreign_config.draft import (
+    Draft,
+    ListenerDraft,
+    LostRule,
+    Options,
+    Requests,
+    Row,
+    valid_conditions,
+)
 from meshlb.foreign_config.notes import CLOSED
 
 _NO_CONDITIONS: Final = ("unless", "also", "not_from")
@@ -29,7 +36,7 @@ def close_places(draft: Draft, *, leave_open: bool = False) -> None:
             if each.listener.protocol != "http":
                 each.listener.closed_by.append(rule.place)
                 continue
-            options = _refusal_of(each.conditions)
+            options = _refusal_of(valid_conditions(each.conditions))
             key = repr(sorted({**options, "path": options.get("path", "").rstrip("/")}.items()))
             key += options.get("path", "") if options.get("exact") else ""
             row = Row(rule.place, options, position=each.position)
@@ -47,8 +54,7 @@ def _places(rule: LostRule, owners: dict[int, ListenerDraft]) -> Iterator[Reques
     for place in rule.places():
         if isinstance(place, Row):
             if id(place) in owners and "refuse" not in place.options:
-                conditions = {key: place.options[key] for key in CONDITIONS if key in place.options}
-                yield Requests(owners[id(place)], conditions, place.position)
+                yield Requests(owners[id(place)], valid_conditions(place.options), place.position)
             continue
         found = Requests(place, {}) if isinstance(place, ListenerDraft) else place
         later = (row for row in found.listener.routes if row.position >= found.position)

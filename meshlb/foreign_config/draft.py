@@ -386,7 +386,7 @@ class Draft:
             self.notes.add(pool.place, pool.title, instead + moved)
 
     def _finish_old_hash(self, pool: PoolDraft) -> None:
-        """Set `old_proxy.mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
+        """Set `mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
         if "hash" not in (old := pool.options.get("old_proxy", {})) or old.get("hash_of") == "key":
             return
         forms = {
@@ -403,7 +403,7 @@ class Draft:
                 rule.pop("ipv4_prefix", None)  # `ip_hash` takes all bytes of a mapped address.
         if len(forms) > 1:
             instead = (
-                "IPv4 clients of IPv6 sockets get another backend; see `old_proxy.mapped_ipv4`"
+                "IPv4 clients of IPv6 sockets get another backend; see `mapped_ipv4` of `old_proxy`"
             )
             self.notes.add(pool.place, pool.title, instead)
 
@@ -480,11 +480,7 @@ class Draft:
         if options.keys().isdisjoint(("refuse", "users_file", "auth", "require_certificate")):
             self.notes.add(route.place, what, instead)
             return
-        valid = {key: options[key] for key in CONDITIONS if key in options}
-        for key, *others in (("host",), ("path", "exact")):
-            if not _is_valid_if_set(options, key):
-                valid = {each: valid[each] for each in valid if each not in (key, *others)}
-        place = Requests(listener, valid, route.position)
+        place = Requests(listener, valid_conditions(options), route.position)
         self.lost.append(LostRule(route.place, what, instead, lambda: [place]))
 
     def _close_without_backend(self, route: Row) -> bool:
@@ -624,6 +620,15 @@ def _share_pages(listener: ListenerDraft) -> None:
         listener.options["error_pages"] = {**listener.options.get("error_pages", {}), **pages}
         for row in rows:
             del row["error_pages"]
+
+
+def valid_conditions(route: Options) -> Options:
+    """Return the conditions of a route, without a host or a path that a node would reject."""
+    valid = {key: route[key] for key in route if key in CONDITIONS}
+    for key, *others in (("host",), ("path", "exact")):
+        if not _is_valid_if_set(route, key):
+            valid = {each: valid[each] for each in valid if each not in (key, *others)}
+    return valid
 
 
 def _share_headers(listener: ListenerDraft) -> None:

@@ -87,7 +87,8 @@ _REFUSING_WORDS: Final = """
     access_by_lua access_by_lua_block access_by_lua_file app_protect_enable auth_basic auth_digest
     auth_gss auth_jwt auth_jwt_require auth_ldap auth_oidc auth_pam auth_request auth_require deny
     js_access modsecurity rewrite_by_lua rewrite_by_lua_block rewrite_by_lua_file secrulesenabled
-    ssl_crl ssl_ocsp ssl_reject_handshake testcookie
+    server_rewrite_by_lua_block server_rewrite_by_lua_file ssl_crl ssl_ocsp ssl_reject_handshake
+    testcookie
 """
 REFUSING: Final = frozenset(_REFUSING_WORDS.split())
 """Directives that refuse some requests. Others, such as `valid_referers`, leave that to an `if`."""

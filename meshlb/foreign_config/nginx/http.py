@@ -41,6 +41,7 @@ from meshlb.foreign_config.nginx.pools import (
     seconds_of,
     tls_versions,
 )
+from meshlb.foreign_config.nginx.redirects import is_error
 from meshlb.foreign_config.nginx.routes import RouteDraft, ServerRoutes
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
 from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Files, Scope
@@ -354,7 +355,8 @@ class _Http:
         key = loss.line.place, loss.line.text, loss.instead
         if key not in self.closed:
             self.closed[key] = []
-            self.draft.lost.append(LostRule(*key, self.closed[key].copy, loss.is_doubt))
+            is_doubt = loss.is_doubt and not _refuses_by_query(loss.line)
+            self.draft.lost.append(LostRule(*key, self.closed[key].copy, is_doubt))
         return self.closed[key]
 
     def _trusted(self, socket: ListenSocket) -> list[str]:
@@ -424,6 +426,12 @@ class _Http:
 
 _BEFORE_EXPRESSIONS: Final = (3, -1)
 _LAST: Final = (4, 0)
+
+
+def _refuses_by_query(line: Directive) -> bool:
+    """Return whether an `if` refuses a parameter in `$request_uri`, which no route looks for."""
+    names_parameter = re.match(r"if \( ?\$request_uri ~\*? .*[\w)]=", line.text)
+    return bool(names_parameter) and any(map(is_error, line.block or ()))
 
 
 def _is_among(host: str, patterns: Iterable[str]) -> bool:

@@ -41,11 +41,14 @@ NO_SUCH_FILE: Final = "found no such file; put it there, and import again"
 
 _is_well_known = re.compile(
     r"(?:^|/)(?:(?:options-ssl-nginx|fastcgi-php|self-signed|snakeoil|ssl-params)\.conf"
-    r"|proxy_params|koi-utf|koi-win|win-utf|sites-(?:available|enabled)/[^/]+)$"
+    r"|proxy_params|koi-utf|koi-win|win-utf)$"
 ).search
 """Finds the names of files that have no access rules for the block that includes them."""
 
-_names_rules = re.compile(r"acl|access|allow|auth|deny|(?:black|block|white)list").search
+_is_site = re.compile(r"(?:^|/)sites-(?:available|enabled)/[^/]+$").search
+_names_rules = re.compile(
+    r"acl(?!e)|access|allow|auth(?!ors?\b)|deny|(?:black|block|white)list"
+).search
 _ONE_LIST: Final = {"allow", "deny"}
 _KEYWORDS: Final = ("any", "off", "on", "optional")
 """Values that nginx accepts in either case."""
@@ -201,7 +204,8 @@ class Files:
                 place = place if words else SourceLine(start.file, line)
                 words.append(_word(match))
             elif mark == ";" and words:
-                found[-1] += self._directive(place, words, depth + len(opened))
+                in_server = any(head[:1] in (("location",), ("server",)) for _, head in opened)
+                found[-1] += self._directive(place, words, depth + len(opened), in_server=in_server)
                 words = []
             elif mark == "{":
                 if len(opened) + depth >= DEPTH_MAX:
@@ -233,7 +237,9 @@ class Files:
             raise UnreadableError(f"{place}: a `;` is missing after `{words[-1]}`")
         return tuple(found[0])
 
-    def _directive(self, place: SourceLine, words: list[str], depth: int) -> Iterator[Directive]:
+    def _directive(
+        self, place: SourceLine, words: list[str], depth: int, *, in_server: bool
+    ) -> Iterator[Directive]:
         if words[0] != "include" or len(words) != 2:
             yield Directive(place, words[0], tuple(words[1:]))
             return
@@ -243,7 +249,7 @@ class Files:
             is_pattern = glob.has_magic(words[1])
             is_missing = not (is_pattern and self._is_empty(words[1]))
             may_refuse = _names_rules(words[1]) if is_pattern else not _is_well_known(words[1])
-            if is_missing and may_refuse:
+            if is_missing and may_refuse and (in_server or not _is_site(words[1])):
                 yield Directive(place, "include", (words[1],))  # Its block decides what is lost.
             elif not is_pattern:
                 self._notes.add(place, f"include {words[1]}", NO_SUCH_FILE)

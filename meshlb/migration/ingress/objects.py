@@ -421,8 +421,12 @@ class _Reader:
         """Have the routes of an object closed, and those of its hosts if `guard` was for these."""
 
         def places() -> Iterator[Requests]:
+            if _annotation(self.objects[name], "ssl-passthrough").text.lower() == "true":
+                yield from (Requests(e, {}) for e in self.draft.listeners if e.protocol == "tcp")
             rows = self._open_rows.get(str(name), [])
-            if guard and guard.subject.endswith(("server-snippet", "server-snippets")):
+            is_canary = _annotation(self.objects[name], "canary").text.lower() == "true"
+            # A canary has no routes of its own, and ingress-nginx ignores its guards.
+            if "server-snippet" in guard.subject if guard else is_canary:
                 hosts = (h for h, parts in self.hosts.items() if any(p.name == name for p in parts))
                 names = {str(part.name) for host in hosts for part in self.hosts[host]}
                 rows = [each for other in sorted(names) for each in self._open_rows.get(other, ())]

@@ -12,6 +12,7 @@ if "meshlb.migration.draft" in sys.modules:
     sys.modules["meshlb.foreign_config.source"] = sys.modules["meshlb.migration.source"]
     for name in ("CONDITIONS", "FURTHER_CONDITIONS", "TARGETS"):  # Only `finish` needs them.
         vars(sys.modules["meshlb.config.schema.route"]).setdefault(name, ())
+    vars(sys.modules["meshlb.config.schema.tls"]).setdefault("VERIFY_DEPTH_MAX", 100)
     # The node writes only rows of its own class.
     row = sys.modules["meshlb.migration.draft"].Row
     vars(importlib.import_module("meshlb.foreign_config.draft"))["Row"] = row

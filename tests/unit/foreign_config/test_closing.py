@@ -32,6 +32,8 @@ location /a { frobnicate on; PASS }
     closed
 location /a { include office.conf; PASS }
     closed
+location /a { include sites-available/office; PASS }
+    closed
 location /a { auth_jwt staff; try_files $uri @b; } location @b { PASS }
     closed
 location /a { real_ip_header X-Real-IP; set_real_ip_from ::1; deny 10.0.0.1; PASS }
@@ -64,7 +66,7 @@ location /a { deny 192.0.2.1; try_files $uri @b; } location @b { return 200 a; }
     refused
 location /a { deny all; limit_except GET { allow all; } PASS }
     refused
-include /etc/letsencrypt/options-ssl-nginx.conf; include /nowhere/*.conf;
+include /etc/letsencrypt/options-ssl-nginx.conf; include /nowhere/oracle/authors/*.conf;
     open
 limit_conn a 1; proxy_cache a; if ($args ~ a) { return 301 /c; }
     open
@@ -89,6 +91,16 @@ def test_removing_the_marked_line_opens_the_place() -> None:
     tcp = imported("stream { server { listen 1; deny ::1; js_access a; proxy_pass a:1; } }")
     assert listener_of(tcp)["not_from"] == ["0.0.0.0/0", "::/0", "::1"]
     assert listener_of(opened(tcp))["not_from"] == ["::1"]
+
+
+def test_a_closed_place_with_an_invalid_host_still_gives_a_file() -> None:
+    found = site(f"}} server {{ server_name a.test {'x' * 300}; frobnicate on;")
+    assert http_answer(served(found), "a.test", "/") == "403"
+
+
+def test_a_missing_site_closes_no_other() -> None:
+    text = "http { include sites-enabled/a; server { location / { proxy_pass http://app; } } }"
+    assert "CLOSED NOW" not in imported(text).text
 
 
 def test_an_index_page_with_its_own_rule_closes_its_folder(tmp_path: Path) -> None:

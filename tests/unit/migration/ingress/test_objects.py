@@ -171,3 +171,12 @@ def test_other_paths_of_a_host_with_client_certificates_go_to_no_broader_host(
     second = second.replace("host: app.example", "host: '*.example'")
     found = imported(f"{first}---{second}", tmp_path)
     assert found.text.count("refuse = 404") == 1
+
+
+@pytest.mark.parametrize(
+    ("annotation", "line"), [("ssl-passthrough", '"0.0.0.0/0"'), ("canary", "refuse = 403")]
+)
+def test_an_internal_object_without_routes_of_its_own_is_closed(annotation: str, line: str) -> None:
+    says = f"kubernetes.io/ingress.class: internal, nginx.ingress.kubernetes.io/{annotation}: true"
+    found = imported(INGRESS.format(annotations=says).replace("/oauth2", "/"))
+    assert re.search(rf"remove the next line.\n.*{line}", found.text)
