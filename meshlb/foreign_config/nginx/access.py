@@ -11,7 +11,13 @@ from operator import attrgetter
 from typing import Final
 
 from meshlb.foreign_config.draft import Options
-from meshlb.foreign_config.nginx.conditions import ADDRESSES, addresses, names_login
+from meshlb.foreign_config.nginx.conditions import (
+    ADDRESSES,
+    addresses,
+    names_login,
+    tells_who,
+    unknown,
+)
 from meshlb.foreign_config.nginx.directives import loss_of
 from meshlb.foreign_config.nginx.redirects import is_error
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
@@ -31,6 +37,9 @@ OTHER_ADDRESS: Final = (
     "of `trusted_proxies`, and believes the PROXY header of every client. Once that is safe, add a "
     "rule with `from`"
 )
+
+_OF_CLOUDFLARE: Final = "173.245.48.0/20"
+"""The first network in Cloudflare's list. It also appends `CF-Connecting-IP` to X-Forwarded-For."""
 
 _STRUCTURE: Final = ("allow", "break", "listen", "server_name")
 _INHERITED: Final = (
@@ -87,33 +96,50 @@ def closing_status(scope: Scope) -> int | None:
     return 403 if refused(scope.peek("allow", "deny")) == ALWAYS and not is_either(scope) else None
 
 
-def refuses(directive: Directive) -> bool:
-    """Return whether a directive, or one in its block, may refuse some requests."""
+def refuses(directive: Directive, *, surely: bool = False) -> bool:
+    """Return whether a directive, or one in its block, may refuse requests, or `surely` does."""
     if directive.block is not None and directive.name in (
         "if",
         "limit_except",
         "location",
         "server",
     ):
-        return any(map(refuses, directive.block))
+        return any(refuses(each, surely=surely) for each in directive.block)
     if directive.name in ("return", "rewrite", "try_files"):
         last = "".join(directive.words[-1:] if directive.name != "rewrite" else directive.words[1:])
         return is_error(directive) or names_login(last) is not None
-    return directive.name not in _STRUCTURE and loss_of(directive) is not None
+    loss = None if directive.name in _STRUCTURE else loss_of(directive)
+    return loss is not None and not (surely and loss.is_doubt)
 
 
-def restrictions(scope: Scope) -> set[tuple[str, ...]]:
+def restrictions(scope: Scope, *, surely: bool = False) -> set[tuple[str, ...]]:
     """Return what may refuse the clients of a location, in a form that can be compared."""
     found = {
         tuple(each.text for each in (*lines, *scope.peek("satisfy"), *scope.peek(detail)))
         for names, detail in _INHERITED
         if any(map(refuses, lines := scope.peek(*names)))
     }
-    inherited = {name for names, _ in _INHERITED for name in names} | {"location", "internal"}
+    skipped = {name for names, _ in _INHERITED for name in names} | {"location", "internal"}
     for block in (each for each in scope.blocks if each.name == "location"):
-        own = (each for each in block.block or () if each.name not in inherited and refuses(each))
-        found |= {(each.text, *(line.text for line in each.block or ())) for each in own}
+        before = 0  # A hash of the lines that may change the outcome of an `if`.
+        for each in block.block or ():
+            texts = (each.text, *(line.text for line in each.block or ()))
+            if each.name not in skipped and (
+                refuses(each, surely=surely) or _sends_away(each, surely)
+            ):
+                found.add((*texts, str(before)) if each.name == "if" else texts)
+            if each.name == "set" or (each.name == "if" and each.last("set")):
+                before = hash((before, texts))
+        skipped |= {"if", "limit_except", "return", "rewrite", "try_files"}
     return found
+
+
+def _sends_away(test: Directive, surely: bool) -> bool:
+    """Return whether a directive is an `if` that may answer clients because of who they are."""
+    is_answer = test.name == "if" and any(test.all("return", "rewrite"))
+    variable = test.text.removeprefix("if").strip("( !$)").partition(" ")[0]
+    is_personal = is_answer and tells_who(unknown(variable), surely=surely)
+    return is_personal and variable not in ("https", "scheme")
 
 
 def free_methods(limit: Directive) -> Condition:
@@ -129,17 +155,19 @@ def is_either(scope: Scope) -> bool:
 
 
 def counts_alike(scope: Scope, listener: Options) -> bool:
-    """Return whether the listener takes the client's address from the same source as nginx did."""
+    """Return whether the listener sees the same address as nginx, but for `chosen_addresses`."""
     proxies = {each.value for each in scope.peek("set_real_ip_from")} - {"unix:"}
     header = "".join(each.value.lower() for each in scope.peek("real_ip_header"))
     if "proxy_protocol" in listener:  # nginx believes the header only of these proxies.
         is_read = header == "proxy_protocol" or scope.blocks[-1].name == "stream"
         return is_read and "0.0.0.0/0" in proxies
-    if scope.blocks[-1].name == "stream":
+    if scope.blocks[-1].name == "stream" or not proxies:
         return True
     if proxies != set(listener.get("trusted_proxies", ())):
         return False
-    return not proxies or header == "x-forwarded-for"
+    if header == "cf-connecting-ip" and _OF_CLOUDFLARE in proxies:
+        return all(ipaddress.ip_network(each, strict=False).is_global for each in proxies)
+    return header == "x-forwarded-for"
 
 
 def hidden_addresses(scope: Scope, listener: Options) -> tuple[str, ...]:
@@ -154,7 +182,11 @@ def chosen_addresses(scope: Scope, listener: Options) -> Iterator[Criterion]:
     if not (proxies := listener.get("trusted_proxies")):
         return
     yield Criterion("header", "*", "Forwarded")
-    if scope.value("real_ip_recursive") != "on":  # nginx stops at the last entry, even a proxy's.
+    is_list = scope.value("real_ip_header").lower() == "x-forwarded-for"
+    if not scope.peek("set_real_ip_from"):  # Only other servers trust these proxies.
+        yield Criterion("header", "*", "X-Forwarded-For")
+    elif not is_list or scope.value("real_ip_recursive") != "on":
+        # nginx stops at the last entry, even a proxy's.
         beginnings = {
             r"\.".join(str(each.network_address).split(".")[: each.prefixlen // 8]) + r"\b"
             if each.version == 4

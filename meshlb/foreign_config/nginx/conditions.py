@@ -69,7 +69,7 @@ _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "quer
 """The option of a route that tests the same as a variable, by the variable's prefix."""
 
 _HOSTS: Final = ("host", "http_host", "server_name", "ssl_server_name")
-_PATHS: Final = ("document_uri", "request_uri", "uri")
+_PATHS: Final = ("request_uri", "uri")
 ADDRESSES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
 """Variables that have the address of the client."""
 
@@ -77,6 +77,7 @@ _is_impersonal = re.compile(
     r"args|is_args|query_string|(?:document_|request_)?uri|request(?:_filename|_method)?|\d|-\w"
     r"|(?:http_)?host|(?:ssl_)?server_\w+|(?:arg|cookie|http)_\w+"
 ).fullmatch
+_is_of_module = re.compile(r"geoip|invalid_referer|jwt_|secure_link").match
 _is_personal = re.compile(r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client").search
 names_login: Final = re.compile(
     r"(?i)auth(?!or\b)|block|denied|forbid|key\b|log-?in|passw|role|secret|sess|sign.?in|sso\b|token"
@@ -204,6 +205,8 @@ class Variables:
             if each.words
         }
         self._hidden = hidden
+        self._texts: dict[str, frozenset[str]] = {}
+        """What is assigned to each variable that is taken to be empty at first."""
         self._work_left = [work]  # All branches share it.
         self._set: dict[tuple[str, bool], Values] = {
             (name, strictly): [(ALWAYS, known[name])]
@@ -217,13 +220,17 @@ class Variables:
     def branch(self, hidden: Container[str]) -> "Variables":
         """Return a copy for the requests of one location."""
         other = copy.copy(self)
-        other._set, other._hidden = dict(self._set), hidden
+        other._set, other._texts, other._hidden = dict(self._set), dict(self._texts), hidden
         return other
 
     def assign(self, name: str, text: str, where: IfCondition) -> None:
         """Do what `set` does, for the requests that meet `where`."""
         name = name.strip("${}").lower()
-        has_value = name in self._made or _is_impersonal(name)
+        has_value = name in self._made or _is_impersonal(name) or _is_of_module(name)
+        if where.strict == ALWAYS:
+            self._texts.pop(name, None)
+        elif name in self._texts or not (has_value or (name, True) in self._set):
+            self._texts[name] = self._texts.get(name, frozenset([""])) | {text}
         for strictly, there in ((False, where.routed), (True, where.strict)):
             try:
                 new = [(all_of([there, at]), each) for at, each in self._values(text, strictly)]
@@ -249,11 +256,23 @@ class Variables:
         words[-1:] = filter(None, ["".join(words[-1:]).removesuffix(")")])
         text, operator, value = (*words, "", "", "")[:3]
         found = [unknown(text.lstrip("!$"), test.text)] * 2
+        for name in filter(_is_personal, re.findall(r"\$\{?(\w+)", operator + value)):
+            found = [unknown(name, test.text)] * 2  # As in `-f /banned/$remote_addr`.
         if _VARIABLE.fullmatch(text) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
             for strictly in (False, True):
-                with contextlib.suppress(TooManyCasesError):
-                    found[strictly] = self._test(text, operator, value, strictly)
+                with contextlib.suppress(TooManyCasesError, ExpressionError):
+                    if not self._is_set_elsewhere(text, operator, value):
+                        found[strictly] = self._test(text, operator, value, strictly)
         return IfCondition(*found)
+
+    def _is_set_elsewhere(self, variable: str, operator: str, value: str) -> bool:
+        """Return whether no `set` can pass a test, so that a module or an unseen `map` must."""
+        texts = self._texts.get(variable.strip("${}").lower(), frozenset())
+        self._spend(len(texts))
+        return bool(texts) and not any(
+            "$" in each or _holds(operator.lstrip("!"), value, each) != ("!" in operator)
+            for each in texts
+        )
 
     def values_of(self, text: str, *, strictly: bool = False) -> Values:
         """Return what a text may become; only variables of nginx itself are left in it."""
@@ -273,7 +292,7 @@ class Variables:
         for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
             values: Values = [(ALWAYS, piece)]
             if _VARIABLE.fullmatch(piece):
-                name = piece.strip("${}")
+                name = piece.strip("${}").replace("document_uri", "uri")
                 values = self._set.get((name.lower(), strictly)) or [(ALWAYS, f"${{{name}}}")]
                 if (made := self._made.get(name.lower())) and (name, strictly) not in self._set:
                     values = [*self._looked_up(made, strictly, steps + 1), (ALWAYS, "")]
@@ -319,7 +338,9 @@ class Variables:
         if operator in ("=", "!=") and "$" in value:
             (_, value), *others = self._values(value, strictly, steps)
             if others or "$" in value:
-                return unknown(text[1:], operator + value)
+                return all_of(
+                    unknown(e.strip("${}"), text + operator + value) for e in (text, value)
+                )
         found = NEVER
         for where, actual in reversed(self._values(text, strictly, steps)):
             passes = self._passes(actual, operator.removeprefix("!"), value, strictly)

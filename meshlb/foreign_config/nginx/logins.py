@@ -20,11 +20,13 @@ from meshlb.foreign_config.nginx.access import (
     refused,
     refuses,
 )
+from meshlb.foreign_config.nginx.conditions import IfCondition, Variables
 from meshlb.foreign_config.nginx.directives import loss_of
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.notes import CLOSED, Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, all_of, negated
+from meshlb.foreign_config.routing.header_fields import edit_by_nginx, merge
 from meshlb.records import dataclass
 
 LOGINS: Final = ("auth_basic", "auth_request")
@@ -38,11 +40,14 @@ _ALL_LOG_IN: Final = (
 )
 _NOT_TOLD: Final = (
     "the login service would get another request, and may let others in: set this in the service, "
-    "or in the query of `auth.path`"
+    "in the query of `auth.path`, or in the listener's `set_request`, which all backends get too"
 )
 _CHANGE_QUESTION: Final = ("proxy_method", "proxy_pass_request_headers", "proxy_set_body")
+_OF_REQUEST: Final = ("$host", "$http_host", "$remote_addr")
+"""Values that backends may get as well. A login service gets only the headers of its listener."""
+
 _is_sent_anyway = re.compile(
-    r"(?:connection|content-(?:length|type)|expect|transfer-encoding|upgrade) .*"
+    r"(?:connection|content-(?:length|type)|expect|transfer-encoding|upgrade) .*|host \$proxy_host"
     r"|(?:x-forwarded-)?host \{host\}(?::\$server_port)?|x-forwarded-proto \{scheme\}"
     r"|x-(?:forwarded|original)-(?:method \{method\}|uri \{target\})"
     r"|x-original-url \{scheme\}://\{host\}\{target\}"
@@ -100,6 +105,7 @@ class ServerAccess:
     listener: Options
     find: Callable[[str], Scope | None]
     named: Mapping[str, Scope]
+    variables: Variables
 
     def gates(self, scopes: Sequence[Scope]) -> Gates:
         """Return what clients have to pass in all of `scopes`, one after the other."""
@@ -155,7 +161,7 @@ class ServerAccess:
                 self.http.lose(each, _ONE_LOGIN)
             elif each.name == "auth_basic":
                 options = _read_users(scope, each, self.http)
-            elif options := _read_service(scope, each, self.http, self.find(each.value)):
+            elif options := _read_service(scope, each, self):
                 _read_sign_in(scope, options["auth"], self.http.notes, self.named)
         return options
 
@@ -187,17 +193,20 @@ def _read_users(scope: Scope, asking: Directive, http: HttpBlock) -> Options:
     return options
 
 
-def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope | None) -> Options:
-    """Return the options for the service to which the location `there` leads."""
+def _read_service(scope: Scope, asking: Directive, server: ServerAccess) -> Options:
+    """Return the options for the service to which an `auth_request` leads."""
+    http, there = server.http, server.find(asking.value)
     passed = None if there is None else there.blocks[0].last("proxy_pass")
-    match = None if passed is None else _TARGET.fullmatch(passed.value)
+    match = _TARGET.fullmatch(_filled(passed.value, there, server) if there and passed else "")
     if there is None or passed is None or match is None or "$" in asking.text:
         http.lose(asking, _NO_SERVICE)
         return {}
     tls = http.tls_for(there, "proxy_", match[2]) if match[1] == "https" else None
     pool = http.pool_for(passed.place, match[2], tls, http2=False)
     path = asking.words[0]
-    if match[3] is not None:
+    if "$" in passed.value:  # A path next to a variable replaces all of the old one.
+        path = match[3] or path
+    elif match[3] is not None:
         path = match[3] + path.removeprefix("".join(there.blocks[0].words[-1:]))
     if pool is None or not fits("listener.*.routes.*.auth.path", path):
         http.lose(asking, _NO_SERVICE)
@@ -205,18 +214,51 @@ def _read_service(scope: Scope, asking: Directive, http: HttpBlock, there: Scope
     location = there.blocks[0]
     if _is_diverted(location, asking.words[0], path):
         http.lose(asking, _REWRITTEN)
+    for each in (each for each in location.all("if") if each.last("return")):
+        http.notes.about(each, "the login service is asked about these requests too")
     auth: Options = {"pool": pool.name, "path": path}
-    has_host = any(each.value.lower() == "host" for each in there.peek("proxy_set_header"))
+    told = (each for each in there.peek("proxy_set_header") if "$proxy_host" not in each.words)
+    has_host = any(each.value.lower() == "host" for each in told)
     if not has_host and fits("listener.*.routes.*.auth.host", match[2]):
         auth["host"] = match[2]
-    _read_question(there, auth, http)
+    _read_question(there, auth, http, server.listener)
     fields = [field for _, field in granted(scope)]
     if fields:
         auth["fields"] = fields
     return {"auth": auth}
 
 
-def _read_question(there: Scope, auth: Options, http: HttpBlock) -> None:
+def _filled(text: str, there: Scope, server: ServerAccess) -> str:
+    """Return the value of a text in a subrequest to `there`; empty if it has several."""
+    if "$" not in text:
+        return text
+    variables = server.variables.branch(())
+    for name in ("args", "request_method", "uri"):  # A subrequest has its own.
+        variables.assign(name, "$unknown", IfCondition(ALWAYS, ALWAYS))
+    for block in (there.blocks[-2], there.blocks[0]):
+        for each in block.all("if", "set"):
+            for line in each.all("set") if each.name == "if" else [each]:
+                value = "".join(line.words[1:]) if line is each else "$unknown"
+                variables.assign(line.value, value, IfCondition(ALWAYS, ALWAYS))
+    (_, value), *others = variables.values_of(text, strictly=True)
+    return "" if others else value
+
+
+def _tell_all(header: Directive, listener: Options) -> bool:
+    """Set a header for the whole listener; return False if backends may rely on its value."""
+    own: Options = {}
+    if not header.value.lower().startswith("x-") or edit_by_nginx(own, header) or not own:
+        return False
+    ((name, value),) = own["headers"]["set_request"].items()
+    told = listener.get("headers", {}).get("set_request", {})
+    if any(each.lower() == name.lower() and told[each] != value for each in told):
+        return False
+    if name.lower() not in map(str.lower, told):
+        merge(listener, own["headers"])
+    return True
+
+
+def _read_question(there: Scope, auth: Options, http: HttpBlock, listener: Options) -> None:
     """Convert what the location `there` changes in the request to the service."""
     for each in there.group("proxy_set_header"):
         name, value = each.value.lower(), "".join(each.words[1:])
@@ -227,6 +269,8 @@ def _read_question(there: Scope, auth: Options, http: HttpBlock) -> None:
             continue
         elif _decides_nothing(name):
             http.notes.about(each, "the login service does not get this header")
+        elif value in _OF_REQUEST and not http.is_snippet and _tell_all(each, listener):
+            http.notes.about(each, "all backends of the listener get this header too")
         else:  # The value may be a password, which no note should show.
             http.lose(replace(each, words=each.words[:1]), _NOT_TOLD)
     for each in filter(None, map(there.last, _CHANGE_QUESTION)):
@@ -237,9 +281,10 @@ def _read_question(there: Scope, auth: Options, http: HttpBlock) -> None:
     # nginx skips the access phase of a subrequest, and `_is_diverted` has seen the rest.
     skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGINS}
     http.losses += filter(None, map(loss_of, there.blocks[0].all(*there.blocks[0].names - skipped)))
-    for each in there.blocks[0].all("set"):
-        if each.value == "$args":
-            http.lose(each, _NOT_TOLD)
+    for block in (there.blocks[0], *there.blocks[0].all("if")):
+        for each in block.all("more_clear_input_headers", "more_set_input_headers", "set"):
+            if each.name != "set" or each.value == "$args":
+                http.lose(replace(each, words=(each.value.partition(":")[0],)), _NOT_TOLD)
 
 
 def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
@@ -248,6 +293,7 @@ def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
         if (
             refuses(each)
             or each.last("proxy_pass")
+            or any(line.value[:1] != "2" for line in each.all("return"))
             or (any(each.all("rewrite")) and _is_diverted(each, asked, sent))
         ):
             return True

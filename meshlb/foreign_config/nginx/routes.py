@@ -127,6 +127,8 @@ _ALL_METHODS: Final = (
     "nginx skipped `if`, `return`, `rewrite` and `try_files` for other methods, and routes may not"
 )
 _OWN_REDIRECTS: Final = "the backend's redirects keep its own path: have it use the public one"
+_NOT_THE_PROXY: Final = "has the address of the client, not of the proxy"
+_RECURSIVE: Final = "meshlb skips all proxies of `set_real_ip_from` in X-Forwarded-For"
 _UNKNOWN: Final = "routes cannot test this; left out"
 _NO_ANSWER: Final = (
     "a route can redirect to one address, or to another site with the same path, or have an "
@@ -144,6 +146,7 @@ _STAYS: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
 _SCRIPT: Final = ("break", "if", "return", "rewrite", "set")
+_ADD_HEADERS: Final = ("add_header", "more_set_headers")
 _EVERYBODY: Final = IfCondition(ALWAYS, ALWAYS)
 _FOLDERS: Final = one_of([Criterion("path_regex", "/$")])
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
@@ -225,6 +228,11 @@ class ServerRoutes:
             if scope.own("if", "return", "rewrite", "try_files"):
                 for each in scope.own("limit_except"):
                     self.http.notes.about(each, _ALL_METHODS)
+            is_trusting = "trusted_proxies" in self.listener.options and scope.peek(
+                "set_real_ip_from"
+            )
+            if is_trusting and scope.value("real_ip_recursive") != "on":
+                self.http.defaults["real_ip_recursive off"] = _RECURSIVE
             if scope.blocks[0].last("internal"):
                 self._note_internal(scope.blocks[0])
         for each in self.scope.group("alias"):
@@ -246,7 +254,8 @@ class ServerRoutes:
         scope, here, first = rule.scope, rule.where, len(self.answers)
         if not certain(here):
             if scope.peek("internal") or self._differ([scope], possible(here), after=rule):
-                self._close(possible(here), Loss(scope.blocks[0], PATTERN_REFUSED))
+                is_sure = scope.peek("internal") or restrictions(scope, surely=True)
+                self._close(possible(here), Loss(scope.blocks[0], PATTERN_REFUSED, not is_sure))
             else:
                 self.http.notes.about(scope.blocks[0], _ONLY_PATTERNS)
             return
@@ -326,25 +335,50 @@ class ServerRoutes:
         needed = set().union(*map(restrictions, scopes))
         return bool(needed) and any(needed - restrictions(e) for e in self._reached(where, after))
 
+    def _reached_by(self, target: str) -> Iterator[Scope]:
+        """Yield the locations for the path `target`, and those to which they pass requests on."""
+        targets = [target]
+        for text in targets:
+            path, rest, _ = re.split(r"\?|\$is_args", text)[0].partition("$")
+            test = Criterion("path", escaped(path or "/") + "*" * len(rest), is_exact=not rest)
+            for scope in (
+                [self.named[text]] if text in self.named else self._reached(one_of([test]))
+            ):
+                yield scope
+                for each in scope.blocks[0].all("rewrite", "try_files"):
+                    self._count(1)
+                    new = "".join(each.words[1:2] if each.name == "rewrite" else each.words[-1:])
+                    if new[:1] in "/@$" and new not in targets and _passes_on(each, test):
+                        targets.append(new)
+
+    def _test_again(self, line: Directive, path: str, where: Condition) -> None:
+        """Close `where` if an `if` of the server refuses the `path` of an internal redirect."""
+        moved = self.variables.branch(hidden_addresses(self.scope, self.listener.options))
+        moved.assign("uri", re.split(r"\?|\$is_args", path)[0], _EVERYBODY)
+        for each in self.scope.blocks[0].all("if"):
+            self._count(1)
+            is_about_path = re.search(r"\$(?:document_)?uri\b", each.text) and refuses(each)
+            if is_about_path and (test := certain(moved.condition_of(each).strict)):
+                self._close(all_of([where, test]), Loss(line, _SEARCHES_AGAIN))
+
     def _search_again(self, line: Directive, target: str, scope: Scope, where: Condition) -> bool:
         """Close `where`, and return True, if a location for the path `target` has other rules."""
-        path, variable, _ = re.split(r"\?|\$is_args", target)[0].partition("$")
-        test = Criterion("path", escaped(path or "/") + "*" * len(variable), is_exact=not variable)
-        found = [self.named[target]] if target in self.named else [*self._reached(one_of([test]))]
+        found = [*self._reached_by(target)]
         needed = set().union(*map(restrictions, found))
         if scope is self.scope:
             is_lost = self._differ(found, where)
         else:  # The same `if` may refuse the new path.
             is_lost = bool(needed - {e for e in restrictions(scope) if "$uri" not in e[0]})
         if is_lost:
-            self._close(where, Loss(line, _SEARCHES_AGAIN))
+            is_sure = any(restrictions(each, surely=True) for each in found)
+            self._close(where, Loss(line, _SEARCHES_AGAIN, not is_sure))
         return is_lost
 
     def _distrust_headers(self, scope: Scope, tested: Condition, here: Condition) -> None:
         """If an access rule tests the address, close `here` for clients that may choose theirs."""
         if any(each.option == "from" for case in tested for each in case):
             chosen = one_of(chosen_addresses(scope, self.listener.options))
-            for line in scope.peek("set_real_ip_from")[:1] if chosen else ():
+            for line in (scope.peek("set_real_ip_from") or self.scope.blocks)[:1] if chosen else ():
                 self._close(all_of([here, chosen]), Loss(line, _CHOSEN, is_doubt=True))
 
     # Without a backend ------------------------------------------------------------------------
@@ -364,8 +398,8 @@ class ServerRoutes:
                 own, test = scope.within(each), self.variables.condition_of(each)
                 test = self._choose(each, test)
             for line in (each.block or ()) if each.name == "if" else [each]:
-                if not (running and any(test)):
-                    break
+                if not (running and any(test)) and line.name != "set":
+                    continue
                 if self._run(line, own, test.within(running), here):
                     if test == _EVERYBODY and running == ALWAYS:
                         return True
@@ -381,8 +415,13 @@ class ServerRoutes:
 
     def _choose(self, condition: Directive, test: IfCondition) -> IfCondition:
         """Return `test`, without its approximation if it decides on access and can be exact."""
+        file = re.fullmatch(r"if \( ?-[ef] (/[^$ ]+?) ?\)", condition.text)
+        is_switch = file and condition.names == {"set"} and not self.http.is_snippet
+        if file and is_switch and not os.path.exists(file[1]):  # It turns maintenance on.
+            self.http.notes.about(condition, _UNKNOWN)
+            return IfCondition(NEVER, NEVER)
         is_exact = certain(test.strict) == test.strict
-        decides = refuses(condition) or any(e.value[:1] == "2" for e in condition.all("return"))
+        decides = refuses(condition) or _succeeds(condition)
         return IfCondition(test.strict, test.strict) if is_exact and decides else test
 
     @property
@@ -443,14 +482,15 @@ class ServerRoutes:
             self._close(where, loss)
         elif is_guard:
             self._close(where, Loss(block, REFUSED, not tells_who(test.strict, surely=True)))
-        else:
+        elif not (line.name in _ADD_HEADERS and _succeeds(block)):  # Its answer has them.
             self.http.notes.about(block, _UNKNOWN)
         return False
 
     def _is_guard(self, line: Directive, scope: Scope, test: IfCondition) -> bool:
         """Return whether a line may keep clients out, rather than merely route them."""
         text = " ".join(scope.blocks[0].words)
-        if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(text):
+        is_personal = tells_who(test.strict, surely=True)
+        if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(text) and not is_personal:
             # A page for maintenance, or a 404 for missing files, restricts nobody.
             file = (
                 text.strip("() ").partition(" ")[2].replace("$document_root", scope.value("root"))
@@ -462,8 +502,7 @@ class ServerRoutes:
             return line.value != "503" or os.path.exists(file)
         steers = line.name in ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
         is_kept = _answers(line) and certain(test.routed) == test.routed
-        is_personal = not is_kept and tells_who(test.strict, surely=True)
-        return steers and (refuses(line) or tells_who(test.strict) or is_personal)
+        return steers and (refuses(line) or tells_who(test.strict) or (is_personal and not is_kept))
 
     def _respond(self, line: Directive, scope: Scope, test: IfCondition, *, is_guard: bool) -> bool:
         """Convert a `return`, or a `rewrite` that redirects; see `_run`."""
@@ -479,6 +518,7 @@ class ServerRoutes:
         if line.name == "rewrite" and is_guard and self._has_new_path:
             answers = []
         is_sure = is_error(line) or tells_who(test.strict, surely=True)
+        is_personal = is_sure or tells_who(test.strict)
         if not answers and line.name == "rewrite" and (is_guard or is_for_tls(line)):
             loss = Loss(line, _NO_ANSWER, is_doubt=not (is_sure or is_for_tls(line)))
             self._close(possible(all_of([test.routed, paths])), loss)
@@ -491,7 +531,7 @@ class ServerRoutes:
         for there, options in answers:
             if "answer" in options:
                 self._edit_fields(options, scope)
-            elif "redirect" in options and tells_who(test.strict) and not self.http.is_snippet:
+            elif "redirect" in options and is_personal and not self.http.is_snippet:
                 options["redirect_always"] = True  # Otherwise its target would be served.
             elif is_error(line) and int(line.value) not in (options["refuse"], NO_ANSWER) and where:
                 self.http.notes.about(line, f"clients get {options['refuse']} instead")
@@ -541,22 +581,27 @@ class ServerRoutes:
         tries = scope.blocks[0].last("try_files")
         if tries and "fallback" in options and (page := tries.words[-1]).startswith("/"):
             there = self.locations.find(page.partition("?")[0]) or self.scope
+            self._test_again(tries, page, here)
             if not self._search_again(tries, page, scope, here) and _edits(there) != _edits(scope):
                 self.http.notes.about(tries, _SEARCHES_AGAIN)
         if tries and "$uri/" not in tries.words:
             if tries.words[:1] == ("$uri",) and {*tries.words} <= {"$uri", "$uri.html", "=404"}:
                 self._add(all_of([here, _FOLDERS]), refusal(NOT_FOUND), scope)
-            elif options.get("fallback", "index.html") != "index.html" and os.path.exists(
+                return
+            if options.get("fallback", "index.html") != "index.html" and os.path.exists(
                 f"{options['files']}/index.html"
             ):
                 self.http.notes.about(tries, "a folder gets its `index.html`")
-            return
+            if "$uri" not in tries.words or "$uri/index.html" in tries.words:
+                return
         names = nginx_files.index_names(scope)
         earlier = [*takewhile(lambda name: name != "index.html", names)]
         earlier = [name for name in earlier if os.path.isfile(f"{options['files']}/{name}")]
         for line in scope.peek("index") if earlier else ():
             self.http.notes.about(line, "a folder gets its `index.html`")
         block = scope.blocks[0]
+        folder = "".join(block.words[-1:]).rstrip("/") if "~" not in block.value else ""
+        self._test_again(block, f"{folder}/index.html", all_of([here, _FOLDERS]))
         if block.value in ("=", "~", "~*") and re.search(
             r"/[?)]*\$" if "~" in block.value else "/$", text := block.words[-1]
         ):
@@ -571,7 +616,7 @@ class ServerRoutes:
             line = replace(there.blocks[0], name="the index page in location")
             if restrictions(there) - restrictions(scope):
                 self._close(where, Loss(line, _SEARCHES_AGAIN))
-            elif _edits(there) != _edits(scope):
+            elif _edits(there) != _edits(scope) and (not tries or "$uri/" in tries.words):
                 self.http.notes.about(line, _SEARCHES_AGAIN)
 
     def _switches(self, scope: Scope) -> Options:
@@ -584,10 +629,12 @@ class ServerRoutes:
     def _edit_fields(self, options: Options, scope: Scope) -> None:
         """Set the header fields of responses that come from no backend."""
         nginx_files.edit_lifetime(options, scope)
-        for name in ("add_header", "more_set_headers"):
+        for name in _ADD_HEADERS:
             for each in _fields(scope, name):
                 if instead := header_fields.edit_by_nginx(options, each):
                     self.http.notes.about(each, instead)
+                elif scope.peek("set_real_ip_from") and "$realip_remote_addr" in each.text:
+                    self.http.notes.about(each, _NOT_THE_PROXY)
                 elif "files" in options and each.value.lower() in ("etag", "last-modified"):
                     self.http.notes.about(each, "a file keeps its own value of this header")
 
@@ -595,7 +642,9 @@ class ServerRoutes:
 
     def _restrict_access(self, here: Condition, *scopes: Scope) -> Gates:
         """Add the first refusals in `scopes`, and return the other gates, if there are any."""
-        access = ServerAccess(self.http, self.listener.options, self.locations.find, self.named)
+        access = ServerAccess(
+            self.http, self.listener.options, self.locations.find, self.named, self.variables
+        )
         gates = [*access.gates(scopes)]
         for where, login in gates:
             self._distrust_headers(scopes[0], where, here)
@@ -650,7 +699,8 @@ class ServerRoutes:
             files, scope = found
             if (target := files.words[-1]).startswith("/"):
                 moved = files
-                if "$" in (path := re.split(r"\?|\$is_args", target)[0]):
+                self._test_again(files, target, here)
+                if "$" in (path := re.split(r"\?|\$is_args", target)[0]) or self.has_unknown_paths:
                     self._search_again(files, target, scope, here)
                 self.variables.assign("uri", path, _EVERYBODY)
             is_answered = self._answer_behind(chain, scope, here)
@@ -684,6 +734,8 @@ class ServerRoutes:
             target = "".join(each.words[-1:])
             if each.name == "error_page" and "404" not in each.words:
                 continue
+            if target.startswith("=") and target != "=404":
+                return None
             if (there := self.named.get(target)) is not None:
                 return each, there
             if each.name == "try_files" and target.startswith("/"):
@@ -745,6 +797,7 @@ class ServerRoutes:
                 self.http.notes.about(each, instead)
         if chain[1:] and (files := self._files_before(chain[0])):
             self._follow_files(chain[0], here, files)
+            self.http.losses += filter(None, map(loss_of, chain[0].peek("disable_symlinks")))
         targets = self.variables.values_of(passed.value)
         strict = self.variables.values_of(passed.value, strictly=True)
         tested = tuple(case for where, _ in targets for case in where)
@@ -828,7 +881,7 @@ class ServerRoutes:
         if module == "proxy_":
             self._note_defaults(scope, pool)
             self._buffer(scope, options)
-        logins = {option for _, gate in gates for option in gate}
+        logins = {option: gate[option] for _, gate in gates for option in gate}
         self._edit_headers(scope, options, upstream, module, logins)
         if any(scope.blocks[0].all("error_page")) and (pages := self._pages_for(scope)):
             options["error_pages"] = pages
@@ -934,6 +987,8 @@ class ServerRoutes:
             limit = by_zone(order, self.http.zones)
             if instead := ONE_LIMIT if limit is None else add_limit(options, limit):
                 self.http.notes.about(order, instead)
+            elif not scope.peek("limit_req_status"):
+                self.http.defaults["limit_req_status 503"] = "clients over a `limit_req` get 429"
 
     def _read_timeouts(self, scope: Scope, pool: PoolDraft, module: str) -> None:
         self.timeouts.read(scope, pool.name, module)
@@ -943,7 +998,7 @@ class ServerRoutes:
                 self.listener.wait_for_client(seconds, only_tunnels="upgrade" in fields)
 
     def _edit_headers(
-        self, scope: Scope, options: Options, upstream: str, module: str, logins: Container[str]
+        self, scope: Scope, options: Options, upstream: str, module: str, logins: Options
     ) -> None:
         known = {
             **self.variables.constants(),
@@ -953,7 +1008,8 @@ class ServerRoutes:
         if any(each.value == "off" for each in scope.peek(f"{module}pass_request_headers")):
             for name in ("Authorization", "Cookie"):
                 header_fields.edit(options, "remove_request", name)
-        by_login = [each for each, _ in granted(scope)] if "auth" in logins else []
+        copied = logins.get("auth", {}).get("fields", ())
+        by_login = [each for each, name in granted(scope) if name in copied]
         is_believed = self.listener.options.keys() & {"trusted_proxies", "proxy_protocol"}
         nginx_files.edit_lifetime(options, scope)
         others = "proxy_" if module == "grpc_" else "grpc_"
@@ -965,7 +1021,7 @@ class ServerRoutes:
                 if instead and not (is_believed and instead == header_fields.TRUST):
                     self.http.notes.about(each, instead, exposes=instead == header_fields.FORGED)
                 elif is_believed and "$realip_remote_addr" in each.text:
-                    self.http.notes.about(each, "has the address of the client, not of the proxy")
+                    self.http.notes.about(each, _NOT_THE_PROXY)
 
     def _set_upstream_host(
         self, scope: Scope, options: Options, upstream: str, module: str
@@ -990,6 +1046,14 @@ def _behind(gate: Options, options: Options, gates: Gates) -> Options:
         told.pop(name, None)
         header_fields.edit(options, "remove_request", name)
     return options
+
+
+def _passes_on(line: Directive, path: Criterion) -> bool:
+    """Return whether a `try_files` or `rewrite` may pass the requests for `path` on."""
+    if line.name == "try_files":
+        return True
+    stays = redirects(line) or line.words[2:] == ("break",)
+    return not stays and bool(all_of([one_of([path]), paths_matching(line.value)]))
 
 
 def _keeps_redirects(scope: Scope) -> bool:
@@ -1035,6 +1099,10 @@ def _rewrite_for(target: str) -> Options | None:
 def _answers(directive: Directive) -> bool:
     """Return whether a `return` or `rewrite` answers clients, rather than change the path."""
     return directive.name == "return" or redirects(directive)
+
+
+def _succeeds(block: Directive) -> bool:
+    return any(each.value.startswith("2") for each in block.all("return"))
 
 
 def _strips(prefix: str) -> Options:

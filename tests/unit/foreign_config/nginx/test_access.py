@@ -8,12 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.foreign_config.nginx.access import closing_status, refused
+from meshlb.foreign_config.nginx.access import closing_status, refused, restrictions
 from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 from meshlb.migration.convert import Conversion
 from tests.unit.migration.importing import http_answer, imported, listener_of, served
+from tests.unit.transcript import rows
 
 SITE = """
 server {
@@ -158,3 +159,109 @@ def test_the_first_matching_allow_or_deny_rule_decides(
             all(is_within(client, each.value) == each.holds for each in case) for case in cases
         )
         assert is_refused is not lets_in
+
+
+def site(server: str, root: Path) -> Conversion:
+    text = f"geo $office {{ 10.0.0.0/8 1; }} server {{ root {root}; {server} location / {{ P }} }}"
+    return imported(text.replace(" P ", " proxy_pass http://app; "))
+
+
+DETOURS = r"""
+if ($office) { set $invalid_referer 1; } if ($invalid_referer) { return 403; }
+    403
+if ($office) { set $country yes; } if ($country = no) { return 403; }
+    403
+if (!-f /allowed/$remote_addr) { return 404; }
+    403
+if ($http_a != $cookie_b) { return 302 /; }
+    403
+if ($cookie_a != 1) { return 302 /a/; }
+    /a/
+if ($uri = /c) { return 403; } location /a { try_files $uri /c; }
+    403
+if ($uri ~ html$) { return 403; } location /a { }
+    403
+location /a { try_files $uri /cd; } location ~ c(?=d) { deny all; }
+    403
+rewrite ^/a /c; location /c { try_files $uri @d; } location @d { deny all; }
+    403
+rewrite ^/a /c; location /c { if ($office != 1) { return 302 /; } P }
+    403
+rewrite ^/a /c; if ($document_uri = /c) { return 403; }
+    403
+location /a { if ($office != 1) { return 403; } P location /a/ { rewrite ^ /a last; P } }
+    403
+location /a { try_files $uri =403; error_page 404 = @b; } location @b { P }
+    404
+location /a { try_files $uri @b; } location @b { P } location ~ \.html$ { deny all; }
+    403
+disable_symlinks on; location /a { try_files $uri @b; } location @b { P }
+    403
+auth_request /c; location /c { more_set_input_headers "Group: a"; P }
+    403
+auth_request /c; location /c { if ($office != 1) { return 302 /; } P }
+    403
+auth_request /c; set $u http://a; location /c { if ($office) { set $u http://b; } proxy_pass $u; }
+    403
+set_real_ip_from 10.0.0.1; real_ip_header CF-Connecting-IP; deny ::1;
+    403
+set_real_ip_from 173.245.48.0/20; real_ip_header CF-Connecting-IP; deny ::1;
+    app-80
+if (-f /nowhere/maintenance) { set $x 1; } if ($x) { return 503; }
+    app-80
+if ($scheme = https) { set $x 1; } if ($x) { return 403; }
+    app-80
+"""
+
+
+@pytest.mark.parametrize(("server", "answer"), rows(DETOURS))
+def test_a_rule_is_found_behind_variables_and_internal_redirects(
+    server: str, answer: str, tmp_path: Path
+) -> None:
+    assert http_answer(served(site(server, tmp_path)), "x", "/a/") == answer
+
+
+def test_the_proxies_of_another_server_close_only_forwarded_requests(tmp_path: Path) -> None:
+    other = "server { server_name y; set_real_ip_from 10.0.0.1;"
+    found = site(f"deny ::1; location / {{ P }} }} {other}", tmp_path)
+    assert http_answer(served(found), "x", "/") == "app-80"
+    closed = [each.get("header") for each in listener_of(found)["routes"] if "refuse" in each]
+    assert {"X-Forwarded-For": "*"} in closed
+
+
+def test_a_login_service_may_be_in_a_variable_and_is_told_the_client(tmp_path: Path) -> None:
+    login = "location /c { internal; proxy_set_header X-Client $remote_addr; proxy_pass $u; }"
+    found = site(f"set $u http://login/verify; auth_request /c/d; {login}", tmp_path)
+    assert "CLOSED" not in found.text
+    assert listener_of(found)["routes"][-1]["auth"]["path"] == "/verify"
+    assert listener_of(found)["headers"] == {"set_request": {"X-Client": "{client}"}}
+
+
+def test_no_client_names_the_user_in_a_location_behind_the_login(tmp_path: Path) -> None:
+    server = """auth_request_set $u $upstream_http_user;
+        location /a { auth_request /c; try_files $uri @b; }
+        location @b { proxy_set_header X-User $u; P }"""
+    route = listener_of(site(server, tmp_path))["routes"][0]
+    assert route["headers"]["remove_request"] == ["X-User"]
+
+
+def test_other_addresses_and_another_status_of_limits_are_reported() -> None:
+    found = imported("""limit_req_zone $remote_addr zone=z:1m rate=1r/s;
+        server { set_real_ip_from ::1; real_ip_header X-Forwarded-For;
+        location /a { add_header A $realip_remote_addr; return 200 a; }
+        location / { limit_req zone=z; proxy_pass http://app; } }""")
+    assert {"limit_req_status 503", "real_ip_recursive off"} <= found.defaults.keys()
+    assert "$realip_remote_addr" in next(found.notes.lines())
+
+
+@pytest.mark.parametrize(("line", "is_sure"), [("frobnicate on;", False), ("auth_jwt a;", True)])
+def test_an_unknown_directive_is_no_sure_restriction(line: str, is_sure: bool) -> None:
+    scope = Scope(Files(Notes()).read(f"location / {{ {line} }}", SourceLine("file", 1)))
+    assert restrictions(scope)
+    assert bool(restrictions(scope, surely=True)) == is_sure
+
+
+def test_the_headers_of_an_answer_in_an_if_need_no_note() -> None:
+    found = read("", "if ($request_method = OPTIONS) { add_header A b; return 204; }")
+    assert not found.notes
+    assert {"add_response": {"A": "b"}} in [e.get("headers") for e in listener_of(found)["routes"]]
