@@ -5,12 +5,12 @@ after `replace-path`, an access rule for a path cannot be converted exactly.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from meshlb.foreign_config.haproxy.answers import own_status
 from meshlb.foreign_config.haproxy.keywords import ACTIONS, OPTIONS, PROXY
-from meshlb.foreign_config.haproxy.syntax import Line
+from meshlb.foreign_config.haproxy.syntax import Line, unset_in
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.routing.criteria import ALWAYS, Case, Condition, Criterion
 from meshlb.foreign_config.routing.expressions import paths_of
@@ -33,6 +33,10 @@ _REFUSING: Final = re.compile(
 _OF_CLIENTS: Final = ("from", "cookie", "header", "query", "certificate", "login")
 _TURNS_AWAY: Final = re.compile(r"admin|auth|block|denied|forbid|log[io]n|sign.?in|\bsso\b")
 _CLAIM_OF_TLS: Final = re.compile(r"(?i) `\S*hdr\w*\([\w-]*(?:forwarded|proto|scheme|visitor)")
+_PUBLIC_PAGE: Final = re.compile(r"well-known|robots|favicon|sitemap|^/(?:healthz?|ping|up)?$")
+
+APPROXIMATED: Final = re.compile(r"(?i)\S*(?:_sni|,-?1\)|\(host\).*:\d|cook.* found|fhdr)")
+"""Matches the tests that are exact only if it is known whether a match admits or refuses."""
 
 
 def rule_set_of(line: Line) -> int:
@@ -100,17 +104,28 @@ def is_page(line: Line, case: Case) -> bool:
     )
 
 
+def hides_path(line: Line, tests: Iterable[Sequence[str]], case: Case) -> bool:
+    """Return whether an answer or a redirect kept certain paths from the backend."""
+    samples = ["".join(each[:1]).lower() for each in tests]
+    of_path = {each.startswith(("path", "url")) for each in samples if "(host)" not in each}
+    paths = (str(each.value) for each in case if each.option.startswith("path"))
+    is_private = not all(map(_PUBLIC_PAGE.search, paths))
+    return of_path == {True} and is_private and "response" not in line.words[0]
+
+
 def changed_by(line: Line) -> str:
     """Return a regular expression for the tests whose result a rule may change; empty if none."""
     action = action_of(line) if "-request" in line.words[0] else ""
     field = re.match(r"\^?([\w-]+):", line.value)
     if re.fullmatch("reqadd|reqi?del|reqi?rep" if field else "reqi?del", line.words[0]):
-        return _tests_of_header(field[1] if field else "")
+        return _tests_of_header(field[1]) if field else _tests_of_headers(line.value)
     if line.words[0] in ("reqrep", "reqirep") or action.endswith(("-uri", "-pathq")):
         return "^(path|url)" + r"|\(host\b" * ("://" in line.text or "host" in line.value.lower())
     if action.endswith(("-header", "-value", "-headers-bin")):
-        is_pattern = line.words[3:4] == ("-m",) or action.endswith("-bin")
-        return _tests_of_header("" if is_pattern else "".join(line.words[2:3]))
+        name = "".join(line.words[2:3])
+        if action.endswith("-bin") or unset_in([name]):
+            return _tests_of_headers("")
+        return _tests_of_headers(name) if line.words[3:4] == ("-m",) else _tests_of_header(name)
     if action.endswith(("-acl", "-map")):
         return "-f " + re.escape(line.value.partition("(")[2].rstrip(")"))
     parts = {"path": "^(path|url(?!p|_param))", "query": "^url", "method": "^method"}
@@ -124,9 +139,18 @@ def _tests_of_header(name: str) -> str:
     return header + others.get(name.lower(), "")
 
 
+def _tests_of_headers(pattern: str) -> str:
+    """Return a regular expression for the tests of all headers that a pattern may match."""
+    parts = re.findall(r"[\w-]+", re.sub(r"\[.*?\]|\{.*?\}|\(\?!.*|\\.|\$.*", " ", pattern.lower()))
+    names = [it for it in ("cookie", "authorization") if any(p in it for p in parts or [""])]
+    return "|".join(map(_tests_of_header, ["", *names, *{"host"}.intersection(parts)]))
+
+
 def paths_changed_by(line: Line) -> Condition:
     """Return a condition that holds for all requests that an edit may change."""
     pattern = "".join(line.words[2:3])
+    if unset_in([pattern]):
+        return ALWAYS
     if line.value == "set-path" and (
         one := re.fullmatch(r"%\[path,regsub\(([^,\"']+),[^,]*\)\]", pattern)
     ):

@@ -5,7 +5,7 @@ from typing import Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
 from meshlb.foreign_config.haproxy.conditions import ClientContext
-from meshlb.foreign_config.haproxy.syntax import Line
+from meshlb.foreign_config.haproxy.syntax import Line, unset_in_action
 from meshlb.foreign_config.routing.client_certificates import OF_HAPROXY
 
 EXPRESSIONS: Final = {
@@ -70,6 +70,8 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[(
             action, value = "set_request", "%[unique-id]"
         case _:
             return None
+    if unset_in_action(line):
+        return ()  # It has a note, and stays only because later rules see its result.
     value = re.sub(r"%\[dst_port\]|%fp\b", str(client.port), value)
     for placeholder, pattern in EXPRESSIONS.items():
         value = pattern.sub(placeholder, value)

@@ -7,7 +7,7 @@ route can express becomes a note, and closes its place if it may have kept clien
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field, replace
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import Final
 
 from meshlb.foreign_config.draft import (
@@ -48,6 +48,7 @@ from meshlb.foreign_config.haproxy.syntax import (
     last_line,
     map_lookup,
     take,
+    unset_in_action,
     values_in,
 )
 from meshlb.foreign_config.notes import NO_COUNTERPART
@@ -78,6 +79,9 @@ _NO_REDIRECT: Final = (
 _NO_BACKEND: Final = "refers to a backend that does not exist; left out"
 _NORMALISED: Final = (
     "routes read `//%62` as `/b`, and normalise hosts and queries too: so must the application"
+)
+_APPROXIMATED: Final = (
+    "routes only approximate this test, such as the name in TLS by Host, and a later backend denies"
 )
 _AFTER_EDIT: Final = "tests the request after a change, but routes match what clients send"
 
@@ -166,15 +170,19 @@ class ListenerRoutes:
     _buffers_all: bool = field(init=False)
     _has_guards: bool = field(init=False)
     """Whether access depends on which backend is chosen."""
+    _denied: dict[str, Condition] = field(init=False)
+    """Where each backend may refuse requests."""
 
     def __post_init__(self) -> None:
         self._own_places = {line.place for line in self.own.lines}
         self._buffers_all = self._buffers_requests(self.own)
-        names = {line.value for line in self.own.rules if line.words[0] in _CHOICES}
-        led = self.served if "%" in "".join(names) else names & self.served.keys()
-        self._has_guards = any(self.served[name].is_guarded for name in led)
+        self._has_guards = any(self.served[name].is_guarded for name in self._backends())
         has_default = self.own.has_answers or last_line(self.own.lines, "default_backend")
         self.client = replace(self.client, is_exact=self._has_guards or not has_default)
+
+    def _backends(self) -> list[str]:
+        names = {line.value for line in self.own.rules if line.words[0] in _CHOICES}
+        return sorted(self.served if "%" in "".join(names) else names & self.served.keys())
 
     @property
     def is_http(self) -> bool:
@@ -188,6 +196,8 @@ class ListenerRoutes:
             TooManyCasesError: they need too many routes.
         """
         self.rewrites = self._early_rewrites()
+        led = self._backends() if self.is_http else ()
+        self._denied = {name: self._denied_by(self.served[name]) for name in led}
         for line in self.own.lines:
             if line.words[0] in _CHOICES or line in self.rewrites:
                 self.known.used.mark(line)
@@ -206,6 +216,9 @@ class ListenerRoutes:
                     self._use_backend(line, name, ALWAYS)
         last = last_line(self.own.lines, "default_backend")
         if last is not None:
+            by_host = (each.option == "host" for case, _ in self.rules.routes for each in case)
+            if self._denied.get(last.value) and any(by_host):
+                self.draft.defaults["a host is tested with its port"] = "routes ignore the port"
             self._use_backend(last, last.value, ALWAYS)
         elif self.own.has_answers:
             line = Line(self.listener.place, ("listen", self.own.name))
@@ -447,7 +460,11 @@ class ListenerRoutes:
         elif "response" in line.words[0]:  # The request is gone by then.
             client = replace(client, changed="^(?!src |status )")
         for case in all_of([first, self._where(line, section, allowed, client)]):
-            if options and self.is_http:
+            is_lost = not options or any(each.option in _NOT_IN_ROUTES for each in case)
+            if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
+                advice = (each.value for each in in_order(case) if each.option == "unknown")
+                self.close(target, next(advice, instead), (case,))
+            elif options and self.is_http:
                 if (
                     _has_path(case)
                     and access.turns_away(title, case)
@@ -536,10 +553,47 @@ class ListenerRoutes:
                 self.close(target, _AFTER_EDIT, all_of([condition, edited]))
             elif "path" not in changed:
                 self.draft.notes.about(line, _AFTER_EDIT)
+        tests = [" ".join(each) for each in tests_in([line], self.own.acls)]
+        if self.is_http and not options and any(map(access.APPROXIMATED.match, tests)):
+            if "_sni" not in "".join(tests) and self._denied.get(name):
+                possible = all_of([first, self._may_hold(line, self.own, replace(client, bias=1))])
+            condition = self._admitted(line, target, first, condition)
         if served is not self.own:
             self._add_answers(served, possible)
         paths = [*self._other_paths(served, condition)] if self.is_http else []
         self._add(target, possible if options else condition, paths)
+
+    def _denied_by(self, section: ProxySection) -> Condition:
+        """Return where a backend may refuse requests, other than for their rate."""
+        rules = (each for each in section.rules if each.place not in self._own_places)
+        return tuple(
+            case
+            for line in rules
+            if line.words[0] not in _CHOICES and access.may_refuse(line)
+            for case in self._condition(line, section)
+            if not any(each.holds and each.name[:4] == "load" for each in case)
+            and not access.is_page(line, case)
+            and ("redirect" not in line.words or access.turns_away(line.text, case))
+        )
+
+    def _admitted(self, line: Line, target: Target, first: Condition, near: Condition) -> Condition:
+        """Narrow `near`, the approximate condition of a choice, if a later backend may deny."""
+        choices = [each for each in self.own.rules if each.words[0] in _CHOICES]
+        choices.sort(key=lambda each: each.words[0] == "default_backend")
+        routed = tuple(case for case in near if all(map(_is_in_routes, case)))
+        denied = any_of(
+            all_of([routed, self._condition(later, self.own), where])
+            for later in takewhile(lambda each: each.place != line.place, reversed(choices))
+            for name in (self.served if "%" in later.value else [later.value])
+            if name != target.section and (where := self._denied.get(name))
+        )
+        if not denied:
+            return near
+        exact = all_of([first, self._condition(line, self.own, replace(self.client, bias=-1))])
+        if all(_is_in_routes(each) for case in exact for each in case):
+            return exact
+        self.close(target, _APPROXIMATED, denied)
+        return near
 
     def _use_map(self, line: Line) -> None:
         """Add a rule for each backend in a map, with all patterns that lead to it.
@@ -708,6 +762,8 @@ class ListenerRoutes:
 
 def _path_changes(line: Line) -> list[tuple[Condition, Options]]:
     """Return the options by which routes change paths as `line` does; empty if they cannot."""
+    if unset_in_action(line):
+        return []
     pattern, new = rewrite_of(line) or ("", "")
     if stripped := stripping(pattern, new):
         return [(where, {"strip_prefix": each, "map_locations": False}) for where, each in stripped]

@@ -6,13 +6,12 @@
 
 import os
 from collections.abc import Sequence
-from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import Draft
-from meshlb.foreign_config.haproxy.access import advice_on, may_refuse, rule_set_of
+from meshlb.foreign_config.haproxy.access import advice_on, changed_by, may_refuse, rule_set_of
 from meshlb.foreign_config.haproxy.answers import error_pages_of
 from meshlb.foreign_config.haproxy.binds import Globals
 from meshlb.foreign_config.haproxy.blocks import lines_of
@@ -36,7 +35,7 @@ from meshlb.foreign_config.haproxy.syntax import (
     seconds_of,
     sections_of,
     take,
-    unset_in,
+    unset_in_action,
 )
 from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_STICKY, Usage, unset
 from meshlb.foreign_config.source import SourceLine, UnreadableError
@@ -150,7 +149,7 @@ class _Reader:
         """Return the lines of a section, without those that use unset environment variables."""
         found = []
         for line in section.lines:
-            names = unset_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
+            names = unset_in_action(line)
             if not names or line.words[0].startswith(("log", "acl")):
                 found.append(line)  # `conditions` handles the variables in tests.
             elif (
@@ -160,7 +159,7 @@ class _Reader:
             else:
                 sticks = line.words[0] in ("appsession", "balance", "cookie", "stick")
                 self.draft.notes.about(line, NOT_STICKY * sticks + unset("HAProxy", *names))
-                found += [line] * may_refuse(line)
+                found += [line] * bool(may_refuse(line) or changed_by(line))
         section.lines = found
         return found
 

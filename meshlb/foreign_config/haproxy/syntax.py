@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -149,6 +150,11 @@ def unset_in(words: Sequence[str]) -> list[str]:
     """Return the names of variables that have not been replaced."""
     found = (VARIABLE.finditer(word) for word in words)
     return [match["braced"] or match["bare"] for matches in found for match in matches]
+
+
+def unset_in_action(line: Line) -> list[str]:
+    """Return the variables that have not been replaced before the condition of a line."""
+    return unset_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
 
 
 def seconds_of(text: str, unit: str = "ms") -> float | None:

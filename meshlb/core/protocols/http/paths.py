@@ -11,7 +11,8 @@ _needs_care = re.compile(rb"%|/\.").search
 is_ambiguous = re.compile(rb"//|;|\\|%2[Ff]|%5[Cc]").search
 """Returns whether `served_path` may differ from `compared_path`."""
 
-has_dot_segment = re.compile(rb"/(?:\.|%2[Ee]){1,2}(?:/|\Z)").search
+has_dot_segment = re.compile(rb"/(?:\.|%2[Ee]){2}(?:/|\Z)").search
+"""Finds `..`. A single dot leaves no folder, and APT asks for `/./Packages`."""
 
 _slashes = re.compile(rb"//+")
 _separators = re.compile(rb"/|\\|%2F|%5C")

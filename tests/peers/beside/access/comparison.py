@@ -4,7 +4,7 @@ What the old proxy refuses, the node must refuse, whatever the notes say. Any ot
 a note. Each configuration has its own port, so one start of each program serves a whole batch.
 
 One known exception is counted separately. Routes normalise the host, path and query, where the old
-proxy may compare what was sent. So a node may serve `/admin/../open/x` to a client that got only
+proxy may compare what was sent. So a node may serve `//%6fpen/x` to a client that got only
 `/open/x` before.
 """
 

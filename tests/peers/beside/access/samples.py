@@ -101,8 +101,8 @@ class Request:
     is_borderline: bool = False
 
     def normalised(self) -> "Request":
-        """Return the request with its host, path and query spelt as routes compare them."""
-        target = re.sub(r"/(\w+/\.\.|\.|)/", "/", unquote(self.target))
+        """Return the request with its host, path and query spelt plainly; `..` and `%2f` stay."""
+        target = re.sub(r"/\.?/", "/", re.sub(r"%6\w", lambda at: unquote(at[0]), self.target))
         host = self.fields[0].split()[1].lower().removesuffix(":80").rstrip(".")
         return replace(self, target=target, fields=(f"Host: {host}", *self.fields[1:]))
 

@@ -15,6 +15,7 @@ from tests.unit.migration.importing import HAPROXY, imported, listener_of, serve
 
 DENY = "http-request deny"
 OFFICE = "{ src 10.0.0.0/8 }"
+OR_DENY = f"=> {DENY}; backend b; server s 10.0.0.2:80"
 STRIP = r"http-request replace-path ^/api/(.*) /\1"
 
 
@@ -72,6 +73,16 @@ def is_refused(found: Conversion, text: str) -> bool:
             "/",
         ),
         ("=> stats uri /s", "/s/a", "/a"),
+        ("use_backend b if { hdr(host) a:81 }" + OR_DENY, "/ Host: a:82", "/ Host: a:81"),
+        ("use_backend b if { cook(a) -m found }" + OR_DENY, "/ Cookie: a=", "/ Cookie: a=b"),
+        ("use_backend b if { ssl_fc_sni x } || { path /a }" + OR_DENY, "/", "/a"),
+        (
+            f"use_backend b unless {{ cook(a) -m found }} => backend b; server s b:80; {DENY}",
+            "/ Cookie: a=",
+            "/ Cookie: a=b",
+        ),
+        (f"http-request del-header X-A -m str; {DENY} if !{{ cook(a) b }}", "/", "/ Cookie: a=b"),
+        (DENY + " if { path_sub /. }", "/.git", "/debian/./Packages"),
         (DENY + " if { path,url_dec -m beg /a:b }", "/a%3Ab", "/a"),
         (DENY + " if { path_beg /a }", "/a/../b", "/c/../b"),
         (f"{DENY} if {{ path_beg /a }} !{OFFICE}", "/%61/.%2E/b", "/c/../b"),
@@ -116,6 +127,14 @@ def test_a_condition_of_access_is_exact(rules: str, refused: str, admitted: str)
         (f"reqirep ^A:.* A:b => {DENY} if {{ hdr(a) b }}", "/ A: c", ""),
         (f"http-request del-headers-bin x; {DENY} unless {{ hdr(a) b }}", "/ A: b", ""),
         ('stats uri /s; stats auth "a:$NO_SUCH"', "/s", "/"),
+        ("use_backend b if { hdr_sub(a,1) b }" + OR_DENY, "/ A: c,b", ""),
+        (f'http-request set-header A "$NO_SUCH"; {DENY} unless {{ hdr(a) b }}', "/ A: b", ""),
+        (f'http-request del-header "$NO_SUCH"; {DENY} unless {{ hdr(a) b }}', "/ A: b", ""),
+        (f'=> http-request replace-path "$NO_SUCH" /a; {DENY} if {{ path /a }}', "/b", ""),
+        (f"http-request del-header Coo -m beg; {DENY} if !{{ cook(a) b }}", "/ Cookie: a=b", ""),
+        (f"reqidel ^Cook.* => {DENY} unless {{ cook(a) b }}", "/ Cookie: a=b", ""),
+        ("http-request return file a if { path /a }", "/a", "/"),
+        ("http-request redirect location /b?%[url] if { path_beg /a }", "/a", "/"),
         ("http-request brand-new if { path /a }", "/a", "/"),
         ("http-request use-service lua.gate if { path_beg /a }", "/a", "/"),
         (f"http-request return file a if {{ path /a }} !{OFFICE}", "/a", "/"),
@@ -157,6 +176,9 @@ def test_a_lost_rule_closes_its_place(rules: str, refused: str, admitted: str) -
         f"=> http-request allow if {OFFICE}; {STRIP}",
         f"=> {STRIP}; {STRIP}",
         "use_backend %[hdr(host)]",
+        "http-request return file a if { path /robots.txt }",
+        "redirect prefix /a if { path / }",
+        'http-request set-header A "$NO_SUCH"; use_backend app if { hdr_sub(b,1) c }',
         "http-request redirect prefix http://%[hdr(host),regsub(^w,)] if { hdr_beg(host) w }",
         "http-request return status 204 hdr A b if METH_OPTIONS",
         "http-response return status 404 if { status 404 }",
@@ -194,6 +216,17 @@ def test_dot_segments_do_not_lead_into_the_only_paths_that_have_a_backend() -> N
     found = imported(text.replace("default_backend app", ""))
     assert is_refused(found, "/b/../a")
     assert not is_refused(found, "/a/b/../c")
+
+
+def test_a_choice_by_server_name_closes_only_what_a_later_backend_denies() -> None:
+    text = HAPROXY % "bind :443 ssl crt a.pem\nuse_backend b if { ssl_fc_sni a.test }"
+    other = "\nbackend b\nserver s 10.0.0.2:80"
+    assert "CLOSED NOW: use_backend" in imported(text + DENY + other).text
+    assert " NOW" not in imported(text + DENY + " if { sc0_conn_cur gt 9 }" + other).text
+
+
+def test_a_choice_by_host_before_a_denial_has_a_note_about_ports() -> None:
+    assert "ignore the port" in str(read("use_backend b if { hdr(host) a }" + OR_DENY).defaults)
 
 
 def test_a_redirect_to_https_that_any_client_could_avoid_closes_nothing() -> None:
