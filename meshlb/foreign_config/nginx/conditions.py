@@ -184,6 +184,21 @@ def lookup_order(host: str) -> tuple[int, int]:
     return 2, -len(host)
 
 
+def written_in(block: Directive) -> Iterator[str]:
+    """Yield the variables that modules and named groups set in a block, except in its servers."""
+    for each in block.block or ():
+        names = re.findall(r"\(\?P?[<'](\w+)", each.text)
+        if each.name in ("keyval", "num_map", "split_clients"):
+            names += each.words[1:2]
+        elif each.name.endswith("_set") or each.name == "js_var":
+            names.append(each.value)
+        elif block.name == "geoip2":
+            names.append(each.name)
+        yield from (name.lstrip("$").lower() for name in names)
+        if each.name != "server":
+            yield from written_in(each)
+
+
 class Variables:
     """The variables of a request on its way through a server, as far as routes can test them."""
 
@@ -193,18 +208,21 @@ class Variables:
         known: Mapping[str, str],
         hidden: Container[str] = (),
         work: int = WORK_MAX,
+        written: Container[str] = (),
     ) -> None:
         """Read the blocks `map` and `geo`.
 
         `known` has the variables with the same value for all requests, and `hidden` those for which
-        meshlb sees another value than nginx did.
+        meshlb sees another value than nginx did. No `set` settles the value of those in `written`.
         """
         self._made = {
             each.words[-1].lstrip("$").lower(): each
             for each in http.all("geo", "map")
             if each.words
         }
-        self._hidden = hidden
+        self._hidden, self._written = hidden, written
+        self._first: dict[str, Values] = {}
+        """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._texts: dict[str, frozenset[str]] = {}
         """What is assigned to each variable that is taken to be empty at first."""
         self._work_left = [work]  # All branches share it.
@@ -221,6 +239,7 @@ class Variables:
         """Return a copy for the requests of one location."""
         other = copy.copy(self)
         other._set, other._texts, other._hidden = dict(self._set), dict(self._texts), hidden
+        other._first = dict(self._first)
         return other
 
     def assign(self, name: str, text: str, where: IfCondition) -> None:
@@ -293,10 +312,7 @@ class Variables:
             values: Values = [(ALWAYS, piece)]
             if _VARIABLE.fullmatch(piece):
                 name = piece.strip("${}").replace("document_uri", "uri")
-                values = self._set.get((name.lower(), strictly)) or [(ALWAYS, f"${{{name}}}")]
-                if (made := self._made.get(name.lower())) and (name, strictly) not in self._set:
-                    values = [*self._looked_up(made, strictly, steps + 1), (ALWAYS, "")]
-                    values = values[: [where for where, _ in values].index(ALWAYS) + 1]
+                values = self._known(name.lower(), strictly, steps) or [(ALWAYS, f"${{{name}}}")]
             self._spend(len(found) * len(values))
             if len(found) * len(values) > CASES_MAX + 1:
                 raise TooManyCasesError
@@ -305,6 +321,16 @@ class Variables:
             if any(len(value) > TEXT_CHARACTERS_MAX for _, value in found):
                 raise TooManyCasesError
         return found
+
+    def _known(self, name: str, strictly: bool, steps: int) -> Values | None:
+        """Return the values of a variable; None if only the running nginx knows them."""
+        if strictly and name in self._written:
+            return None
+        if name not in self._made or (name, strictly) in self._set:
+            return self._set.get((name, strictly))
+        values = [*self._looked_up(self._made[name], strictly, steps + 1), (ALWAYS, "")]
+        values = values[: [where for where, _ in values].index(ALWAYS) + 1]
+        return None if strictly and self._first.setdefault(name, values) != values else values
 
     def _looked_up(
         self, made: Directive, strictly: bool, steps: int
@@ -396,6 +422,8 @@ def _with_doubt(
         unusual = one_of([Criterion("header_regex", f"(?:^|[;,] *)(?:{'|'.join(odd)})", "Cookie")])
     elif name == "request_method" and is_expression and not _lists_words(value):
         unusual = negated(_methods(lambda method: method != _OTHER, value))
+    elif name == "http_host" and operator == _HOST_PATTERN:
+        unusual = one_of([Criterion("header_regex", ":", "Host")])
     elif name == "host" and operator == "~" and re.search(r"(?<![\\?])[A-Z]", value):
         return all_of([found, doubt])
     return any_of([all_of([found, negated(unusual)]), all_of([unusual, doubt])])
@@ -492,7 +520,7 @@ def _entries(made: Directive) -> Iterator[tuple[str, str, str]]:
     yield from sorted(hosts, key=lambda each: lookup_order(each[1]))
     for name, value in lines:
         if name.startswith("~"):
-            yield "~*" if name.startswith("~*") else "~", name.lstrip("~*"), value
+            yield "~*" if name.startswith("~*") else "~", name[1:].removeprefix("*"), value
     yield from (("", "", value) for name, value in lines if name == "default")
 
 
@@ -504,7 +532,7 @@ def _networks(made: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]
 
     def addresses_left_out(line: tuple[str, str]) -> int:
         known = network(line[0])
-        return -1 if known is None else ipaddress.ip_network(known).prefixlen
+        return 0 if known is None else ipaddress.ip_network(known).prefixlen
 
     lines = [(each.name, each.value) for each in made.block or ()]
     lines = [(name if name != "default" else ALL, value) for name, value in reversed(lines)]

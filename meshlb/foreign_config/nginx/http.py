@@ -32,7 +32,7 @@ from meshlb.foreign_config.draft import (
 from meshlb.foreign_config.nginx import stream as nginx_stream
 from meshlb.foreign_config.nginx.access import closing_status, refuses
 from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns, lookup_order
-from meshlb.foreign_config.nginx.directives import Loss, instead_of
+from meshlb.foreign_config.nginx.directives import Loss, instead_of, loss_of
 from meshlb.foreign_config.nginx.locations import all_within
 from meshlb.foreign_config.nginx.logs import read_log, read_tracing
 from meshlb.foreign_config.nginx.pools import (
@@ -395,6 +395,11 @@ class _Http:
                         files = [str(self.directory / each.words[0]) for each in (cert, key)]
                         listener.add_certificate(cert.place, files[0], files[1])
             tls |= tls_versions(scope, self.notes)
+            # A handshake comes before everything else, even before a `return`.
+            lines = [*scope.group("ssl_reject_handshake")]
+            if any(each.value != "off" for each in scope.peek("ssl_verify_client")):
+                lines += scope.group("ssl_ocsp")
+            socket.losses[id(server)] = [*filter(None, map(loss_of, lines))]
         self._read_clients(socket, tls)
         if not listener.certificates:
             listener.waits_for = "a certificate"
@@ -419,7 +424,9 @@ class _Http:
             if own and own != usual and exact != names:
                 verify = server.scope.last("ssl_verify_client")
                 assert verify is not None
-                socket.losses[id(server)] = [Loss(verify, _ONE_SITE)]
+                socket.losses[id(server)].append(Loss(verify, _ONE_SITE))
+            elif own != usual and exact != names:
+                self.notes.add(server.block.place, "ssl_verify_client off", _ONE_SITE)
         if hosts:
             tls["hosts"] = [*hosts.values()]
 

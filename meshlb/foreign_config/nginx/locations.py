@@ -125,7 +125,9 @@ def locations_of(scope: Scope) -> Locations:
         own = scope.within(location)
         if modifier in ("~", "~*"):
             where = paths_matching(path, ignores_case=modifier == "~*")
-            found.patterns.append(_Location(path, own, where, locations_of(own)))
+            # Inside an expression, nginx tries only other expressions.
+            inner = Locations(patterns=locations_of(own).patterns)
+            found.patterns.append(_Location(path, own, where, inner))
         elif path.startswith("/") or (may_be_empty and _has_empty_prefix(location)):
             path = escaped(path or "/")
             if modifier == "=":
@@ -158,7 +160,7 @@ def named(server: Scope) -> dict[str, Scope]:
     """Return the locations with a name such as `@app`, to which others pass requests on."""
     return {
         "".join(each.words): server.within(each)
-        for each in server.blocks[0].all("location")
+        for each in reversed([*server.blocks[0].all("location")])
         if "".join(each.words).startswith("@")
     }
 

@@ -23,6 +23,7 @@ from meshlb.foreign_config.draft import (
     parse_number,
 )
 from meshlb.foreign_config.nginx.checks import HealthChecks
+from meshlb.foreign_config.nginx.conditions import written_in
 from meshlb.foreign_config.nginx.directives import Loss, instead_of
 from meshlb.foreign_config.nginx.key_variables import RequestVariables, UpstreamKeys
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
@@ -324,6 +325,7 @@ class HttpBlock:
         directory: the folder to which file names are relative.
         upstreams: the `upstream` blocks by name.
         losses: the lost access rules of the place that is being read.
+        written: the variables that modules and named groups set outside of servers.
         zones: the limits to which `limit_req` refers.
         is_snippet: the block is only the frame around a snippet of an Ingress. Its author must
             not make the node look at any path.
@@ -335,6 +337,7 @@ class HttpBlock:
         self.directory, self.is_snippet = directory, draft.is_part
         self.upstreams = {each.value: each for each in http.all("upstream")}
         self.losses: list[Loss] = []
+        self.written = frozenset(written_in(http))
         self.zones = zones_of(http)
         self._draft = draft
         self._keys = UpstreamKeys(http)

@@ -6,7 +6,7 @@ from typing import Final
 
 from meshlb.foreign_config.draft import Options, fits, fixed_answer, refusal
 from meshlb.foreign_config.nginx.syntax import Directive
-from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
+from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, joined
 from meshlb.foreign_config.routing.expressions import PathExpression, path_expression
 
 _CODES: Final = {
@@ -46,6 +46,17 @@ def redirects(rewrite: Directive) -> bool:
 def is_for_tls(directive: Directive) -> bool:
     """Return whether a directive redirects clients to the same site over TLS."""
     return any(_BY_TLS.match(word) for word in directive.words)
+
+
+def may_lead_back(target: str, where: Condition, scheme: str) -> bool:
+    """Return whether a request of `where` may be at the `redirect` of its route already."""
+    match = re.fullmatch(rf"(?:{scheme}://([^/:]+)[:\d]*)?(/[^?{{]*)?(?:\?.*|{{query}})?", target)
+    if match is None:
+        return False
+    there = [Criterion("path", match[2], is_exact=True)] if match[2] else []
+    if match[1] and "{" not in match[1]:
+        there.append(Criterion("host", match[1].lower()))
+    return any(joined(case, frozenset(there)) is not None for case in where)
 
 
 def answers_of(

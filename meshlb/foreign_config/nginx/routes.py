@@ -44,9 +44,13 @@ from meshlb.foreign_config.nginx.conditions import (
     Variables,
     certain,
     escaped,
+    host_criterion,
+    host_patterns,
     known_at,
     possible,
     tells_who,
+    unknown,
+    written_in,
 )
 from meshlb.foreign_config.nginx.directives import Loss, left_over, loss_of
 from meshlb.foreign_config.nginx.locations import (
@@ -67,7 +71,13 @@ from meshlb.foreign_config.nginx.logins import (
 )
 from meshlb.foreign_config.nginx.logs import trace_of
 from meshlb.foreign_config.nginx.pools import HttpBlock, seconds_of
-from meshlb.foreign_config.nginx.redirects import answers_of, is_error, is_for_tls, redirects
+from meshlb.foreign_config.nginx.redirects import (
+    answers_of,
+    is_error,
+    is_for_tls,
+    may_lead_back,
+    redirects,
+)
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Scope
 from meshlb.foreign_config.notes import DASHBOARD, NO_COUNTERPART
@@ -208,7 +218,8 @@ class ServerRoutes:
         self.has_unknown_paths = not all(certain(each.where) for each in self.rules)
         hidden = hidden_addresses(self.scope, self.listener.options)
         work = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
-        self.variables = Variables(self.scope.blocks[-1], self.known, hidden, work)
+        written = self.http.written.union(written_in(self.scope.blocks[0]))
+        self.variables = Variables(self.scope.blocks[-1], self.known, hidden, work, written)
 
     @property
     def known(self) -> Mapping[str, str]:
@@ -339,6 +350,8 @@ class ServerRoutes:
         """Yield the locations for the path `target`, and those to which they pass requests on."""
         targets = [target]
         for text in targets:
+            if re.match(r"@.*\$|\$(?!\d|(?:request_)?uri)", text):
+                targets += [name for name in self.named if name not in targets]
             path, rest, _ = re.split(r"\?|\$is_args", text)[0].partition("$")
             test = Criterion("path", escaped(path or "/") + "*" * len(rest), is_exact=not rest)
             for scope in (
@@ -470,6 +483,9 @@ class ServerRoutes:
         if line.name == "rewrite":
             paths, target = self._paths_of(line), "".join(line.words[1:2])
             where = possible(all_of([where, paths]))
+            names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
+            if tells_who(any_of(unknown(name) for name in names if "_" in name), surely=True):
+                self._close(where, Loss(line, _STAYS, is_doubt=True))  # It confines each client.
             if line.words[2:] != ("break",) or scope.place is None:
                 self._search_again(line, target, scope if scope.place else self.scope, where)
             if not line.words[2:] or scope.place is None:
@@ -525,8 +541,9 @@ class ServerRoutes:
         elif not answers:
             self.http.notes.about(line, _NO_ANSWER)
             answers = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
+        first, is_success = len(self.answers), line.name == "return" and line.value[:1] == "2"
         # nginx skips these lines for the methods that `limit_except` restricts.
-        limits = () if is_guard else around.blocks[0].all("limit_except")
+        limits = () if is_guard and not is_success else around.blocks[0].all("limit_except")
         methods = all_of(map(free_methods, limits))
         for there, options in answers:
             if "answer" in options:
@@ -536,7 +553,7 @@ class ServerRoutes:
             elif is_error(line) and int(line.value) not in (options["refuse"], NO_ANSWER) and where:
                 self.http.notes.about(line, f"clients get {options['refuse']} instead")
             for case in all_of([where, there, methods]):
-                self._add((case,), options, scope)
+                self._add((case,), options | self._loop_option(options, case, names), scope)
         if set(test.strict) != set(where):
             is_doubt = where == test.routed
             rest = [
@@ -547,9 +564,21 @@ class ServerRoutes:
             if is_guard and rest:
                 loss = Loss(block, _APPROXIMATE if is_doubt else REFUSED, is_doubt or not is_sure)
                 self._close(possible(all_of([tuple(rest), paths])), loss)
+                if is_success:  # Its approximation may answer clients whom a later rule refused.
+                    self.answers.insert(first, self.answers.pop())
             else:
                 self.http.notes.about(block, _APPROXIMATE if is_doubt else _UNKNOWN)
         return bool(answers) and answers[0][0] == ALWAYS == methods
+
+    def _loop_option(self, options: Options, case: Case, names: Sequence[str]) -> Options:
+        """Return the option that keeps requests for a redirect's target from the next route."""
+        if "redirect" not in options or self.http.is_snippet:
+            return {}
+        # Behind a route for a whole server, there are only other servers.
+        hosts = one_of(host_criterion(host) for name in names for host in host_patterns(name))
+        if may_lead_back(options["redirect"], (case,) if case else hosts, self.known["scheme"]):
+            return {"redirect_always": True}
+        return {}
 
     def _pages_for(self, scope: Scope) -> Options:
         return {} if self.http.is_snippet else nginx_files.pages_for(scope)
@@ -742,6 +771,8 @@ class ServerRoutes:
                 there = self.locations.find(re.split(r"[?$]", target)[0])
                 if there and there is not scope and any(there.blocks[0].all("proxy_pass")):
                     return each, there
+            if target != "=404":
+                break
         return None
 
     def _note_unserved(self, scope: Scope) -> None:
@@ -922,6 +953,8 @@ class ServerRoutes:
         if uri is None:
             yield ALWAYS, {}
         elif location.words[:1] == ("=",):
+            if uri != text and not _keeps_redirects(scope):
+                self.http.notes.about(passed, _OWN_REDIRECTS)
             yield ALWAYS, {"rewrite": uri} if uri != text else {}
         else:
             strip = strip_for(text, uri)

@@ -31,6 +31,10 @@ _REFUSED: Final = (
     "this listener cannot refuse the same clients: restrict the port with a packet filter"
 )
 _OTHER_NAMES: Final = "nginx had no backend for some server names, but a listener has one for all"
+_NOT_BY_NAME: Final = (
+    "nginx chose by these names only with `ssl_preread on`, without `ssl` in `listen`, and with "
+    "`hostnames` for patterns: check `sni` of the listener"
+)
 _SHARED: Final = (
     "another `server` already listens on this address, and gets all of its clients; left out"
 )
@@ -46,6 +50,11 @@ _NO_ADDRESS: Final = "expected a host and a port, or an upstream; left out"
 def read(stream: Directive, draft: Draft, directory: Path) -> None:
     """Fill `draft` from a `stream` block; file names are relative to `directory`."""
     _Stream(draft, stream, directory).read()
+
+
+def _addresses_of(listen: Directive) -> list[Address]:
+    text = listen.value
+    return listener_addresses(f"*:{text}" if re.fullmatch(r"[\d-]+", text) else text)
 
 
 class _Stream:
@@ -90,6 +99,17 @@ class _Stream:
                 self._close(
                     loss.line, _REFUSED if loss.instead == REFUSED else loss.instead, *listeners
                 )
+        for server in self.stream.all("server"):
+            if not server.last("proxy_pass"):
+                self._close_shared(server)
+
+    def _close_shared(self, left_out: Directive) -> None:
+        """Close the listeners that get the clients of a server without a backend."""
+        for listen in left_out.all("listen"):
+            protocol = "udp" if "udp" in listen.words else "tcp"
+            for address in _addresses_of(listen):
+                if listener := self.served.get((address, protocol)):
+                    self._close(listen, _SHARED, listener)
 
     def _close(self, line: Directive, instead: str, *listeners: ListenerDraft) -> None:
         self.draft.close(line, instead, lambda: listeners)
@@ -107,8 +127,7 @@ class _Stream:
                 self._close(each, OTHER_ADDRESS, listener)
 
     def _listen(self, scope: Scope, listen: Directive, passed: Directive) -> None:
-        text, *flags = listen.words or ("",)
-        found = listener_addresses(f"*:{text}" if re.fullmatch(r"[\d-]+", text) else text)
+        found, flags = _addresses_of(listen), listen.words[1:]
         if not found:
             self.draft.notes.about(listen, "expected an IP address and a port; left out")
         for address in found:
@@ -164,6 +183,10 @@ class _Stream:
         found: dict[str, list[str]] = {}
         if not names.last("default"):
             self._close(names, _OTHER_NAMES, listener)
+        has_stars = any("*" in each for each in names.names if not each.startswith("~"))
+        is_read = scope.value("ssl_preread") == "on" and not listener.certificates
+        if not is_read or (has_stars and not names.last("hostnames")):
+            self._close(names, _NOT_BY_NAME, listener)
         for each in names.block or ():
             if not each.words:
                 continue

@@ -167,6 +167,26 @@ def site(server: str, root: Path) -> Conversion:
 
 
 DETOURS = r"""
+location / { P } } server { server_name x; return 302 /a/;
+    /a/
+set $g 0; location ~ ^/(?<g>a) { if ($g) { return 403; } P }
+    403
+location ~ /a { deny all; location /a/ { allow all; P } }
+    403
+location /a { try_files $uri $d; P } location @d { deny all; }
+    403
+location /a { try_files $uri @b; } location @b { deny all; P } location @b { P }
+    403
+location /a { try_files $uri /c; error_page 404 = @b; } location @b { P } location /c { deny all; }
+    404
+location /a { limit_except POST { deny all; } if ($office != 1) { return 200 a; } P }
+    403
+location /a { secure_link_secret s; rewrite ^ /f/$secure_link break; P }
+    403
+location /a { return 302 /a/; }
+    /a/
+location /a { return 302 http://x$request_uri; }
+    http://x/a/
 if ($office) { set $invalid_referer 1; } if ($invalid_referer) { return 403; }
     403
 if ($office) { set $country yes; } if ($country = no) { return 403; }
@@ -219,6 +239,55 @@ def test_a_rule_is_found_behind_variables_and_internal_redirects(
     server: str, answer: str, tmp_path: Path
 ) -> None:
     assert http_answer(served(site(server, tmp_path)), "x", "/a/") == answer
+
+
+VARIABLES = r"""
+geo $g { 0.0.0.0/0 0; default 1; } server {
+map $uri $g { default 1; ~~$ 0; } server {
+map $uri $g { /a 1; } server { set $early $g; rewrite ^ /b;
+map $uri $g { default 0; } server { set $g 1;
+map $http_host $g { hostnames; default 1; *.b 0; } server {
+js_set $g m.bad; server { if ($http_a) { set $g 1; }
+keyval $remote_addr $g zone=a; server { if ($http_a) { set $g 1; }
+geoip2 /a { $g is_anonymous; } server { if ($http_a) { set $g 1; }
+"""
+
+
+@pytest.mark.parametrize("start", VARIABLES.strip().splitlines())
+def test_a_variable_refuses_whom_it_refused_in_nginx(start: str) -> None:
+    rest = "if ($Gg) { return 403; } location / { proxy_pass http://app; } }"
+    assert http_answer(served(imported(start.replace("$g", "$gg") + rest)), "a.b:81", "/a") == "403"
+
+
+@pytest.mark.parametrize("rule", ["ssl_reject_handshake on;", "ssl_verify_client on; ssl_ocsp on;"])
+def test_a_lost_rule_of_the_handshake_closes_fixed_answers_too(rule: str) -> None:
+    tls = "listen 443 ssl; ssl_certificate c; ssl_certificate_key k; ssl_client_certificate c;"
+    assert "CLOSED NOW: ssl_" in imported(f"server {{ listen 1; {tls} {rule} return 200; }}").text
+
+
+@pytest.mark.parametrize(
+    ("name", "server"),
+    [
+        ("a.b", "listen 1;"),
+        ("*.a.b", "listen 1; ssl_preread on;"),
+        ("a.b", "listen 1 ssl; ssl_preread on; ssl_certificate c; ssl_certificate_key k;"),
+        ("a.b", "listen 1; return no; } server { listen 1; server_name a.b; ssl_preread on;"),
+    ],
+)
+def test_a_stream_is_closed_if_nginx_chose_its_backend_otherwise(name: str, server: str) -> None:
+    names = f"map $ssl_preread_server_name $u {{ {name} a:1; default b:1; }}"
+    servers = f"server {{ listen 2; proxy_pass a:1; }} server {{ {server} proxy_pass $u; }}"
+    assert "CLOSED" in imported(f"stream {{ {names} {servers} }}").text
+
+
+def test_an_approximate_answer_does_not_hide_a_refusal(tmp_path: Path) -> None:
+    found = site("if ($arg_key = a) { return 200; } deny all;", tmp_path)
+    assert http_answer(served(found), "x", "/?key=b&key=a") == "403"
+
+
+def test_an_exact_location_with_a_new_path_has_a_note_on_redirects() -> None:
+    found = imported("server { location = /a { proxy_pass http://app/b; } }")
+    assert "redirects keep its own path" in next(found.notes.lines())
 
 
 def test_the_proxies_of_another_server_close_only_forwarded_requests(tmp_path: Path) -> None:
