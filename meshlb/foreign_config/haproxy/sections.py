@@ -180,6 +180,8 @@ class _Reader:
         binds = (line.words for line in lines if line.words[0] == "bind" and "ssl" in line.words)
         if is_front and any({"alpn", "no-alpn"}.isdisjoint(words) for words in binds):
             self.draft.defaults["`ssl` without `alpn`"] = defaults.NO_ALPN
+        if error_pages_of(lines):
+            self.draft.defaults["`errorfile` is a whole response"] = defaults.ONLY_THE_PAGE
 
     def _note_unused(self, lines: Sequence[Line], used: Usage) -> None:
         """Add a note for each line of a section that nothing has converted there."""

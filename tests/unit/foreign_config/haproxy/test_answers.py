@@ -96,6 +96,7 @@ def test_the_error_files_of_haproxy_are_pages_where_they_are_there(tmp_path) -> 
     found = convert(tmp_path / "haproxy.cfg", directory=tmp_path)
     (note,) = found.notes.lines()
     assert ":5: errorfile: " in note
+    assert "`errorfile` is a whole response" in found.defaults
     (_, (page,)), (status, _) = served(found, tmp_path).error_pages
     assert status == "504"
     assert (page.kind, page.text) == (b"text/html", b"<h1>busy")
