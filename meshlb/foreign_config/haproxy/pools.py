@@ -386,6 +386,7 @@ class _Reader:
             self.known.used.mark(line)
         self._read_balance(rules)
         self._take("dynamic-cookie-key")
+        self._take("use-server")
         follow_haproxy(self.pool, self.lines, self.added, rules, self.notes)
         if rules:
             self._follow_tables()
