@@ -35,7 +35,9 @@ _TURNS_AWAY: Final = re.compile(r"admin|auth|block|denied|forbid|log[io]n|sign.?
 _CLAIM_OF_TLS: Final = re.compile(r"(?i) `\S*hdr\w*\([\w-]*(?:forwarded|proto|scheme|visitor)")
 _PUBLIC_PAGE: Final = re.compile(r"well-known|robots|favicon|sitemap|^/(?:healthz?|ping|up)?$")
 
-APPROXIMATED: Final = re.compile(r"(?i)\S*(?:_sni|,-?1\)|\(host\).*:\d|cook.* found|fhdr)")
+APPROXIMATED: Final = re.compile(
+    r"(?i)\S*(?:_sni|,-?1\)|\(host\).*:\d|cook.* found|fhdr|urlp|url_param)"
+)
 """Matches the tests that are exact only if it is known whether a match admits or refuses."""
 
 

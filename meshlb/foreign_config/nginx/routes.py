@@ -17,6 +17,7 @@ from meshlb.config.schema.route import OWN_PLACES
 from meshlb.core.expressions import path_expression_of
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.addresses import address_fault
+from meshlb.foreign_config.defaults import NO_DOT_SEGMENTS
 from meshlb.foreign_config.draft import (
     NO_ANSWER,
     NOT_FOUND,
@@ -158,6 +159,7 @@ _STAYS: Final = (
 _SCRIPT: Final = ("break", "if", "return", "rewrite", "set")
 _ADD_HEADERS: Final = ("add_header", "more_set_headers")
 _EVERYBODY: Final = IfCondition(ALWAYS, ALWAYS)
+_DOT_SEGMENTS: Final = one_of([Criterion("path_regex", r"/\.\.(?:/|$)")])
 _FOLDERS: Final = one_of([Criterion("path_regex", "/$")])
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
 """Matches the query at the end of an address, which backends get anyway."""
@@ -249,6 +251,7 @@ class ServerRoutes:
         for each in self.scope.group("alias"):
             self.http.notes.about(each, "move it into a location, as nginx demands")
         self._close_losses(ALWAYS, 0)
+        self._refuse_dot_segments()
         if self._answer(self.scope, ALWAYS):
             self._note_unused(self.scope)
             self._close_losses(NEVER, 0)
@@ -260,6 +263,17 @@ class ServerRoutes:
                 self._read_rule(rule)
         self._drop_needless(0)
         return self.answers
+
+    def _refuse_dot_segments(self) -> None:
+        """Refuse `..` if a location refuses by the raw path, as a route tests only one reading."""
+        if not self.http.is_snippet and any(
+            "request_uri" in test.text and line.value.startswith("4")
+            for scope in all_within(self.scope)
+            for test in scope.blocks[0].all("if")
+            for line in test.all("return")
+        ):
+            self.http.defaults.update(NO_DOT_SEGMENTS)
+            self._add(_DOT_SEGMENTS, refusal(403), self.scope)
 
     def _read_rule(self, rule: LocationRule) -> None:
         scope, here, first = rule.scope, rule.where, len(self.answers)

@@ -150,3 +150,8 @@ def test_a_status_that_no_route_has_still_refuses_with_a_note() -> None:
     found = site("location /a { return 401; }")
     assert http_answer(served(found), "x", "/a") == "403"
     assert next(found.notes.lines()).endswith("clients get 403 instead")
+
+
+def test_dot_segments_are_refused_if_a_location_tests_the_raw_path() -> None:
+    found = site("location /b { if ($request_uri ~ ^/a) { return 403; } PASS }")
+    assert listener_of(found)["routes"][0] == {"path_regex": r"/\.\.(?:/|$)", "refuse": 403}

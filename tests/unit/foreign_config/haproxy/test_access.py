@@ -236,3 +236,7 @@ def test_a_redirect_to_https_that_any_client_could_avoid_closes_nothing() -> Non
 def test_an_allow_of_shared_defaults_does_not_skip_the_rules_of_the_backend() -> None:
     text = HAPROXY.replace("defaults", "defaults a\nhttp-request allow if { path /a }") % ""
     assert is_refused(imported(text + DENY), "/a")
+
+
+def test_a_choice_by_a_missing_parameter_admits_none_behind_a_semicolon() -> None:
+    assert is_refused(read("use_backend b unless { urlp(key) -m found }" + OR_DENY), "/?a=b;key=c")

@@ -187,8 +187,10 @@ def test_two_limits_on_a_route_are_merged_into_one(rules: str, becomes: str) -> 
         "http-request deny if { sc0_http_err_rate gt 100 }",
     ],
 )
-def test_a_limit_that_no_route_can_have_is_open_now(rule: str) -> None:
-    assert list(imported(HAPROXY % (COUNTED + rule) + TABLES).notes.warnings())
+def test_a_limit_that_no_route_can_have_gets_a_note_and_closes_nothing(rule: str) -> None:
+    converted = imported(HAPROXY % (COUNTED + rule) + TABLES)
+    assert any(rule in note for note in converted.notes.lines())
+    assert "refuse" not in converted.text
 
 
 @pytest.mark.parametrize(
