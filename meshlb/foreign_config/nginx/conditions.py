@@ -284,6 +284,12 @@ class Variables:
                         found[strictly] = self._test(text, operator, value, strictly)
         return IfCondition(*found)
 
+    def reads_raw_path(self, test: Directive) -> bool:
+        """Return whether an `if` tests `$request_uri`, or a map of it."""
+        text = " ".join(test.words).lower()
+        maps = (self._made.get(braced or bare) for braced, bare in _VARIABLE.findall(text))
+        return "request_uri" in text + "".join(each.value for each in maps if each)
+
     def _is_set_elsewhere(self, variable: str, operator: str, value: str) -> bool:
         """Return whether no `set` can pass a test, so that a module or an unseen `map` must."""
         texts = self._texts.get(variable.strip("${}").lower(), frozenset())

@@ -48,6 +48,7 @@ from meshlb.foreign_config.nginx.conditions import (
     host_criterion,
     host_patterns,
     known_at,
+    names_login,
     possible,
     tells_who,
     unknown,
@@ -265,12 +266,12 @@ class ServerRoutes:
         return self.answers
 
     def _refuse_dot_segments(self) -> None:
-        """Refuse `..` if a location refuses by the raw path, as a route tests only one reading."""
+        """Refuse `..` if access depends on the raw path, as a route tests only one reading."""
         if not self.http.is_snippet and any(
-            "request_uri" in test.text and line.value.startswith("4")
-            for scope in all_within(self.scope)
-            for test in scope.blocks[0].all("if")
-            for line in test.all("return")
+            line.name == "break" or line.value.startswith("4") or names_login(line.text)
+            for scope in (self.scope, *all_within(self.scope))
+            for test in filter(self.variables.reads_raw_path, scope.blocks[0].all("if"))
+            for line in test.all("break", "return", "rewrite")
         ):
             self.http.defaults.update(NO_DOT_SEGMENTS)
             self._add(_DOT_SEGMENTS, refusal(403), self.scope)

@@ -17,6 +17,7 @@ MAPS = """
 geo $office { default 0; 10.0.0.0/8 1; }
 map $uri $may { default 1; ~^/a $office; }
 map $uri $listed { /A 1; }
+map $request_uri $raw { ~^/a 1; }
 map $loop $loop { default $loop; }
 limit_req_zone ${remote_addr} zone=z:1m rate=1r/s;
 """
@@ -152,6 +153,14 @@ def test_a_status_that_no_route_has_still_refuses_with_a_note() -> None:
     assert next(found.notes.lines()).endswith("clients get 403 instead")
 
 
-def test_dot_segments_are_refused_if_a_location_tests_the_raw_path() -> None:
-    found = site("location /b { if ($request_uri ~ ^/a) { return 403; } PASS }")
+@pytest.mark.parametrize(
+    "server",
+    [
+        "location /b { if ($request_uri ~ ^/a) { return 403; } PASS }",
+        "if ($request_uri ~ ^/a) { return 302 /login; }",
+        "if ($raw) { break; } return 403;",
+    ],
+)
+def test_dot_segments_are_refused_if_access_depends_on_the_raw_path(server: str) -> None:
+    found = site(server)
     assert listener_of(found)["routes"][0] == {"path_regex": r"/\.\.(?:/|$)", "refuse": 403}
