@@ -284,11 +284,10 @@ class Variables:
                         found[strictly] = self._test(text, operator, value, strictly)
         return IfCondition(*found)
 
-    def reads_raw_path(self, test: Directive) -> bool:
-        """Return whether an `if` tests `$request_uri`, or a map of it."""
-        text = " ".join(test.words).lower()
-        maps = (self._made.get(braced or bare) for braced, bare in _VARIABLE.findall(text))
-        return "request_uri" in text + "".join(each.value for each in maps if each)
+    def may_read_raw_path(self, lines: Iterable[Directive]) -> bool:
+        """Return whether one of these lines, or any map, reads `$request_uri`."""
+        readers = (*lines, *self._made.values())
+        return any("request_uri" in word.lower() for each in readers for word in each.words)
 
     def _is_set_elsewhere(self, variable: str, operator: str, value: str) -> bool:
         """Return whether no `set` can pass a test, so that a module or an unseen `map` must."""

@@ -267,12 +267,14 @@ class ServerRoutes:
 
     def _refuse_dot_segments(self) -> None:
         """Refuse `..` if access depends on the raw path, as a route tests only one reading."""
-        if not self.http.is_snippet and any(
-            line.name == "break" or line.value.startswith("4") or names_login(line.text)
-            for scope in (self.scope, *all_within(self.scope))
-            for test in filter(self.variables.reads_raw_path, scope.blocks[0].all("if"))
-            for line in test.all("break", "return", "rewrite")
-        ):
+        scopes = () if self.http.is_snippet else (self.scope, *all_within(self.scope))
+        lines = [line for scope in scopes for line in scope.blocks[0].all("if", "set")]
+        decides_access = any(
+            each.name == "break" or each.value.startswith(("4", "5")) or names_login(each.text)
+            for line in lines
+            for each in line.all("break", "return", "rewrite")
+        )
+        if decides_access and self.variables.may_read_raw_path(lines):
             self.http.defaults.update(NO_DOT_SEGMENTS)
             self._add(_DOT_SEGMENTS, refusal(403), self.scope)
 

@@ -1,6 +1,7 @@
 """An import closes the narrowest place whose access rule it has lost, and nothing else."""
 
 import re
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +18,6 @@ MAPS = """
 geo $office { default 0; 10.0.0.0/8 1; }
 map $uri $may { default 1; ~^/a $office; }
 map $uri $listed { /A 1; }
-map $request_uri $raw { ~^/a 1; }
 map $loop $loop { default $loop; }
 limit_req_zone ${remote_addr} zone=z:1m rate=1r/s;
 """
@@ -158,9 +158,14 @@ def test_a_status_that_no_route_has_still_refuses_with_a_note() -> None:
     [
         "location /b { if ($request_uri ~ ^/a) { return 403; } PASS }",
         "if ($request_uri ~ ^/a) { return 302 /login; }",
-        "if ($raw) { break; } return 403;",
+        "if ($request_uri ~ ^/a) { set $no 1; } if ($no) { return 503; }",
+        "set $raw $REQUEST_URI; if ($raw ~ ^/a) { break; } return 403;",
+        "if ($raw) { return 403; } } map $request_uri $raw { ~^/a 1; } server { listen 81;",
     ],
 )
 def test_dot_segments_are_refused_if_access_depends_on_the_raw_path(server: str) -> None:
     found = site(server)
-    assert listener_of(found)["routes"][0] == {"path_regex": r"/\.\.(?:/|$)", "refuse": 403}
+    assert tomllib.loads(found.text)["listener"][0]["routes"][0] == {
+        "path_regex": r"/\.\.(?:/|$)",
+        "refuse": 403,
+    }
