@@ -223,8 +223,8 @@ Places = Callable[[], Iterable[Row | ListenerDraft | Requests]]
 class LostRule:
     """An option that may have refused clients, and was not converted exactly; see `Notes.add`.
 
-    With `is_doubt`, it is merely unknown, or is converted except for unusual spellings. A running
-    Ingress controller refuses nobody for that.
+    `is_doubt` marks an option that is merely unknown, or is converted except for unusual spellings.
+    A running Ingress controller refuses nobody for such an option.
     """
 
     place: SourceLine

@@ -532,7 +532,7 @@ def _entries(made: Directive) -> Iterator[tuple[str, str, str]]:
 def _networks(made: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
     """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value.
 
-    Of two lines for one network, the later one is in force.
+    If two lines name the same network, the later one is in force.
     """
 
     def addresses_left_out(line: tuple[str, str]) -> int:

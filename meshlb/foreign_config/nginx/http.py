@@ -91,8 +91,13 @@ class ServerBlock:
     """
 
     scope: Scope
-    names: tuple[str, ...]
+    hosts_of_names: tuple[tuple[str, ...], ...]
     lost_names: tuple[Directive, ...]
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The hosts of all its names; `.a.test` stands for a domain and its subdomains."""
+        return tuple(dict.fromkeys(host for hosts in self.hosts_of_names for host in hosts))
 
     @property
     def block(self) -> Directive:
@@ -210,10 +215,10 @@ class _Http:
 
     def _server(self, scope: Scope) -> ServerBlock:
         """Read the hosts of a server, except names such as `_`, which no request has."""
-        names, lost = list[str](), list[Directive]()
+        names, lost = list[tuple[str, ...]](), list[Directive]()
         for directive in scope.own("server_name"):
             for name in directive.words:
-                names += (found := host_patterns(name or "~^$"))
+                names.append(found := tuple(host_patterns(name or "~^$")))
                 line = replace(directive, words=(name,))
                 if not found and name[:1] in "~$" and refuses(scope.blocks[0]):
                     lost.append(line)
@@ -247,8 +252,12 @@ class _Http:
                 socket.has_proxy_protocol |= "proxy_protocol" in flags
                 is_default = "default_server" in flags or "default" in flags
                 socket.servers.insert(0 if is_default else len(socket.servers), server)
-                for name in server.names:
-                    if (owner := socket.owners.setdefault(name, server)) is not server:
+                for hosts in server.hosts_of_names:
+                    # nginx ignores the whole name if one of its hosts is taken.
+                    name = next((each for each in hosts if each in socket.owners), None)
+                    if name is None:
+                        socket.owners |= dict.fromkeys(hosts, server)
+                    elif (owner := socket.owners[name]) is not server:
                         line = owner.block.place.line
                         instead = (
                             f"line {line} already has this name at {address}, and answers for it"
@@ -318,7 +327,7 @@ class _Http:
             self.common.losses += socket.losses.get(id(server), ())
             answers = ServerRoutes(self.common, server.scope, listener, self.timeouts).read()
             is_default = server is socket.servers[0]
-            names = [each for each in server.names if socket.owners[each] is server]
+            names = [each for each in server.names if socket.owners.get(each) is server]
             for turn, group in groupby(sorted(names, key=lookup_order), lookup_order):
                 # The default server answers for all other hosts anyway.
                 own = [e for e in group if not is_default or lost or _is_among(e, patterns)]
@@ -417,7 +426,7 @@ class _Http:
         tls |= usual
         hosts: dict[str, Options] = {}
         for server, own in zip(serving, demands, strict=True):
-            names = [name for name in server.names if socket.owners[name] is server]
+            names = [name for name in server.names if socket.owners.get(name) is server]
             exact = [name for name in names if fits("listener.*.tls.hosts.*.names", name)]
             if own != usual and exact:
                 hosts[exact[0]] = {"names": exact, **own}

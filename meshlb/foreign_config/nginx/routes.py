@@ -1086,7 +1086,7 @@ class ServerRoutes:
 
 
 def _behind(gate: Options, options: Options, gates: Gates) -> Options:
-    """Return a route with the login in `gate`. Those who skip a login must not name a user."""
+    """Return a route with the login in `gate`. A client that skips it must not name a user."""
     options = copy.deepcopy(options) | gate
     told = options.get("headers", {}).get("set_request", {})
     names = [name for name in told if "{user}" in told[name] and "users_file" not in gate]

@@ -169,3 +169,21 @@ def test_dot_segments_are_refused_if_access_depends_on_the_raw_path(server: str)
         "path_regex": r"/\.\.(?:/|$)",
         "refuse": 403,
     }
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [  # As nginx 1.22 answers for a.test and w.a.test.
+        ("a.test", ".a.test", ["first", "403"]),
+        ("*.a.test", ".a.test", ["403", "first"]),
+        (".a.test", "*.a.test", ["first", "first"]),
+        (".a.test", "a.test", ["first", "first"]),
+    ],
+)
+def test_a_server_name_that_is_half_taken_is_ignored_as_a_whole(first, second, expected) -> None:
+    text = "server { return 403; }"
+    for name, pool in ((first, "first"), (second, "second")):
+        text += f"upstream {pool} {{ server {pool}.test; }}"
+        text += f"server {{ server_name {name}; location / {{ proxy_pass http://{pool}; }} }}"
+    listener = served(imported(text), Path())
+    assert [http_answer(listener, host, "/") for host in ("a.test", "w.a.test")] == expected
