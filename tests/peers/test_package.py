@@ -237,6 +237,8 @@ def test_the_commands_of_the_readme_make_three_empty_machines_a_cluster(
     network: Network, tmp_path: Path
 ) -> None:
     (block,) = re.findall(r"Four commands .*?```sh\n(.*?)```", README.read_text(), re.DOTALL)
+    block = block.replace("\\\n", "").replace("10.0.0.", "10.77.0.")
+    floating = re.findall(r"--floating (\S+)", block)
     commands = [line.partition("  #")[0] for line in block.splitlines()]
     assert len(commands) == 4
     first, *others = [
@@ -254,8 +256,14 @@ def test_the_commands_of_the_readme_make_three_empty_machines_a_cluster(
             printed = machine.says("sh", "-c", f"cd /srv && {line}")
             assert "upgraded: process" not in printed, "a node that has just joined is left alone"
             token = "".join(re.findall(r"meshlb join (\S+)", printed)) or token
+        for address in floating:
+            wait_until(lambda at=address: first.tries("curl", "-m1", at), "the address answers")
     assert len(token) > 50
     machines = (first, *others)
+    wait_until(
+        lambda: all(any(it in each.says("ip", "address") for it in floating) for each in machines),
+        "each node has a floating address",
+    )
     for machine in machines:
         wait_until(lambda at=machine: "3 alive" in at.meshlb("status"), "it sees the others")
         with network.host().entered():

@@ -61,13 +61,23 @@ watch_certificates = true    # renewed certificate files are used without a relo
 name = "{name}"
 join = ["{address}:7946"]    # some members; the others are found automatically
 secrets_file = "secret"
-
+{floating}
 [admin]
 token_file = "token"
 {tls}
 """
 
 TLS: Final = f'tls = {{ issuer_file = "{ISSUER}" }}    # clients trust {CA}\n'
+
+FLOATING: Final = "addresses = {}    # floating: they move to live nodes\n"
+
+IPV6_LISTENER: Final = """\
+[[listener]]
+name = "web6"
+bind = "[::]:{port}"
+pool = "app"
+
+"""
 
 REDIS: Final = """\
 [redis]
@@ -141,6 +151,13 @@ address_option = click.option(
     "--health", metavar="PATH", help="A path that returns 200 while a backend is healthy."
 )
 @click.option(
+    "--floating",
+    multiple=True,
+    metavar="ADDRESS",
+    help="An unused IP address in the nodes' network, which always moves to a live node. For DNS"
+    " round robin, repeat it for each node that you plan. Most clouds do not let addresses move.",
+)
+@click.option(
     "--tls",
     is_flag=True,
     help="Encrypt the admin API and the Redis port, with a CA that is made for this cluster.",
@@ -153,6 +170,7 @@ def init(
     port: int,
     backends: Sequence[str],
     health: str | None,
+    floating: Sequence[str],
     *,
     tls: bool,
     redis: bool,
@@ -160,17 +178,17 @@ def init(
     """Set up the first node of a cluster on this machine.
 
     Writes its configuration and secrets, starts it if the systemd unit is installed, and prints the
-    command to run on the next machine.
+    DNS records to create and the command to run on the next machine.
     """
+    from meshlb.cli.setup.site_addresses import check_unused, print_records
     from meshlb.config.json_schema import LINK
 
     refuse_second(folder)
-    for option, place, given in (
-        ("name", ("cluster", "name"), name),
-        ("health", ("pool", "app", "health", "path"), health),
-        *(("backend", ("pool", "app", "backend", 0, "address"), each) for each in backends),
-    ):
-        _check_option(option, place, given)
+    _check_option("name", ("cluster", "name"), name)
+    _check_option("health", ("pool", "app", "health", "path"), health)
+    _check_option("backend", ("pool", "app", "backend", 0, "address"), *backends)
+    _check_option("floating", ("cluster", "addresses", 0), *floating)
+    check_unused(floating)
     own, tls_line = _own(address), TLS if tls else ""
     wildcard = "[::]" if ":" in own else "0.0.0.0"
     text = (
@@ -179,9 +197,11 @@ def init(
             data_dir="/var/lib/meshlb" if folder == HOME else "data",
             name=name,
             address=own,
+            floating=FLOATING.format(json.dumps(floating)) if floating else "",
             tls=tls_line,
         )
         + (REDIS.format(wildcard=wildcard, tls=tls_line) if redis else "")
+        + (IPV6_LISTENER.format(port=port) if any(":" in each for each in floating) else "")
         + listener_and_pool(
             f"0.0.0.0:{port}",
             backends,
@@ -193,6 +213,7 @@ def init(
         token = _token(folder / CONFIG, settings)
     if tls:
         echo(f"Clients such as Prometheus need the CA in {folder / CA}.", err=True)
+    print_records(settings, own)
     click.echo("On the next machine:\n")
     click.echo(f"    meshlb join {token}\n")
     click.echo(
@@ -280,7 +301,7 @@ def join(
     small machine will do for that.
     """
     from meshlb.admin.commands.invitations import InvitationError, JoinToken, open_sealed, proof_of
-    from meshlb.cli.setup import own_facts, renumbering
+    from meshlb.cli.setup import own_facts, renumbering, site_addresses
 
     if renumber:
         if address is not None:
@@ -314,6 +335,7 @@ def join(
             files, settings.node.name, own, will_start=is_service(folder / CONFIG)
         )
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
+    site_addresses.print_records(settings, own)
 
 
 def init_from(
@@ -523,12 +545,12 @@ def own_address(to: str | None = None) -> str:
         ) from None
 
 
-def _check_option(option: str, place: "OptionPath", given: str | None) -> None:
-    """Raise `CommandUsageError` if `given` is not valid for the configuration option `place`."""
+def _check_option(option: str, place: "OptionPath", *values: str | None) -> None:
+    """Raise `CommandUsageError` if a value is not valid for the configuration option `place`."""
     from meshlb.config import Settings, paths
 
     kind = paths.at(Settings, place)
-    if given is not None:
+    for given in (each for each in values if each is not None):
         try:
             kind.read(given, Path())
         except ValueError:

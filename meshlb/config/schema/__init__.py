@@ -7,7 +7,7 @@ that involve several options. Opens no socket, and no file except error pages, w
 of the settings (see `config.values.error_pages`).
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from socket import SOCK_DGRAM, SOCK_STREAM, SocketKind
 from types import MappingProxyType
 from typing import Annotated, NamedTuple
@@ -140,6 +140,15 @@ class Settings(Table):
         """Return whether `address` is a floating address, which this node holds only at times."""
         floating = () if self.cluster is None else self.cluster.addresses
         return any(str(each.ip) == address.host for each in floating)
+
+    def client_hosts(self, own: Sequence[str]) -> list[str]:
+        """Return the IP addresses that listeners serve, if this machine has the addresses `own`."""
+        wildcards = {
+            "0.0.0.0": [each for each in own if ":" not in each],
+            "::": [each for each in own if ":" in each],
+        }
+        bound = (each.bind.host for each in self.listeners)
+        return list(dict.fromkeys(host for each in bound for host in wildcards.get(each, [each])))
 
     @property
     def splits(self) -> dict[str, PoolWeights]:

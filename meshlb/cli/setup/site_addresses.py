@@ -1,0 +1,58 @@
+"""The addresses at which clients reach a new node, and the DNS records to create for them."""
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from ipaddress import ip_interface
+
+import trio
+
+from meshlb.cli.exit_codes import CommandUsageError, echo
+from meshlb.cli.run import homeless_addresses
+from meshlb.config import Settings
+from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
+from meshlb.net.addresses.neighbours import Neighbours
+
+
+def check_unused(floating: Sequence[str]) -> None:
+    """Refuse an address that this machine cannot hold, or would take away from its owner."""
+    with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
+        for address in floating:
+            if reason := _why_unusable(address, interfaces):
+                raise CommandUsageError(
+                    f"--floating {address}: expected an unused address in this machine's network,"
+                    f" but {reason}. Choose another, or leave --floating out"
+                )
+
+
+def _why_unusable(given: str, interfaces: Interfaces) -> str:
+    address, there = ip_interface(given), interfaces.addresses()
+    for own in (each.address for each in there):
+        if address.ip == own.ip:
+            return "this machine already has it"
+        if address.ip in (own.network[0], own.network[-1]):
+            return f"it is reserved in {own.network}"
+    index = interfaces_for([address], there).get(str(address.ip))
+    if index is None:
+        return why_no_interface(address, there)
+    with suppress(OSError), closing(Neighbours()) as neighbours:  # It needs ARP and CAP_NET_RAW.
+        if other := trio.run(neighbours.other_with, address.ip, index):
+            return f"the machine {other.hardware_address} answers for it"
+    return ""
+
+
+def print_records(settings: Settings, own: str) -> None:
+    """Print the DNS records that lead clients to the node with the address `own`."""
+    for warning in homeless_addresses(settings):
+        echo(f"meshlb: warning: {warning}", err=True)
+    floating = [str(each.ip) for each in settings.cluster.addresses] if settings.cluster else []
+    served = settings.client_hosts(floating or [own.strip("[]")])
+    hosts = [each for each in served if each in floating] or served
+    if not hosts or settings.dns is not None:  # With `[dns]`, the nodes keep the records.
+        return
+    if hosts[0] in floating:
+        echo("Your site's name needs these DNS records, and none for this machine:\n", err=True)
+    else:
+        echo("Add this machine to your site's DNS (behind NAT, by its public address):\n", err=True)
+    for host in hosts:
+        echo(f"    SITE 60 IN {'AAAA' if ':' in host else 'A'} {host}", err=True)
+    echo("\n`meshlb doctor --site SITE` checks the records.", err=True)

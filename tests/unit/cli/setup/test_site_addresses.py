@@ -1,0 +1,46 @@
+"""`meshlb init --floating`, and the DNS records that `init` prints."""
+
+from pathlib import Path
+
+import pytest
+
+from meshlb.config import load
+from tests.peers.harness.network import Network
+
+
+@pytest.fixture
+def init(invoke, tmp_path: Path):
+    """Runs on 10.77.0.1, whose neighbour is 10.77.0.2."""
+    with Network() as network:
+        own, _ = network.host(), network.host()
+        own.ip("address add fd00:108::1/64 dev eth0 nodad")
+        words = "init", f"--folder={tmp_path}", f"--address={own.address}", "--backend=10.77.0.2:80"
+        with own.entered():
+            yield lambda *floating: invoke(*words, *(f"--floating={each}" for each in floating))
+
+
+def test_only_floating_addresses_get_records_and_each_has_a_listener(init, tmp_path: Path):
+    done = init("10.77.0.101/24", "fd00:108::101")
+    assert done.exit_code == 0, done.stderr
+    records = {line.partition(" IN ")[2] for line in done.stderr.splitlines() if " IN " in line}
+    assert records == {"A 10.77.0.101", "AAAA fd00:108::101"}
+    settings = load(tmp_path / "node.toml")
+    assert len(settings.cluster.addresses) == 2
+    assert {str(each.bind) for each in settings.listeners} == {"0.0.0.0:80", "[::]:80"}
+
+
+def test_without_floating_addresses_the_machine_gets_a_record(init):
+    assert "SITE 60 IN A 10.77.0.1\n" in init().stderr
+
+
+def test_an_address_that_cannot_float_is_refused(init, tmp_path: Path):
+    for address, reason in {
+        "10.77.0.1": "this machine already has it",
+        "10.77.0.2": "answers for it",
+        "10.77.0.0": "it is reserved",
+        "10.99.0.1": "no interface of this machine",
+        "shop.example": "expected an IP address",
+    }.items():
+        done = init(address)
+        assert (done.exit_code, reason in done.stderr) == (2, True), done.stderr
+    assert not [*tmp_path.iterdir()]
