@@ -622,6 +622,18 @@ class MemberView:
     """How far its clock is ahead of this node's; None if that is unknown."""
     duties_given_up: tuple[str, ...] = ()
     """Empty unless it is sick: any of `slots`, `awaited`, `address`, `dns` and `redis`."""
+    condition: str = ""
+    """`drained`, `unready`, `sick`, or empty. This field and the next ones need `details=true`."""
+    requests_per_s: float | None = None
+    """Its rate of HTTP requests in its latest ten-second period; None if that is unknown."""
+    connections: int | None = None
+    """The open connections of its listeners; None if that is unknown."""
+    cpu_cores: float | None = None
+    """The CPU that it has used in that period, with its workers; None if that is unknown."""
+    client_hosts: tuple[str, ...] | None = None
+    """The IP addresses of its listeners, without floating ones; None if they are unknown."""
+    admin_url: str = ""
+    """The URL of its dashboard; empty if that is unknown, or only for its own machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -900,6 +912,8 @@ class TrafficView:
     """How long new clients have waited for their turn; None if none had to."""
     shed_per_s: float = 0.0
     """The rate of clients that were shed because of overload."""
+    connections: int | None = None
+    """The open client connections at its end; None if a node up to 0.6.1 is counted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

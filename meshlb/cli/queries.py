@@ -15,6 +15,11 @@ def ask_members(client: AdminClient) -> list[MemberView]:
     return decode_each(MemberView, client.ask("/v1/members")["members"])
 
 
+def ask_member_details(client: AdminClient) -> list[MemberView]:
+    """Return the members with their own reports, for which the node may wait a second."""
+    return decode_each(MemberView, client.ask("/v1/members", details="true")["members"])
+
+
 def ask_pools(client: AdminClient) -> list[PoolView]:
     """Return the node's pools with their backends."""
     return decode_each(PoolView, client.ask("/v1/pools")["pools"])

@@ -6,6 +6,7 @@ from functools import partial
 from meshlb.lifecycle.wiring import Node
 from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
 from meshlb.monitoring.facts.headroom import Outlook
+from meshlb.monitoring.facts.member_details import MemberDetails, own_report
 from meshlb.monitoring.facts.member_parts import MemberParts
 from meshlb.monitoring.facts.outage_watch import STEP_S, OutageWatch
 from meshlb.monitoring.facts.reached_limits import LimitedParts, ReachedLimits
@@ -33,7 +34,11 @@ def build_monitor(
     """Return the monitoring of `node`; its webhook continues with the `notices` from `file`."""
     mesh, serving, verdict, state = node.mesh, node.serving, node.verdict, node.parts.monitoring
     own, has_cluster = _status_sources(node), node.settings.cluster is not None
-    traffic = Traffic(serving.counters, ClusterResponseStatistics(mesh, serving.counters))
+    traffic = Traffic(
+        serving.counters,
+        ClusterResponseStatistics(mesh, serving.counters),
+        lambda: [*serving.pids, *(each.pid for each in serving.earlier.all if each.pid)],
+    )
     webhook = Webhook(mesh, node.reloader, verdict, file, notices)
     outages = OutageWatch(
         mesh,
@@ -59,6 +64,7 @@ def build_monitor(
         outages=outages,
         traffic=traffic,
         cluster_traffic=ClusterTraffic(mesh, traffic.periods),
+        details=MemberDetails(mesh, partial(own_report, own, traffic), verdict.current),
         rooms=RoomSurvey(mesh, serving.rooms.connections_of),
         sessions=sessions,
         rule_checks=rule_checks,

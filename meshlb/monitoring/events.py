@@ -92,7 +92,7 @@ WORDINGS: Final = {
     "a member's disk was restored to an earlier state; it votes again once it has the cluster's"
     " key-value data": Wording("member", "The disk of {member} was restored to an earlier state"),
     "network partition healed; lists some session keys whose pins moved": Wording(
-        "member", "The partition from {members} has healed; pins moved: {pins_moved}"
+        "member", "Pins were merged after an earlier absence of {members}; moved: {pins_moved}"
     ),
     "parent proxy is down": Wording("backend", "Parent proxy {parent} is down: {reason}"),
     "parent proxy is up": Wording("backend", "Parent proxy {parent} is up"),
@@ -138,6 +138,12 @@ WORDINGS: Final = {
     ),
     "applied the weights of a split that an operator set via node `by` at time `at`": Wording(
         "operator", _split_set
+    ),
+    "applied a mute that an operator set via node `by` at time `at`": Wording(
+        "operator", "An operator at {by} muted {target}"
+    ),
+    "removed a mute that an operator ended via node `by` at time `at`": Wording(
+        "operator", "An operator at {by} unmuted {target}"
     ),
     "moving the sessions of a drained backend": Wording(
         "operator", "The sessions of backend {backend} of pool {pool} are being moved"

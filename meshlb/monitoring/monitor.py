@@ -16,6 +16,7 @@ from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.monitoring.events import event_views
 from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
+from meshlb.monitoring.facts.member_details import MemberDetails
 from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.room_survey import RoomSurvey
@@ -51,6 +52,7 @@ class Monitor:
     outages: OutageWatch
     traffic: Traffic
     cluster_traffic: ClusterTraffic
+    details: MemberDetails
     rooms: RoomSurvey
     sessions: SessionFigures
     rule_checks: RuleChecks

@@ -59,7 +59,8 @@ class Readiness:
         if reason := why_closed(self.mesh, self.serving):
             return reason
         if self.addresses.is_away:
-            return "an operator has drained the node; `meshlb ready --node` undoes that"
+            remedy = f"`meshlb ready --node` on {self.mesh.name} undoes that"
+            return f"an operator has drained the node; {remedy}"
         return self.lacks()
 
     def explain(self) -> str:

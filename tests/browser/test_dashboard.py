@@ -127,10 +127,22 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         page.wait_for(f"{shown(button)} === 'Drain'")
         assert "get no backend" in page.evaluate(shown("order-fault"))
 
+        page.click("maintenance/app/s1")
+        page.click("order-yes")
+        page.wait_for(f"{shown('events')}.includes('put backend s1 of pool app into maintenance')")
+
         with (tmp_path / "node.toml").open("a") as settings:
             settings.write("wait = 1\n")
         os.kill(node.pid, signal.SIGHUP)
         page.wait_for(f"{shown('trouble')}.includes('pool.app.backend[0].wait')")
+
+        assert "Correct what meshlb check lists" in page.evaluate(shown("trouble"))
+        mute = "document.querySelector('[data-finding^=reload_failed]')"
+        for next_text in ("Unmute", "Mute"):
+            page.evaluate(f"{mute}.click()")
+            page.wait_for("document.getElementById('order').open")
+            page.click("order-yes")
+            page.wait_for(f"{mute}?.textContent === '{next_text}'")
 
         page.click("filter")
         page.type_line("nothing")
@@ -335,3 +347,28 @@ def test_a_split_shows_its_shares_and_a_backend_the_connections_of_all_nodes(
         assert page.evaluate(cell).startswith("37")
         sticky = "90 % of 10 requests with a known session · 2 sessions moved (down: 2)"
         assert sticky in page.evaluate(VISIBLE)
+
+
+def test_members_show_their_load_and_a_failure_is_one_event(tmp_path: Path) -> None:
+    class Uneven(FakeNode):
+        async def with_details(self, members):
+            own, other, dead = members
+            return (
+                replace(own, requests_per_s=12.5, connections=7, cpu_cores=1.5),
+                replace(other, condition="drained", admin_url="https://lb-2.example/"),
+                replace(dead, admin_url="javascript:0"),
+            )
+
+    node = Uneven()
+    node.logged.add("warning", "backend is down", {"pool": "a", "backend": "s1", "reason": "503"})
+    for name in ("s1", "s1", "s2"):
+        fields = {"id": name, "text": f"Backend {name} of pool a is down"}
+        node.logged.add("info", "finding started", fields)
+    with served(node) as at, Browser(tmp_path) as browser, browser.open(at) as page:
+        page.wait_for("document.querySelector('#members .drained') !== null")
+        assert "Requests/s12.5Connections7CPU150 %" in page.evaluate(shown("members"))
+        assert "CPUunknown" in page.evaluate(shown("members"))
+        links = "[...document.querySelectorAll('#members a')].map((each) => each.href)"
+        assert page.evaluate(links) == ["https://lb-2.example/"]
+        events = page.evaluate(shown("events"))
+        assert (events.count("s1"), events.count("s2")) == (1, 1)

@@ -207,6 +207,7 @@ class FakeNode:
             monitor=SimpleNamespace(
                 status=self.status,
                 members=self.members,
+                details=SimpleNamespace(added_to=self.with_details),
                 events=self.events,
                 traffic=self.traffic,
                 cluster_traffic=SimpleNamespace(view=self.cluster_traffic),
@@ -320,6 +321,9 @@ class FakeNode:
                 differing={"lb-2": "its file was edited after push 7"} if self.last_push else {},
             ),
         )
+
+    async def with_details(self, members: tuple[MemberView, ...]) -> tuple[MemberView, ...]:
+        return members
 
     def members(self) -> tuple[MemberView, ...]:
         states = {"lb-1": "alive", "lb-2": "alive", "lb-3": "dead"}

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from tests.manual import commands, lists, openapi, options
+from tests.manual import commands, lists, openapi, options, runbooks
 from tests.manual.markdown import BEGIN, END, GENERATED
 from tests.peers.protocols import table as protocols
 
@@ -18,6 +18,7 @@ FILES = {
     "openapi.json": lambda: json.dumps(openapi.document(), indent=1, ensure_ascii=False) + "\n",
     "protocols.md": protocols.markdown,
     "redis-commands.md": lists.redis_commands,
+    "../meshlb/admin/dashboard/runbooks.js": runbooks.script,
 }
 
 

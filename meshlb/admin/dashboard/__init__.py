@@ -8,7 +8,10 @@ from typing import Final
 
 from meshlb.files.kept_imports import package_file
 
-SCRIPTS: Final = ("elements", "api", "overview", "traffic", "pools", "routes", "sessions", "main")
+SCRIPTS: Final = (
+    *("elements", "api", "runbooks"),
+    *("overview", "traffic", "pools", "routes", "sessions", "main"),
+)
 """The scripts in the order in which they run; they share one scope."""
 
 POLICY: Final = (

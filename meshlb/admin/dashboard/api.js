@@ -25,3 +25,26 @@ async function ask(path, query = {}, options = {}) {
   maySteer = !isReader && response.headers.get("Meshlb-Role") !== "read";
   return body;
 }
+
+function confirmChange(button, question, send) {
+  update(byId("order-text"), question);
+  update(byId("order-yes"), button.textContent);
+  byId("order-yes").onclick = send;
+  byId("order").showModal();
+}
+
+// If something goes wrong, the element `alert` says so.
+async function sendChange(subject, alert, method, path, body) {
+  byId("order").close();
+  let fault = "";
+  try {
+    const { warnings = [], waiting_for = [] } = await ask(path, {}, { method, body: JSON.stringify(body) });
+    if (warnings.length) fault = warnings.join(". ");
+    else if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
+  } catch (error) {
+    fault = error.message || "the token is missing";
+  }
+  update(alert, fault && `${subject}: ${fault}`);
+  if (fault) alert.scrollIntoView({ block: "nearest" });
+  refresh();
+}

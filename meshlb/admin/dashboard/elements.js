@@ -18,6 +18,7 @@ function update(parent, ...children) {
   const after = children.filter(Boolean).map((each) => each instanceof Node ? each : new Text(each));
   after.forEach((node, index) => {
     const old = before[index];
+    if (old?.open) node.open = true; // The reader has opened these <details>.
     if (!old) parent.append(node);
     else if (!old.cloneNode().isEqualNode(node.cloneNode())) old.replaceWith(node);
     else if (!old.isEqualNode(node)) update(old, ...node.childNodes);
@@ -79,11 +80,11 @@ function duration(seconds) {
   return `${Math.floor(Math.max(0, seconds) / size)} ${unit}`;
 }
 
-// Times are in the browser's zone.
-const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
-const dayFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+// Times are in UTC, like those of commands, logs and reports.
+const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium", timeZone: "UTC" });
+const dayFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeZone: "UTC" });
 const timeOf = (at) => timeFormat.format(new Date(at));
 const dayOf = (at) => dayFormat.format(new Date(at));
 const isToday = (at) => dayOf(at) === dayOf(Date.now());
-const moment = (at) => isToday(at) ? timeOf(at) : `${dayOf(at)}, ${timeOf(at)}`;
+const moment = (at) => `${isToday(at) ? "" : `${dayOf(at)}, `}${timeOf(at)} UTC`;
 const since = (at) => `since ${moment(at)} (${duration((Date.now() - new Date(at)) / 1000)})`;

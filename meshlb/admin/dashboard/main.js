@@ -41,8 +41,8 @@ function showFailure(error) {
 function askForAll(filter) {
   const some = (list) => ({ match: filter, limit: limitOf(list) });
   return Promise.all([
-    ask("/v1/status"), ask("/v1/members"), ask("/v1/traffic", { scope: "cluster" }), ask("/v1/pools", some("pools")),
-    ask("/v1/listeners", some("routes")), ask("/v1/events", some("events")),
+    ask("/v1/status"), ask("/v1/members", { details: true }), ask("/v1/traffic", { scope: "cluster" }),
+    ask("/v1/pools", some("pools")), ask("/v1/listeners", some("routes")), ask("/v1/events", some("events")),
     byId("pins").parentElement.open ? ask("/v1/pins", { limit: PINS_SHOWN }) : null,
   ]);
 }
@@ -87,7 +87,8 @@ function refreshIn(delay_ms) {
 }
 
 main.addEventListener("click", ({ target }) => {
-  if (target.matches("button.order")) confirmOrder(target);
+  if (target.dataset.backend) confirmOrder(target);
+  if (target.dataset.finding) confirmMute(target);
   if (target.dataset.unfold) {
     unfolded.add(target.dataset.unfold);
     refresh();

@@ -12,6 +12,32 @@ function showVerdict(tone, text, when = "") {
   update(byId("verdict-since"), when);
 }
 
+function runbook(kind) {
+  const paragraph = (text) => element("p", {}, ...text.split("`").map((part, index) => index % 2 ? code(part) : part));
+  return element("details", {}, element("summary", {}, "What to do"),
+    ...(RUNBOOKS[kind] ?? []).map(paragraph),
+    small("The manual has this with links: see ", code(kind), " in troubleshooting.md."));
+}
+
+function muteButton({ id, kind, text, muted_until }) {
+  const verb = muted_until ? "Unmute" : "Mute";
+  return element("button", {
+    type: "button", class: "order", id: `mute/${id}`, "aria-label": `${verb}: ${text}`,
+    "data-finding": id, "data-kind": kind, "data-text": text, "data-muted": muted_until,
+  }, verb);
+}
+
+async function confirmMute(button) {
+  const { finding, kind, text, muted } = button.dataset;
+  const { mutes = [] } = muted ? await ask("/v1/mutes").catch(() => ({})) : {};
+  const target = mutes.some((each) => each.target === kind) ? kind : finding;
+  const subject = target === kind ? `all findings of the kind ${kind}` : `“${text}”`;
+  const send = (method, body) => () =>
+    sendChange(target, byId("mute-fault"), method, `/v1/mutes/${encodeURIComponent(target)}`, body);
+  if (muted) confirmChange(button, `Let ${subject} raise alarms again?`, send("DELETE"));
+  else confirmChange(button, `Mute ${subject} for an hour, on all nodes?`, send("PUT", { for_s: 3600 }));
+}
+
 function findingItem(finding, cluster) {
   const { severity, text, detail, causes, nodes, muted_until } = finding;
   const more = nodes.length > NODES_SHOWN ? ` and ${nodes.length - NODES_SHOWN} more` : "";
@@ -21,10 +47,12 @@ function findingItem(finding, cluster) {
     finding.stands_for > 1 ? "see meshlb status --all" : finding.id,
   ];
   return element("li", {},
-    element("p", {}, toned(muted_until ? "muted" : severity, text), ` ${detail}`,
+    element("div", {}, toned(muted_until ? "muted" : severity, text), ` ${detail}`,
       ...causes.map((cause) => element("span", { class: "cause" }, `Cause: ${cause}`)),
-      small(notes.filter(Boolean).join(" · "))),
-    small(since(finding.since)));
+      small(notes.filter(Boolean).join(" · ")),
+      runbook(finding.kind)),
+    small(since(finding.since)),
+    maySteer && finding.stands_for === 1 && muteButton(finding));
 }
 
 // The node decides what is wrong in the cluster, and sends the most severe finding first.
@@ -78,17 +106,38 @@ function stickTable({ state, synced, sync, witness }) {
   return sync?.differing_keys ? `${counted(sync.differing_keys, "key")} differed` : "in sync";
 }
 
+function memberState({ state, condition, duties_given_up }) {
+  return state === "alive" ? condition || (duties_given_up.length ? "sick" : state) : state;
+}
+
+// Readers of a status page are not meant to reach the admin ports.
+function memberName({ name, is_self, admin_url }) {
+  const isLinked = !is_self && !isReader && /^https?:\/\//.test(admin_url);
+  return element("strong", {}, isLinked ? element("a", { href: admin_url }, name) : name);
+}
+
+function memberLoad({ state, witness, requests_per_s, connections, cpu_cores }) {
+  if (witness || state === "dead" || state === "left") return null;
+  const figure = (term, value, unit) =>
+    element("div", {}, element("dt", {}, small(term)), element("dd", {}, value == null ? "unknown" : unit(value)));
+  return element("dl", {},
+    figure("Requests/s", requests_per_s, short),
+    figure("Connections", connections, number),
+    figure("CPU", cpu_cores, (cores) => `${Math.round(100 * cores)} %`));
+}
+
 function showMembers(members, status) {
   const details = (member) => [
     member.address, member.zone, member.version !== status.version && member.version, stickTable(member),
     member.duties_given_up.length && `duties given up: ${member.duties_given_up.join(", ")}`,
   ];
-  const missingFirst = (one, other) => (one.state === "alive") - (other.state === "alive");
+  const missingFirst = (one, other) => (memberState(one) === "alive") - (memberState(other) === "alive");
   update(byId("members"), ...members.sort(missingFirst).map((member) => element("li", {},
-    element("span", {}, element("strong", {}, member.name), member.is_self && small(" (this node)")),
-    state(member.state === "alive" && member.duties_given_up.length ? "sick" : member.state),
+    element("span", {}, memberName(member), member.is_self && small(" (this node)")),
+    state(memberState(member)),
     small(details(member).filter(Boolean).join(" · ")),
-    small(`for ${duration(member.for_s)}`))));
+    small(memberState(member) === member.state && `for ${duration(member.for_s)}`),
+    memberLoad(member))));
 }
 
 function showAddresses(addresses) {
@@ -103,6 +152,20 @@ function showAddresses(addresses) {
       why,
       why_not,
     ])));
+}
+
+// Leaves out the start and end of a finding that only repeats an event, such as a backend going down.
+function withoutEchoes(events) {
+  const latest = new Map(); // the text of the latest change of each backend and member
+  const echoes = new Set();
+  return events.filter(({ event, text, fields }) => {
+    if (/^backend is (up|down)$/.test(event)) latest.set(`${fields.pool}/${fields.backend}`, text);
+    if (event === "member changed") latest.set(fields.member, text);
+    if (event === "finding ended") return !echoes.delete(fields.id);
+    const isEcho = event === "finding started" && [...latest.values()].some((each) => each.startsWith(fields.text));
+    if (isEcho) echoes.add(fields.id);
+    return !isEcho;
+  });
 }
 
 // Groups successive events of one kind, such as all backends of a machine going down.
@@ -126,7 +189,7 @@ function eventItem([event, ...alike]) {
 }
 
 function showEvents(events, filter) {
-  const runs = runsOf(events.reverse());
+  const runs = runsOf(withoutEchoes(events).reverse());
   const shown = unfolded.has("events") ? runs : runs.slice(0, EVENTS_SHOWN);
   const days = new Map();
   for (const run of shown) {

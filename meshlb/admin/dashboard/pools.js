@@ -1,9 +1,9 @@
-// Pools with their backends, and the buttons that drain a backend.
+// Pools with their backends, and the buttons that set the state of a backend.
 
 const BACKENDS_SHOWN = 12;
 const BACKEND_COLUMNS = [
   ["Backend"], ["State", "whole"], ["Weight", "number"], ["Connections", "number"], ["Requests", "number"],
-  ["Errors", "number"], ["Median / 95 %", "number"], ["Pins", "number"], ["", "action"],
+  ["Errors", "number"], ["Median / 95 %", "number"], ["Pins", "number"], ["Actions", "action"],
 ];
 const URGENCY = { down: 0, failing: 0, draining: 1, maintenance: 1, up: 2 };
 
@@ -12,39 +12,26 @@ function stateOf(backend) {
   return backend.state === "up" && backend.failing ? "failing" : backend.state;
 }
 
-function orderButton(pool, backend) {
-  const isServing = backend.order === null || backend.order.state === "up";
-  const text = isServing ? "Drain" : "Serve again";
-  return element("button", {
-    type: "button", class: "order", id: `order/${pool.name}/${backend.name}`, "aria-label": `${text}: ${backend.name}`,
-    "data-pool": pool.name, "data-backend": backend.name, "data-state": isServing ? "draining" : "up",
+function orderButtons(pool, backend) {
+  const current = backend.order?.state ?? "up";
+  const button = (kind, text, state) => element("button", {
+    type: "button", class: "order", id: `${kind}/${pool.name}/${backend.name}`, "aria-label": `${text}: ${backend.name}`,
+    "data-pool": pool.name, "data-backend": backend.name, "data-state": state,
   }, text);
+  return spaced(
+    current === "up" ? button("order", "Drain", "draining") : button("order", "Serve again", "up"),
+    current !== "maintenance" && button("maintenance", "Maintenance", "maintenance"));
 }
 
 function confirmOrder(button) {
   const { pool, backend, state } = button.dataset;
-  update(byId("order-text"), state === "draining"
-    ? `Drain ${backend} of pool ${pool} on all nodes? It keeps its sessions and gets no new ones.`
-    : `Let ${backend} of pool ${pool} serve again, on all nodes? Health checks then decide whether it is up.`);
-  update(byId("order-yes"), button.textContent);
-  byId("order-yes").onclick = () => sendOrder(pool, backend, state);
-  byId("order").showModal();
-}
-
-async function sendOrder(pool, backend, state) {
-  byId("order").close();
+  const question = {
+    draining: `Drain ${backend} of pool ${pool} on all nodes? It keeps its sessions and gets no new ones.`,
+    maintenance: `Put ${backend} of pool ${pool} into maintenance on all nodes? It gets no requests, and its sessions move.`,
+    up: `Let ${backend} of pool ${pool} serve again, on all nodes? Health checks then decide whether it is up.`,
+  }[state];
   const path = `/v1/pools/${encodeURIComponent(pool)}/backends/${encodeURIComponent(backend)}/state`;
-  let fault = "";
-  try {
-    const { warnings = [], waiting_for } = await ask(path, {}, { method: "PUT", body: JSON.stringify({ state }) });
-    if (warnings.length) fault = warnings.join(". ");
-    else if (waiting_for.length) fault = `not confirmed yet by ${waiting_for.join(", ")}`;
-  } catch (error) {
-    fault = error.message || "the token is missing";
-  }
-  update(byId("order-fault"), fault && `${backend}: ${fault}`);
-  if (fault) byId("order-fault").scrollIntoView({ block: "nearest" });
-  refresh();
+  confirmChange(button, question, () => sendChange(backend, byId("order-fault"), "PUT", path, { state }));
 }
 
 // Why a backend is in its state, has its weight, or gets fewer new sessions than the others.
@@ -81,7 +68,7 @@ function backendRows(pool, backend, isMinimum) {
       requests && (errors ? toned("error", number(errors)) : "0"),
       backend.median_s !== null && `${latency(backend.median_s)} / ${latency(backend.p95_s)}`,
       number(backend.pins),
-      maySteer && orderButton(pool, backend),
+      maySteer && orderButtons(pool, backend),
     ]),
     why && noteRow(BACKEND_COLUMNS, isFailing || backend.state === "down" ? "error" : "", why),
   ];

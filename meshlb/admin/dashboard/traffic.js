@@ -59,7 +59,7 @@ function showTrafficGaps({ missing, older }, since) {
   const gaps = [
     ...Object.entries(missing).map(([name, why]) => `${name} is not counted: ${why}`),
     ...older.map((name) => `${name} is not counted: its release is too old`),
-    ...Object.entries(since).map(([name, at]) => `${name} is counted since ${timeOf(at)}`),
+    ...Object.entries(since).map(([name, at]) => `${name} is counted since ${moment(at)}`),
   ];
   if (gaps.length > NODES_SHOWN) gaps.push(`and ${gaps.splice(NODES_SHOWN).length} more`);
   update(byId("traffic-gaps"), gaps.join(" · "));
@@ -83,6 +83,8 @@ function showTraffic({ traffic: points, nodes, since }) {
   const isOverloaded = all("wait_p95_s").some((wait_s) => wait_s >= NOTICEABLE_WAIT_S) || all("shed_per_s").some(Boolean);
   update(byId("traffic"),
     chart("Requests/s", short, times, [["now", "one", all("requests_per_s")]]),
+    all("connections").some((count) => count != null)
+      && chart("Open connections", short, times, [["now", "one", all("connections")]]),
     chart("Errors (5xx)/s", short, times, failures("errors_per_s")),
     chart("Time to first byte", latency, times, [["median", "one", all("median_s")], ["95 % below", "two", all("p95_s")]]),
     isOverloaded && chart("Wait of queued clients", latency, times, [["95 % below", "two", all("wait_p95_s")]]),

@@ -22,9 +22,17 @@ from meshlb.views import (
 )
 
 
-@route("GET", "/v1/members", role=READ, in_lockdown=True)
+@route(
+    "GET",
+    "/v1/members",
+    role=READ,
+    query=[Parameter("details", bool, "Also ask each member for its load; takes up to 1 s.")],
+    in_lockdown=True,
+)
 async def _members(call: Call) -> dict[Literal["members"], Sequence[MemberView]]:
     """List the members as this node sees them."""
+    if call.flag("details"):
+        return {"members": await call.monitor.details.added_to(call.monitor.members())}
     return {"members": call.monitor.members()}
 
 

@@ -10,11 +10,12 @@ import shutil
 import subprocess
 import tarfile
 import time
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
+from urllib.parse import urlsplit
 
 import click
 from click.core import ParameterSource
@@ -34,7 +35,9 @@ from meshlb.config.redaction import LEFT_OUT, redact, redact_settings, redacted_
 from meshlb.config.secrets_file import HEADER, comments_in
 from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
+from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode_each
+from meshlb.text.host_port import in_ascii
 from meshlb.views import KeyView, MemberView
 
 LOG_LINES: Final = 5_000
@@ -96,33 +99,58 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
 
 @click.command()
 @of_node
-def doctor(client: AdminClient, as_json: bool, config: Path) -> int:
+@click.option(
+    "--site",
+    "sites",
+    multiple=True,
+    metavar="NAME[:PORT]",
+    help="Also check the DNS records of this name: each address must accept connections, and each"
+    " node must get clients. Repeat it if the nodes serve different names.",
+)
+def doctor(client: AdminClient, as_json: bool, config: Path, sites: Sequence[str]) -> int:
     """Check this machine and its node for common problems.
 
     CONFIG is the node's configuration file, if it is not in the default place. Checks limits, disk,
     clock, certificates and secrets, the clocks of the other members and whether they can be
     reached, and the status of the running node. The exit code is 1 if a problem is found.
     """
-    found = _findings(client, config)
+    notes: list[str] = []
+    found = _findings(client, config, [_site(each) for each in sites], notes)
     if as_json:
-        click.echo(json.dumps({"findings": found}))
+        click.echo(json.dumps({"findings": found, **({"notes": notes} if sites else {})}))
+    for note in () if as_json else notes:
+        echo(f"note: {note}")
     for each in () if as_json else found:
         echo(f"{each['trouble']}\n    {each['remedy']}")
     if not (found or as_json):
+        checked = "configuration, certificates, limits, disk, clock and members"
         click.echo(
-            "no problems found in configuration, certificates, limits, disk, clock and members"
+            f"no problems found in {'DNS records, ' if sites and not notes else ''}{checked}"
         )
     return 1 if found else 0
 
 
-def _findings(client: AdminClient, config: Path) -> list[dict[str, str]]:
+def _site(given: str) -> Address:
+    """Return the host and port in a name or URL; the port is 0 if it names none."""
+    with suppress(ValueError):
+        url = urlsplit(("" if "://" in given else "//") + in_ascii(given))
+        if url.hostname:
+            return Address(url.hostname, url.port or {"http": 80, "https": 443}.get(url.scheme, 0))
+    raise CommandUsageError(f"--site {given}: expected a name such as shop.example")
+
+
+def _findings(
+    client: AdminClient, config: Path, sites: Sequence[Address], notes: list[str]
+) -> list[dict[str, str]]:
     from meshlb.cli.inspect import health
     from meshlb.cli.inspect.diagnosis import NodeAnswers, described, findings, problem
+    from meshlb.cli.inspect.dns_records import RecordCheck
 
     answers, found = NodeAnswers(), []
     try:
         status = ask_status(client)
-        members, keys = _listed(client, "members", MemberView), _listed(client, "keys", KeyView)
+        members = _listed(client, "members", MemberView, details="true")
+        keys = _listed(client, "keys", KeyView)
         answers = NodeAnswers(status, health.findings(client, status), members, keys)
     except NodeRefusedError as refusal:
         remedy = "start the node, or give its address with --admin"
@@ -136,15 +164,17 @@ def _findings(client: AdminClient, config: Path) -> list[dict[str, str]]:
         remedy = "give an interface a permanent address in that network, and bring its link up"
         found += [problem(warning, remedy) for warning in homeless_addresses(settings)]
         found += findings(settings, config, answers)
+        if sites:
+            found += RecordCheck(settings, answers, notes).findings(sites)
         if settings.cluster and HEADER in comments_in(file := settings.cluster.secrets_file):
             echo(f"note: a rotation has changed {file}; older copies of it are outdated", err=True)
     return [described(each, answers.status) for each in found]
 
 
-def _listed(client: AdminClient, name: str, view: type[R]) -> list[R]:
+def _listed(client: AdminClient, name: str, view: type[R], **query: str) -> list[R]:
     """Return a list from the admin API, such as `keys`; empty if the request is refused."""
     try:
-        return decode_each(view, client.ask(f"/v1/{name}")[name])
+        return decode_each(view, client.ask(f"/v1/{name}", **query)[name])
     except NodeRefusedError:
         return []
 
@@ -167,7 +197,7 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
     parts: dict[str, Callable[[], str]] = {
         "machine.txt": _machine,
         "configuration.json": lambda: _as_json(settings),
-        "findings.json": lambda: _as_json(_findings(client, config)),
+        "findings.json": lambda: _as_json(_findings(client, config, (), [])),
         "log.txt": _log,
         "metrics.txt": lambda: client.text("/metrics"),
     }

@@ -228,8 +228,11 @@ def _values(values: views.ValuesView | None) -> str | None:
 @click.command()
 @admin_options
 def members(client: AdminClient, as_json: bool) -> None:
-    """List the members of the cluster as this node sees them."""
-    answer = client.ask("/v1/members")
+    """List the members of the cluster as this node sees them.
+
+    Requests and CPU are averages over ten seconds. CPU includes the workers, and 100% is one core.
+    """
+    answer = client.ask("/v1/members", details="true")
     show_json(answer) if as_json else show.members(decode_each(views.MemberView, answer["members"]))
 
 

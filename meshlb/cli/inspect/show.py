@@ -39,6 +39,9 @@ STYLES = {
     "quorate": "green",
     "suspect": "yellow",
     "draining": "yellow",
+    "drained": "yellow",
+    "unready": "yellow",
+    "sick": "yellow",
     "minority": "yellow",
     "provisional": "yellow",
     "dead": "bold red",
@@ -68,6 +71,13 @@ def facts(*groups: Mapping[str, str | Text | None]) -> None:
 def backend_state(backend: BackendView) -> str:
     """Return the state of a backend; `failing` if it passes its checks but fails its clients."""
     return "failing" if backend.state == "up" and backend.failing else str(backend.state)
+
+
+def member_state(member: MemberView) -> str:
+    """Return the state of a member; `alive` only if it is neither drained, sick nor unready."""
+    if member.state != "alive":
+        return member.state
+    return member.condition or ("sick" if member.duties_given_up else "alive")
 
 
 def state(word: str) -> Text:
@@ -108,6 +118,9 @@ def members_table(listed: Sequence[MemberView]) -> TextTable:
         "state",
         "#for",
         "address",
+        "#req/s",
+        "#conns",
+        "#CPU",
         "~stick table",
         "?version",
         "?#incarnation",
@@ -119,15 +132,22 @@ def members_table(listed: Sequence[MemberView]) -> TextTable:
             name.append(" (this node)", "dim")
         table.add_row(
             name,
-            state(member.state),
-            duration(member.for_s),
+            state(member_state(member)),
+            duration(member.for_s) if member_state(member) == member.state else "",
             Text(member.address),
+            *_member_load(member),
             _stick_table(member),
             Text(member.version or "unknown", "" if member.version else "dim"),
             str(member.incarnation),
             Text(member.boot_id, "dim"),
         )
     return table
+
+
+def _member_load(member: MemberView) -> list[Text]:
+    unknown = Text("" if member.witness or member.state in ("dead", "left") else "unknown", "dim")
+    figures = (member.requests_per_s, ",.1f"), (member.connections, ","), (member.cpu_cores, ".0%")
+    return [unknown if value is None else Text(format(value, form)) for value, form in figures]
 
 
 def _stick_table(member: MemberView) -> Text:

@@ -24,7 +24,7 @@ from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
 from meshlb.cli.options import NumberRange, admin_options
-from meshlb.cli.queries import ask_members, ask_status
+from meshlb.cli.queries import ask_member_details, ask_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.text.terminal import legible
 from meshlb.views import BackendView, CountedNodesView, PoolView, TrafficView
@@ -116,7 +116,7 @@ class Picture:
         self.failure, self._height = "", height
         self._status = ask_status(client)
         self._findings = health.findings(client, self._status)
-        self._members = ask_members(client)
+        self._members = ask_member_details(client)
         self._traffic = decode_each(TrafficView, client.ask("/v1/traffic")["traffic"])
         limit = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
         answer = client.ask("/v1/pools", **limit)
@@ -171,8 +171,8 @@ class Picture:
     def _membership(self) -> Text:
         """Return the members by state on one line, those that are alive last."""
         names: dict[str, list[str]] = {}
-        for member in sorted(self._members, key=lambda each: each.state == "alive"):
-            names.setdefault(member.state, []).append(member.name)
+        for member in sorted(self._members, key=lambda each: show.member_state(each) == "alive"):
+            names.setdefault(show.member_state(member), []).append(member.name)
         parts = (show.state(state) + f": {', '.join(each)}" for state, each in names.items())
         return Text.assemble(("members  ", "bold"), Text(" · ").join(parts))
 

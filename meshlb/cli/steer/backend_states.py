@@ -7,12 +7,13 @@ import click
 
 from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, in_path, show_json, state_path
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import the_backends, the_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
-from meshlb.cli.queries import ask_pools, ask_status
+from meshlb.cli.queries import ask_member_details, ask_pools, ask_status
 from meshlb.cli.steer.backend_waiting import BackendKey, BackendWait
-from meshlb.views import BackendView
+from meshlb.text.name_lists import some
+from meshlb.views import BackendView, MemberView
 
 NODE_STATE_S_MAX: Final = 3_660.0
 """The time-out for draining a node, whose clients get `shutdown_timeout` before addresses move."""
@@ -250,6 +251,31 @@ def _set_state(
     show_json(answer) if as_json else _show_receipt(answer)
     if are_all and state == "draining" and not as_json:
         warn_if_closed(client, answer["pool"])
+    if is_node and not as_json:
+        remind_of_record(client) if state == "draining" else _name_drained_nodes(client)
+
+
+def remind_of_record(client: AdminClient) -> None:
+    """Say that DNS may still send clients to the node's own addresses; floating ones move."""
+    for each in _members(client):
+        if each.is_self and each.client_hosts:
+            echo(
+                f"If your site has a DNS record for this machine ({some(each.client_hosts)}),"
+                " remove it: clients keep coming until its TTL has passed.",
+                err=True,
+            )
+
+
+def _name_drained_nodes(client: AdminClient) -> None:
+    if names := [each.name for each in _members(client) if each.condition == "drained"]:
+        echo(f"still drained: {some(names)}; run `meshlb ready --node` there", err=True)
+
+
+def _members(client: AdminClient) -> list[MemberView]:
+    try:
+        return ask_member_details(client)
+    except NodeRefusedError:
+        return []  # A hint must not make its command fail.
 
 
 def _set_each(

@@ -208,6 +208,10 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
 
     Warns first if the other members would lose the majority without it.
     """
+    from meshlb.cli.steer.backend_states import remind_of_record
+
+    if not as_json:
+        remind_of_record(client)
     if is_final:
         _leave_for_good(client, as_json)
         return

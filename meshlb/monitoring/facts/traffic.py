@@ -1,4 +1,4 @@
-"""Requests, errors and response times of the last 15 minutes, for the dashboard.
+"""Requests, errors, response times and load of the last 15 minutes, for the dashboard.
 
 There is one point for every ten seconds. Prometheus reads the same counters, for longer histories.
 """
@@ -6,7 +6,8 @@ There is one point for every ten seconds. Prometheus reads the same counters, fo
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import pairwise
 from operator import add, sub
@@ -71,6 +72,9 @@ class Period(NamedTuple):
     shed: int
     first_byte: tuple[int, ...]
     waits: tuple[int, ...]
+    connections: int | None = None
+    """The open connections at its end. Releases up to 0.6.1 send neither this nor `cpu_ms`."""
+    cpu_ms: int = 0
 
     @property
     def is_sound(self) -> bool:
@@ -79,6 +83,7 @@ class Period(NamedTuple):
             self.length_ms > 0
             and len(self.first_byte) == len(self.waits) == len(BUCKETS_S)
             and min(self.requests, self.errors, self.shed, *self.first_byte, *self.waits) >= 0
+            and min(self.connections or 0, self.cpu_ms) >= 0
         )
 
 
@@ -86,6 +91,7 @@ def point_of(periods: Sequence[Period], at: float) -> TrafficView:
     """Return the point for periods of one or more nodes that end `at`, in Unix seconds."""
     first_byte = list(map(sum, zip(*(each.first_byte for each in periods), strict=True)))
     waits = list(map(sum, zip(*(each.waits for each in periods), strict=True)))
+    connections = [each.connections for each in periods if each.connections is not None]
     return TrafficView(
         at=datetime.fromtimestamp(at, UTC).isoformat(timespec="seconds"),
         requests_per_s=sum(1_000 * each.requests / each.length_ms for each in periods),
@@ -94,6 +100,7 @@ def point_of(periods: Sequence[Period], at: float) -> TrafficView:
         p95_s=quantile(0.95, first_byte),
         wait_p95_s=quantile(0.95, waits),
         shed_per_s=sum(1_000 * each.shed / each.length_ms for each in periods),
+        connections=sum(connections) if len(connections) == len(periods) else None,
     )
 
 
@@ -106,12 +113,16 @@ class Traffic:
     """
 
     def __init__(
-        self, counters: Callable[[], WorkerCounters], answers: ClusterResponseStatistics
+        self,
+        counters: Callable[[], WorkerCounters],
+        answers: ClusterResponseStatistics,
+        pids: Callable[[], Iterable[int]] = tuple,
     ) -> None:
-        """Store the dependencies; `counters` returns totals since the start."""
+        """Store the dependencies; `counters` returns the totals of the processes `pids`."""
         self.answers = answers
         self.overload = Overload()
-        self._counters = counters
+        self._counters, self._pids = counters, pids
+        self._cpu_s: dict[int, float] = {}
         self._periods: deque[tuple[float, float, Period]] = deque(maxlen=POINTS_MAX)
         """Each period's end by the clock of `sample`, its end in Unix time, and its counts."""
         self._before: tuple[float, _Totals] | None = None
@@ -158,8 +169,29 @@ class Traffic:
         self.overload.sample(counters.proxy.listeners, now)
         before, totals = self._before, _Totals.of(counters)
         self._before = now, totals
+        earlier_s, self._cpu_s = self._cpu_s, _cpu_times(self._pids())
+        used_s = sum(
+            max(0, cpu_s - earlier_s.get(pid, cpu_s)) for pid, cpu_s in self._cpu_s.items()
+        )
         if before is not None and now > before[0]:
-            self._periods.append((now, time.time(), totals.since(before[1], now - before[0])))
+            period = totals.since(before[1], now - before[0])._replace(
+                connections=open_connections(counters), cpu_ms=round(1_000 * used_s)
+            )
+            self._periods.append((now, time.time(), period))
+
+
+def open_connections(counters: WorkerCounters) -> int:
+    """Return the number of clients at all listeners, which do not count their tunnels."""
+    return counters.tunnels + sum(each.connections for each in counters.proxy.listeners.values())
+
+
+def _cpu_times(pids: Iterable[int]) -> dict[int, float]:
+    """Return the CPU seconds of each process that still runs."""
+    found = {}
+    for pid in pids:
+        with suppress(OSError):
+            found[pid] = time.clock_gettime(~pid << 3 | 2)  # Linux's clock_getcpuclockid(pid).
+    return found
 
 
 def _routed(counters: WorkerCounters) -> dict[str, tuple[int, int]]:

@@ -1,6 +1,8 @@
 """What the dashboard draws: differences between counters, and times out of a histogram."""
 
+import sys
 from collections.abc import Callable
+from subprocess import PIPE, Popen
 
 import pytest
 
@@ -14,7 +16,7 @@ from meshlb.counters import (
 )
 from meshlb.monitoring.facts import traffic
 from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistics
-from meshlb.monitoring.facts.traffic import Traffic, quantile
+from meshlb.monitoring.facts.traffic import Traffic, open_connections, quantile
 from tests.fakes.mesh import FakeMesh
 
 
@@ -125,3 +127,21 @@ def test_periods_keep_their_ages_if_a_sample_is_late() -> None:
         scene.now += delay_s
         scene.look()
     assert [each.requests for each in scene.traffic.periods(scene.now + 4)] == [3, 2, 1, 1]
+
+
+def test_cpu_includes_workers_and_survives_their_end() -> None:
+    work = "import time\ninput()\nwhile time.process_time() < 0.2: pass\nprint()\ninput()"
+    with Popen([sys.executable, "-ISuc", work], stdin=PIPE, stdout=PIPE, bufsize=0) as worker:
+        traffic = Traffic(WorkerCounters, silent(WorkerCounters), lambda: [worker.pid])
+        traffic.sample(0)
+        worker.stdin.write(b"\n")
+        worker.stdout.readline()
+        traffic.sample(10)
+        worker.stdin.write(b"\n")
+    traffic.sample(20)
+    assert [each.cpu_ms > 0 for each in traffic.periods(20)] == [False, True]
+
+
+def test_connections_include_tunnels() -> None:
+    listeners = {"web": ListenerCounters(connections=1)}
+    assert open_connections(WorkerCounters(ProxyCounters(listeners=listeners), tunnels=20)) == 21

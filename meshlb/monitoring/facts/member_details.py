@@ -1,0 +1,122 @@
+"""What only a member itself knows: its load, whether it is drained, and where it serves.
+
+Members are asked only while an operator looks. Releases up to 0.6.1 do not answer.
+
+Spec: protocol/spec/broadcast.md, B47.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import trio
+
+from meshlb.cluster.asking import Survey
+from meshlb.cluster.mesh import Mesh
+from meshlb.model import Address, NodeName
+from meshlb.monitoring.facts.traffic import Period, Traffic, open_connections
+from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.status import StatusSources
+from meshlb.net.addresses.interfaces import Interfaces
+from meshlb.net.sockets.tcp import is_ip
+from meshlb.views import MemberView
+from meshlb.wire.topics import Topic
+
+KEPT_S: Final = 0.25
+"""How long the answers are cached, so that many readers cause few questions."""
+
+HOSTS_MAX: Final = 64
+"""How many of its addresses a member reports, so that they fit a payload."""
+
+
+class MemberReport(NamedTuple):
+    """The answer of a member; `MemberView` explains the fields."""
+
+    condition: str
+    connections: int
+    latest: Period | None
+    client_hosts: tuple[str, ...]
+    admin_url: str
+
+
+QUESTION: Final = Topic("details-survey", int, in_lockdown=True)
+REPORT: Final = Topic("details-report", tuple[int, MemberReport], in_lockdown=True)
+
+
+class MemberDetails:
+    """Asks the other members for their reports, and answers their questions with `here()`."""
+
+    def __init__(
+        self, mesh: Mesh, here: Callable[[], MemberReport], findings: Callable[[], list[Finding]]
+    ) -> None:
+        self._mesh, self._here, self._findings = mesh, here, findings
+        self._survey, self._asking = Survey[MemberReport](), trio.Lock()
+        self._latest, self._asked_at = dict[NodeName, MemberReport](), -math.inf
+        mesh.broadcasts.handle(QUESTION, self._answer)
+        mesh.broadcasts.handle(REPORT, self._receive)
+
+    async def added_to(self, members: Iterable[MemberView]) -> list[MemberView]:
+        """Return `members`, with the details of those that answer."""
+        async with self._asking:
+            if trio.current_time() >= self._asked_at + KEPT_S:
+                self._latest = await self._survey.ask(self._mesh, QUESTION, lambda number: number)
+                self._asked_at = trio.current_time()
+        reports, findings = {**self._latest, self._mesh.name: self._here()}, self._findings()
+        return [_detailed(each, reports.get(NodeName(each.name)), findings) for each in members]
+
+    def _answer(self, sender: NodeName, number: int) -> None:
+        self._mesh.best_effort.post(REPORT, (number, self._here()), to=sender)
+
+    def _receive(self, sender: NodeName, answer: tuple[int, MemberReport]) -> None:
+        number, report = answer
+        if not all(map(is_ip, report.client_hosts)) or (
+            report.latest and not report.latest.is_sound
+        ):
+            raise ValueError("the details of a member are malformed")
+        self._survey.answers_to(number)[sender] = report
+
+
+def _detailed(
+    member: MemberView, report: MemberReport | None, findings: Sequence[Finding]
+) -> MemberView:
+    condition = report.condition if report else ""
+    for each in findings:
+        if each.kind == "sick" and each.about.get("member") == member.name:
+            condition = condition or "sick"
+        elif each.kind == "not_ready" and member.name in each.nodes and report is None:
+            condition = "unready"
+    if report is None or member.witness:
+        return replace(member, condition=condition)
+    latest = report.latest
+    return replace(
+        member,
+        condition=condition,
+        requests_per_s=1_000 * latest.requests / latest.length_ms if latest else None,
+        connections=report.connections,
+        cpu_cores=latest.cpu_ms / latest.length_ms if latest else None,
+        client_hosts=report.client_hosts,
+        admin_url=report.admin_url,
+    )
+
+
+def own_report(own: StatusSources, traffic: Traffic) -> MemberReport:
+    """Return the report of this node."""
+    settings, machine = own.config.reloader.settings, []
+    with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
+        ips = (each.address.ip for each in interfaces.addresses())
+        machine = [str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local)]
+    hosts = [it for it in settings.client_hosts(machine) if it not in own.addresses.addresses]
+    host, admin, url = own.mesh.members()[0].address.host, settings.admin.bind, ""
+    if isinstance(admin, Address) and admin.host in (host, "0.0.0.0", "::", *machine):
+        place = admin if admin.host in machine else Address(host, admin.port)
+        url = f"{'https' if settings.admin.tls else 'http'}://{place}/"
+    condition = "unready" if own.readiness.why_not_ready() else ""
+    return MemberReport(
+        condition="drained" if own.addresses.is_away else condition,
+        connections=open_connections(own.serving.counters()),
+        latest=next(iter(traffic.periods(trio.current_time())), None),
+        client_hosts=tuple(hosts[:HOSTS_MAX]),
+        admin_url=url,
+    )
