@@ -24,12 +24,16 @@ if TYPE_CHECKING:
 
 DOCUMENT: Final = click.Path(dir_okay=False, readable=False, path_type=Path)
 
-OPTIONS_OF_MACHINE: Final = ("sessions", "rate", "hold_s", "timeout_s", "max_gap_s", "max_errors")
+OPTIONS_OF_MACHINE: Final = (
+    *("sessions", "rate", "hold_s", "timeout_s"),
+    *("max_gap_s", "max_gap_for", "max_errors"),
+)
 """The options that the scenario `machine` uses."""
 
 REFUSED_BY_MACHINE: Final = (
     *("send", "send_first", "expect", "backend_pattern", "key_pattern", "method", "fields"),
     *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
+    *("room_size", "client_cert", "client_key"),
 )
 """The options that `machine` refuses. It ignores others, which releases up to 0.3.2 accepted."""
 
@@ -43,7 +47,8 @@ REFUSED_BY_MACHINE: Final = (
     metavar="URL",
     multiple=True,
     help="The URL at which clients reach a node: http, https, tcp, tls, udp, redis or rediss."
-    " Repeat it for each node. Default: the listeners that the nodes report.",
+    " Give one with the site's name, or one for each address. Default: the listeners that the nodes"
+    " report.",
 )
 @click.option(
     "--sessions",
@@ -88,6 +93,15 @@ REFUSED_BY_MACHINE: Final = (
     show_default=True,
     type=NumberRange(0.01, 86_400.0),
     help="Fail if a session waits more seconds than this for a good response.",
+)
+@click.option(
+    "--max-gap-for",
+    default="sessions",
+    show_default=True,
+    type=click.Choice(["sessions", "next-address", "same-address"]),
+    help="Whose wait must meet --max-gap: only that of the sessions, which try another node after"
+    " any failure; or also that of a client that tries the next address only if it cannot connect;"
+    " or of one that stays with its address.",
 )
 @click.option(
     "--max-errors",

@@ -121,6 +121,11 @@ def _suite(report: Report) -> ElementTree.Element:
         "pool": report.pool,
         "max_gap_s": report.limits.max_gap_s,
         "max_errors": report.limits.max_errors,
+        **{
+            f"{kind.replace('-', '_')}_wait_s": it.seconds
+            for kind, it in report.client_waits.items()
+        },
+        "dead_addresses": " ".join(each.address for each in report.dead_addresses),
     }
     return tag(
         "testsuite",

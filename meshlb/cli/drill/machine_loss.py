@@ -150,10 +150,12 @@ async def _drill(
         await trio.sleep(options.round_s)
 
     by, name = trial.sticky["by"], trial.sticky.get("name", "")
+    urls = [httpx.URL(f"http://{Address(address, 80)}/") for address in machines.addresses]
     options = plan(
         scenario="machine",
         pools=[trial.pool],
-        urls=[httpx.URL(f"http://{Address(address, 80)}/") for address in machines.addresses],
+        urls=urls,
+        addresses=urls,
         backend_header=BACKEND_HEADER,
         header=name if by == KeySource.HEADER else "",
         cookie=name if by == KeySource.APP_COOKIE else "",

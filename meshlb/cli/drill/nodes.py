@@ -103,6 +103,7 @@ class DrillNodes:
 
     Attributes:
         cluster: the cluster as the first node to answer has described it.
+        floating_addresses: the cluster's floating addresses, without their prefix lengths.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class DrillNodes:
         """Record unavailable backends in `outages`, and every reported state in `recorder`."""
         self.pools = pools
         self.cluster = DrilledCluster()
+        self.floating_addresses: Sequence[str] = ()
         self.recorder = recorder
         self._nodes = [DrillNode(client) for client in clients]
         self.outages = outages
@@ -188,6 +190,7 @@ class DrillNodes:
                         self.outages.add(name, "its sessions were moved", trio.current_time())
         self.recorder.reported(status.node, states, trio.current_time())
         if not self.cluster.members:
+            self.floating_addresses = [each.partition("/")[0] for each in status.addresses]
             self.cluster = DrilledCluster(
                 name=status.cluster,
                 members=[

@@ -5,7 +5,9 @@ import re
 from collections.abc import Sequence
 from dataclasses import field
 from enum import StrEnum
+from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 import click
 import httpx
@@ -46,7 +48,7 @@ SCHEMES: Final = {
     **dict.fromkeys(("redis", "rediss"), TrafficKind.VALUES),
 }
 
-_READING: Final = frozenset({"expect", "backend_pattern", "key_pattern", "no_sticky"})
+_READING: Final = frozenset({"expect", "backend_pattern", "key_pattern", "no_sticky", "room_size"})
 _SENDING: Final = _READING | {"send", "send_first"}
 _WEB: Final = _SENDING | {"header", "cookie", "backend_header", "fields"}
 OPTIONS_OF_KINDS: Final = {
@@ -92,7 +94,12 @@ class DrillOptions:
     settle_s: float = 10.0
     """How long, in addition to `timeout_s`, sessions may take to be served again at the end."""
     urls: Sequence[httpx.URL]
+    site: httpx.URL | None = None
+    """The only `--url`, if it has a name that the model clients resolve."""
+    addresses: Sequence[httpx.URL] = ()
+    """The URLs at which the model clients begin."""
     sessions: int = 50
+    room_size: int | None = None
     rate: float = 20.0
     timeout_s: float = 5.0
     websocket: str = ""
@@ -103,6 +110,7 @@ class DrillOptions:
     """The cookie that carries the session key; empty: the one that the pool pins by."""
     backend_header: str = ""
     max_gap_s: float = Limits().max_gap_s
+    max_gap_for: str = "sessions"
     max_errors: int = Limits().max_errors
     fault: str = ""
     repair: str = ""
@@ -128,6 +136,8 @@ class DrillOptions:
     keep_open: bool = False
     sources: Sequence[str] = ()
     no_sticky: bool = False
+    client_cert: Path | None = None
+    client_key: Path | None = None
     password: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
@@ -159,6 +169,16 @@ class DrillOptions:
             raise click.UsageError(
                 "--no-sticky compares no backends: leave out --backend-pattern and --backend-header"
             )
+        if self.room_size and (self.no_sticky or self.key_pattern):
+            raise click.UsageError(
+                "--room-size makes up keys that must stick: leave out --no-sticky and --key-pattern"
+            )
+        if self.room_size and self.room_size > self.sessions:
+            raise click.UsageError(f"--room-size {self.room_size} needs as many --sessions")
+        if self.client_key and not self.client_cert:
+            raise click.UsageError("--client-key is the key of a certificate: give --client-cert")
+        if self.client_cert and not all(map(has_tls, self.urls)):
+            raise click.UsageError("--client-cert needs TLS in each --url, such as https://")
         if (
             self.password
             and self.kind is not TrafficKind.VALUES
@@ -204,6 +224,27 @@ class DrillOptions:
         """The `HOST:PORT` of `--connect`; empty without it."""
         url = self.connect
         return "" if url is None else f"{in_brackets(url.raw_host.decode())}:{port_of(url)}"
+
+    @property
+    def site_host(self) -> str:
+        """The host name to send to `addresses`; empty: that of the URL."""
+        return self.host or ("" if self.site is None else self.site.netloc.decode())
+
+    @property
+    def first_source(self) -> str:
+        """The first address of `--source`; empty without it."""
+        return next(iter(self.sources), "")
+
+    @property
+    def key_templates(self) -> list[str]:
+        """The parts of a request that a rule may take as its key, such as `doc-{session}`."""
+        target = self.websocket or self.socket_io or self.urls[0].raw_path.decode()
+        target = target.replace(quote(SESSION), SESSION)
+        values = [value for _, value in self.fields]
+        sent = "\n".join([target, *values, self.send.decode(errors="replace")])
+        parts = [*values, *re.split(r"[\n?&;=<>]", sent), *re.split(r"[^\w{}-]", sent)]
+        path = self.socket_io_path or target.partition("?")[0]
+        return list(dict.fromkeys([*(part for part in parts if SESSION in part), path]))
 
     def login(self, url: httpx.URL) -> tuple[str, str]:
         """Return the user and the password for a node."""

@@ -41,6 +41,7 @@ def page(report: Report | InstallationReport) -> str:
         passed=report.passed,
         summary=_summary(report),
         warnings=report.warnings,
+        is_doubtful=bool(report.dead_addresses),
     )
 
 
@@ -58,6 +59,7 @@ def _installation_page(report: InstallationReport) -> str:
             tag("article", heading, *_notes(each.warnings), *sections, id=f"drill-{number}")
         )
     failed = [f"{each.heading}: {result_of(each)}." for each in report.drills if not each.passed]
+    dead = [f"{each.heading}: {result_of(each)}." for each in report.drills if each.dead_addresses]
     overview = table_of(("Result", "Drill", "Found"), rows, kind="checks", rows_max=len(rows))
     return document(
         section("Drills", overview),
@@ -68,7 +70,8 @@ def _installation_page(report: InstallationReport) -> str:
         circumstances=_circumstances(replace(report.drills[0], pool="")),
         verdict=verdict,
         passed=report.passed,
-        summary=[f"{report.verdict}.", *failed[:1]],
+        summary=[f"{report.verdict}.", *(failed or dead)[:1]],
+        is_doubtful=bool(dead),
         warnings=report.warnings,
     )
 
@@ -91,6 +94,7 @@ def document(
     passed: bool,
     summary: Iterable[str],
     warnings: Iterable[str],
+    is_doubtful: bool = False,
 ) -> str:
     """Return an HTML page with a verdict above its sections; rollouts use it too."""
     head = tag(
@@ -113,7 +117,7 @@ def document(
         tag("strong", verdict),
         tag("div", *(tag("p", sentence) for sentence in summary)),
         id="verdict",
-        class_="passed" if passed else "failed",
+        class_=("passed doubtful" if is_doubtful else "passed") if passed else "failed",
     )
     body = tag("body", tag("main", header, outcome, *_notes(warnings), *sections))
     html = tostring(tag("html", head, body, lang="en"), encoding="unicode", method="html")
@@ -127,7 +131,7 @@ def _sections(report: Report) -> Iterator[Element]:
         "A node or backend is drawn in the worst state that any node reported. A request is drawn"
         " where it ended. A wait includes a session's failed attempts, and is drawn where it began."
     )
-    yield section("Timeline", tag("figure", drawn), tag("p", note, class_="note"))
+    yield section("Timeline", tag("figure", drawn, tabindex=0), tag("p", note, class_="note"))
     yield _checks(report)
     if report.violations:
         yield _violations(report)
@@ -151,15 +155,18 @@ def _circumstances(report: Report) -> Iterator[str]:
 
 def _summary(report: Report) -> list[str]:
     """Return the reasons for the verdict, as sentences."""
+    failed = [check.found for check in report.checks if not check.passed]
+    clauses = dict.fromkeys([*failed, *report.client_summary])
+    sentences = [f"{found[0].upper()}{found[1:]}." for found in clauses]
     if not report.passed:
-        failed = [check.found for check in report.checks if not check.passed]
-        return [f"{found[0].upper()}{found[1:]}." for found in failed]
+        return sentences
     worse = report.worse_responses
     responses = f"{worse:,} responses were" if worse > 1 else f"{worse or 'No'} response was"
     return [
         f"All {report.sessions:,} sessions were served, and {KEPT[report.keeps]}.",
         f"{responses} worse than before, and the longest wait was"
-        f" {duration(report.longest_wait_s)}.",
+        f" {duration(report.longest_wait_s)} for sessions, which try any node.",
+        *sentences,
     ]
 
 
@@ -169,6 +176,7 @@ def _figures(report: Report) -> Element:
         ("sessions", f"{report.sessions:,}", ""),
         ("sessions moved", f"{report.moved:,}", "backend"),
         ("requests", f"{report.requests:,}", ""),
+        ("unanswered", f"{max(0, sum(report.errors.values()) - report.worse_responses):,}", ""),
         ("worse responses", f"{report.worse_responses:,}", "responses"),
         ("longest wait", duration(report.longest_wait_s), "wait"),
     ]
@@ -305,4 +313,6 @@ def table_of(
     if more := left_out + len(rows[rows_max:]):
         body.append(tag("tr", tag("td", f"and {more:,} more", colspan=len(kinds), class_="soft")))
     head = tag("thead", row("th", (heading.lstrip("#") for heading in headings)))
-    return tag("div", tag("table", head, tag("tbody", *body), class_=kind), class_="scrolls")
+    return tag(
+        "div", tag("table", head, tag("tbody", *body), class_=kind), class_="scrolls", tabindex=0
+    )

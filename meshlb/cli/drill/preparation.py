@@ -13,9 +13,11 @@ import click
 import httpx
 
 from meshlb.cli.client import AdminClient
+from meshlb.cli.drill.clients import resolve
 from meshlb.cli.drill.nodes import listener_urls, parse_urls, public, site, with_path
 from meshlb.cli.drill.options import DrillOptions
-from meshlb.cli.drill.report import Report, not_begun, partial_trial, scenario_name
+from meshlb.cli.drill.report import CLIENTS, Report, not_begun, partial_trial, scenario_name
+from meshlb.cli.drill.traffic.choice import tls_for
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import FORWARD, is_name, the_backend, the_pool, the_pool_for
 from meshlb.cli.queries import ask_members, ask_pools, ask_routes
@@ -57,7 +59,9 @@ def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillO
     if options["connect"] is not None:
         options["connect"] = _destination(options["connect"])
     urls = with_path(parse_urls(urls) or listener_urls(clients, listener), path)
-    plan = DrillOptions(urls=urls, **options)
+    plan = _with_addresses(DrillOptions(urls=urls, **options))
+    if plan.client_cert:
+        tls_for(plan)  # This refuses unusable files.
     if path and not (plan.has_cookies or plan.probe):
         raise click.UsageError(f"--path does not apply to {plan.kind}: leave it out")
     if not plan.has_pools:
@@ -74,6 +78,20 @@ def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillO
             raise CommandUsageError(f"{plan.backend} is not in the split {', '.join(pools)}")
         plan = replace(plan, backend_pool=pool)
     return replace(plan, pools=pools)
+
+
+def _with_addresses(plan: DrillOptions) -> DrillOptions:
+    """Add the addresses of the model clients: those of the site's name, or else the URLs."""
+    url, *others = plan.urls
+    # A probe resolves names in its own way, and few nodes listen at both addresses of localhost.
+    is_site = not (others or _is_address(url) or plan.probe or url.host == "localhost")
+    if not is_site or not (addresses := resolve(url, plan.first_source)):
+        return replace(plan, addresses=plan.urls)
+    plan = replace(plan, site=url, addresses=addresses)
+    if plan.max_gap_for not in CLIENTS:
+        return plan
+    # The resolver may always put one address first, but stickiness must hold at all nodes.
+    return replace(plan, urls=addresses, host=plan.site_host)
 
 
 def _destination(text: str) -> httpx.URL:
@@ -113,7 +131,7 @@ def _pools_for(client: AdminClient, plan: DrillOptions, named: str | None) -> li
 
 def untested_nodes(client: AdminClient, plan: DrillOptions) -> str:
     """Return a warning if the sessions reach only some nodes; a host name may lead to all."""
-    if not all(map(_is_address, plan.urls)):
+    if plan.site is not None or not all(map(_is_address, plan.urls)):
         return ""
     live = sum(member.state in ("alive", "suspect") for member in ask_members(client))
     return partial_trial(len(plan.urls), live)

@@ -29,6 +29,8 @@ CHECKS: Final = {
     "served": "Every session is served in the end",
     "responses": "No response is worse than before",
     "wait": "No session waits too long",
+    "client_wait": "No client waits too long",
+    "rooms": "A room's clients end up together",
     "effect": "The fault has an effect",
     "steps": "The drill completes its steps",
 }
@@ -40,6 +42,31 @@ KEPT: Final = {
     "": "stickiness was not tested",
 }
 """The summary of a drill that has passed, for each value of `Report.keeps`."""
+
+NEXT_ADDRESS: Final = "next-address"
+SAME_ADDRESS: Final = "same-address"
+CLIENTS: Final = {
+    NEXT_ADDRESS: "a client that tries the next address if it cannot connect",
+    SAME_ADDRESS: "a client that stays with its address",
+}
+"""The model clients, by their names in `--max-gap-for` and in the JSON."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, order=True)
+class ClientWait:
+    """The longest wait of a model client, or of all requests at an address; worse is greater."""
+
+    outlasted_fault: bool
+    """Whether it lasted until the repair or the drill's end, so that its true length is unknown."""
+    seconds: float
+    address: str
+
+    def __str__(self) -> str:
+        return f"{self.seconds:.1f} s{', as long as the fault lasted' * self.outlasted_fault}"
+
+    def meets(self, max_gap_s: float) -> bool:
+        """Return whether the wait has ended within the limit, without the repair."""
+        return self.seconds <= max_gap_s and not self.outlasted_fault
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,6 +176,15 @@ class Report:
     timeline: Timeline = field(default_factory=Timeline)
     keeps: str = "backend"
     """The promise under test: "backend" (stickiness), "values" (Redis data), or "" for neither."""
+    client_waits: Mapping[str, ClientWait] = field(default_factory=dict)
+    """The worst wait for each of `CLIENTS`."""
+    dead_addresses: Sequence[ClientWait] = ()
+
+    @property
+    def client_summary(self) -> list[str]:
+        """What the model clients have met, as clauses for a headline."""
+        waits = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in self.client_waits.items()]
+        return waits + [f"{each.address} stayed dead" for each in self.dead_addresses]
 
     @property
     def subject(self) -> str:
@@ -281,6 +317,30 @@ def _with_checks(report: Report, *more: DrillCheck) -> Report:
     return replace(report, checks=checks, passed=all(check.passed for check in checks))
 
 
+def with_clients(report: Report, waits: Mapping[str, ClientWait], checked: str) -> Report:
+    """Add the waits of the model clients, and a check if `checked` names one of them."""
+    report, limit_s = replace(report, client_waits=waits), report.limits.max_gap_s
+    if checked not in waits:
+        return report
+    check = DrillCheck(
+        name="client_wait",
+        passed=waits[checked].meets(limit_s),
+        limit=f"at most {limit_s:g} s, before the repair",
+        found=f"{CLIENTS[checked]} waited {waits[checked]}",
+    )
+    return _with_checks(report, check)
+
+
+def with_rooms(report: Report, splits: Sequence[str]) -> Report:
+    """Add the check of the rooms; `splits` has the `DrilledRoom.split` of each."""
+    split = list(filter(None, splits))
+    found = f"{len(split):,} of {len(splits):,} rooms ended up at several backends"
+    found += f" ({split[0]})" if split else ""
+    return _with_checks(
+        report, DrillCheck(name="rooms", passed=not split, limit="no split room", found=found)
+    )
+
+
 def with_effect(report: Report, effect: str) -> Report:
     """Add the check that the fault had an effect; `effect` is the first sign of one, or ""."""
     found = effect or (
@@ -364,13 +424,15 @@ def lines(report: Report, *, untested: str = "") -> list[str]:
     through = f"{report.nodes} node{'' if report.nodes == 1 else 's'}"
     title = f"{report.subject}: {report.seconds:.0f} s through {through}"
     warnings = [f"warning: {warning}" for warning in report.warnings if warning != untested]
-    return [title, "", *told, "", *_course(report), *warnings, *_verdict(report, untested)]
+    waited = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in report.client_waits.items()]
+    return [title, "", *told, "", *_course(report), *waited, *warnings, *_verdict(report, untested)]
 
 
 def result_of(report: Report) -> str:
     """Return why a drill has failed, or what it has shown, in one line."""
-    failed = "; ".join(check.found for check in report.checks if not check.passed)
-    return failed or f"{KEPT[report.keeps]}; the longest wait was {report.longest_wait_s:.2f} s"
+    failed = [check.found for check in report.checks if not check.passed]
+    found = failed or [KEPT[report.keeps], f"the longest wait was {report.longest_wait_s:.2f} s"]
+    return "; ".join(dict.fromkeys([*found, *report.client_summary]))
 
 
 def installation_lines(report: InstallationReport) -> list[str]:
@@ -407,7 +469,8 @@ def _verdict(report: Report, untested: str) -> list[str]:
     if report.passed and untested:
         return [f"no violations, but {untested}"]
     if report.passed:
-        return [f"no violations: {KEPT[report.keeps]}"]
+        dead = ", ".join(each.address for each in report.dead_addresses)
+        return [f"no violations: {KEPT[report.keeps]}{dead and f', but {dead} stayed dead'}"]
     failed = [
         f"FAILED  {CHECKS[check.name]}: {check.found}"
         for check in report.checks

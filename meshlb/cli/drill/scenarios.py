@@ -184,6 +184,7 @@ class Drill:
             group.start(nursery)
         for group in self._groups:
             await group.wait_until_open()
+            group.clients.start(nursery)
         self._began_at = trio.current_time()
 
     async def _run_scenario(self) -> None:

@@ -9,24 +9,36 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from itertools import cycle, islice
+from itertools import cycle
 from typing import Final
 
 import httpx
 import trio
 from trio_websocket import ConnectionRejected
 
+from meshlb.cli.drill.clients import ModelClients
 from meshlb.cli.drill.fault import OUTPUT_BYTES_MAX
 from meshlb.cli.drill.nodes import DrillNodes, public
-from meshlb.cli.drill.options import DrillOptions, TrafficKind
-from meshlb.cli.drill.report import DrillLoad, Report, build, scenario_name
-from meshlb.cli.drill.traffic.choice import visit_for
+from meshlb.cli.drill.options import SESSION, DrillOptions, TrafficKind
+from meshlb.cli.drill.report import (
+    DrillLoad,
+    Report,
+    build,
+    scenario_name,
+    with_clients,
+    with_rooms,
+)
+from meshlb.cli.drill.rooms import DrilledRoom
+from meshlb.cli.drill.traffic.choice import tls_for, visit_for
 from meshlb.cli.drill.traffic.visit import (
     FAILURES,
     DrillSession,
     PingTimeoutError,
     ProbeError,
+    SessionResponse,
     WorseResponseError,
+    filled,
+    is_response,
     reason_of,
 )
 from meshlb.cli.exit_codes import NodeRefusedError, echo
@@ -47,7 +59,12 @@ ERRORS_MAX: Final = 100
 OWN_KEY: Final = "(key)"
 ADDRESS: Final = "(address)"
 USER: Final = "(user)"
-"""The sources of a session key other than a cookie; no cookie can have these names."""
+CERTIFICATE: Final = "(certificate)"
+SENT: Final = "(sent)"
+"""The sources of a session key other than a cookie; no cookie can have these names.
+
+`SENT` is followed by one of `DrillOptions.key_templates`.
+"""
 
 NO_PIN: Final = ReportedPin("")
 """A placeholder pin for traffic that has no pins to look up."""
@@ -65,6 +82,12 @@ async def until(condition: Callable[[], bool]) -> None:
         await trio.sleep(POLL_S)
 
 
+def _agreed_backend(pins: list[ReportedPin] | None) -> str:
+    """Return the backend that all pins name; empty if they differ, or one may yet give way."""
+    backends = {pin.backend if pin.agreed else "" for pin in pins or ()}
+    return backends.pop() if len(backends) == 1 else ""
+
+
 class SessionGroup:
     """The sessions of one kind of traffic."""
 
@@ -75,8 +98,17 @@ class SessionGroup:
         self._key_place = OWN_KEY if plan.header else plan.cookie
         """The name of the cookie that has the session key, or a place such as `OWN_KEY`."""
         self._pace = RequestPacer(plan.rate)
-        sources = islice(cycle(plan.sources or [""]), plan.sessions)
-        self._records = {DrillSession(plan.header, each): SessionRecord() for each in sources}
+        self.clients = ModelClients(plan, nodes, self._pace)
+        self._fingerprint = tls_for(plan)[1] if plan.client_cert else ""
+        self._records: dict[DrillSession, SessionRecord] = {}
+        self._rooms: dict[str, DrilledRoom] = {}
+        """The room for each name of a session; without `--room-size`, a room has one client."""
+        sources, name = cycle(plan.sources or [""]), ""
+        for number in range(plan.sessions):
+            joins = number % (plan.room_size or 1)
+            session = DrillSession(plan.header, next(sources), name=name if joins else "")
+            self._records[session], name = SessionRecord(), session.name
+            self._rooms.setdefault(name, DrilledRoom(session))
         self._requests = 0
         self._has_seen_names = False
         self._is_ending = False
@@ -89,7 +121,7 @@ class SessionGroup:
     def report(self, seconds: float) -> Report:
         """Return the results so far."""
         plan = self.plan
-        return build(
+        report = build(
             [record for record in self._records.values() if record.pin],
             self.nodes.outages,
             Limits(max_gap_s=plan.max_gap_s, max_errors=plan.max_errors),
@@ -109,6 +141,9 @@ class SessionGroup:
                 timeout_s=plan.timeout_s,
             ),
         )
+        if plan.room_size:
+            report = with_rooms(report, [room.split for room in self._rooms.values()])
+        return with_clients(report, self.clients.waits(), plan.max_gap_for)
 
     def _keeps(self) -> str:
         plan = self.plan
@@ -125,11 +160,14 @@ class SessionGroup:
         return replace(
             self.report(seconds),
             warnings=list(self._warnings()),
+            dead_addresses=[silence for silence, _ in self.clients.dead_addresses()],
             cluster=self.nodes.cluster,
             timeline=self.recorder.timeline(now),
         )
 
     def _warnings(self) -> Iterator[str]:
+        for silence, advice in self.clients.dead_addresses():
+            yield f"{silence.address} stayed dead for {silence}. {advice}"
         records = self._records.values()
         if (status := min(record.best_status for record in records)) >= 400:
             yield (
@@ -148,6 +186,10 @@ class SessionGroup:
             )
         if self._key_place == USER:
             yield "all sessions came from one user, so they tested one pin"
+        if self._key_place == CERTIFICATE:
+            yield "all sessions had one certificate, so they tested one pin"
+        if self._key_place.startswith(SENT) and SESSION not in self._key_place:
+            yield f"all sessions had one path, so they tested one pin; put {SESSION} into it"
         if len(self.plan.pools) > 1 and self._has_pins:
             used = {record.first.rpartition("/")[0] for record in records}
             used |= {record.pin.pool for record in records if record.pin}
@@ -165,8 +207,13 @@ class SessionGroup:
         """Return whether the verdict is final for a scenario that ended at `ended_at`."""
         if any(sent_at < ended_at for sent_at in self._in_flight.values()):
             return False
-        now, outages = trio.current_time(), self.nodes.outages
-        return not any(may_clear(record, outages, now) for record in self._records.values())
+        return self.clients.is_settled(ended_at) and all(map(self._is_done, self._records))
+
+    def _is_done(self, session: DrillSession) -> bool:
+        """Return whether the drill is ending, and more requests cannot clear a violation."""
+        if not self._is_ending or self._rooms[session.name].split:
+            return False
+        return not may_clear(self._records[session], self.nodes.outages, trio.current_time())
 
     async def try_nodes(self) -> None:
         """Send the first session to each node.
@@ -213,6 +260,10 @@ class SessionGroup:
         """Find out by which key the nodes have pinned a session that they have just served."""
         plan = self.plan
         choices = [list(session.jar.values), [OWN_KEY]]
+        if plan.has_cookies:
+            choices += [[SENT + template] for template in plan.key_templates]
+        if plan.client_cert:
+            choices.append([CERTIFICATE])
         if plan.sources or not plan.has_cookies:
             choices.append([ADDRESS])
         if plan.destination:
@@ -240,7 +291,8 @@ class SessionGroup:
             advice = "no parent looks the destination up, or use --backend-pattern"
         elif plan.has_cookies:
             advice = (
-                "the pool pins by a cookie, or use --cookie, --header, --key-pattern or --source"
+                "the pool pins by a cookie, or use --cookie, --header, --key-pattern, --source or"
+                f" --client-cert, or put {SESSION} where the key belongs in --path or --send"
             )
         raise self._refusal(
             f"{url}: the nodes at --admin have no pin for the test session; check that this URL"
@@ -255,6 +307,10 @@ class SessionGroup:
             return client and f"{client} {self.plan.destination}".rstrip()
         if place == OWN_KEY:
             return session.issued_key or session.name
+        if place == CERTIFICATE:
+            return self._fingerprint
+        if place.startswith(SENT):
+            return filled(place.removeprefix(SENT).encode(), session).decode()
         return session.jar.values.get(place, "")
 
     async def _run_session(self, session: DrillSession) -> None:
@@ -262,17 +318,17 @@ class SessionGroup:
         record, urls = self._records[session], list(self.plan.urls)
         while True:
             await self._pace.turn()
-            if self._is_ending and not may_clear(record, self.nodes.outages, trio.current_time()):
+            if self._is_done(session):
                 return
             # Once service has resumed, time spent waiting for the pacer is not part of the outage.
             idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
             failing_since = record.failing_since
-            # Without a response a session tries the other nodes at once, as browsers do. A single
-            # URL is tried twice, because its name may lead to several nodes.
+            # Without a response a session tries the other nodes at once, unlike the model clients.
+            # A single URL is tried twice, because its name may lead to several nodes.
             random.shuffle(urls)
             for url in (urls if len(urls) > 1 else 2 * urls)[:ATTEMPTS_MAX]:
                 failure = await self._ask(session, url, stay_s=self.plan.round_s, idle_s=idle_s)
-                if failure is None or _is_response(failure):
+                if failure is None or is_response(failure):
                     break
                 if record.failing_since != failing_since:  # It was served, and lost its WebSocket.
                     idle_s = 0.0
@@ -290,15 +346,17 @@ class SessionGroup:
         self._in_flight[record] = sent_at = trio.current_time()
         try:
             async with self._visit(url, session) as answer:
+                self.clients.answered(url)
                 if not record.accepts(answer.status):
                     raise WorseStatusError(f"status {answer.status}")
                 now = self._served(record, idle_s=idle_s)
                 if not self._has_pins:  # So that the name in the first response counts too.
                     record.found_at([NO_PIN], now)
+                pins = await self._pins(session)
                 record.answered(
                     sent_at,
                     now,
-                    await self._pins(session),
+                    pins,
                     answered_by=answer.backend,
                     idle_s=idle_s,
                     has_new_key=self._key_at(session, self._key_place) != former_key,
@@ -307,19 +365,41 @@ class SessionGroup:
                 self._has_seen_names |= bool(answer.backend)
                 if former_pin and record.pin and former_pin.backend != record.pin.backend:
                     self.recorder.count("moved", sent_at, now)
-                await answer.stay(stay_s)
+                await self._stay(session, answer, _agreed_backend(pins), sent_at, stay_s)
         except* FAILURES as failures:
             failure = first_of(failures)
         if failure is not None:
+            self._rooms[session.name].forget(session)
             was_open = self._in_flight.pop(record, None) is None
             self._failed(record, url, failure, trio.current_time() if was_open else sent_at)
-            if _is_response(failure):
+            if is_response(failure):
                 pins, is_new = (
                     await self._pins(session),
                     self._key_at(session, self._key_place) != former_key,
                 )
                 record.found_at(pins or (), trio.current_time(), has_new_key=is_new)
         return failure
+
+    async def _stay(
+        self,
+        session: DrillSession,
+        answer: SessionResponse,
+        pinned: str,
+        sent_at: float,
+        seconds: float,
+    ) -> None:
+        """Tell the session's room its backend, and wait for the next turn.
+
+        The first client of a room keeps its connection, which the nodes must end if the room moves.
+        """
+        room, backend = self._rooms[session.name], answer.backend or pinned
+        is_confirmed = room.seen(session, backend, sent_at, trio.current_time())
+        await answer.stay(seconds)
+        may_remain = self.plan.room_size and session is room.first and answer.pings and seconds
+        while may_remain and pinned and is_confirmed and not self._is_done(session):
+            sent_at = trio.current_time()
+            await answer.stay(seconds)
+            room.seen(session, backend, sent_at, trio.current_time())
 
     async def _pins(self, session: DrillSession) -> list[ReportedPin] | None:
         if not self._has_pins:
@@ -347,16 +427,11 @@ class SessionGroup:
             since = failure.sent_at
         if isinstance(failure, ConnectionRejected):
             record.reject(f"status {failure.status_code} instead of a WebSocket")
-        elif _is_response(failure) and not isinstance(failure, WorseStatusError):
+        elif is_response(failure) and not isinstance(failure, WorseStatusError):
             record.reject(str(failure))
         record.failed(since)
-        outcome = "worse" if _is_response(failure) else "unanswered"
+        outcome = "worse" if is_response(failure) else "unanswered"
         self.recorder.count(outcome, since, trio.current_time())
         kind = f"{url}: {reason_of(failure)}"
         if kind in self._errors or len(self._errors) < ERRORS_MAX:
             self._errors[kind] += 1
-
-
-def _is_response(failure: BaseException) -> bool:
-    """Return whether a failure is a response, which a browser shows instead of trying again."""
-    return isinstance(failure, WorseResponseError | ConnectionRejected)

@@ -182,7 +182,7 @@ class TimelineRecorder:
 
     def __init__(self, started_at: float) -> None:
         self._started_at = started_at
-        self._fault_from_s = self._fault_until_s = math.inf
+        self._fault_from_s = self.fault_until_s = math.inf
         self._interval_s = INTERVAL_S
         self._intervals: list[RequestTally] = []
         self._phases = {phase: RequestTally() for phase in ("before", "during", "after")}
@@ -215,7 +215,7 @@ class TimelineRecorder:
 
     def end_fault(self, now: float) -> None:
         """Record that the drill begins to undo its fault now."""
-        self._fault_until_s = self.since_start(now)
+        self.fault_until_s = self.since_start(now)
         for branch in self._branches:
             branch.end_fault(now)
 
@@ -249,7 +249,7 @@ class TimelineRecorder:
         """Return the phase of a period; it is `during` the fault if the two overlap."""
         if self.since_start(until) < self._fault_from_s:
             return "before"
-        return "during" if self.since_start(since) < self._fault_until_s else "after"
+        return "during" if self.since_start(since) < self.fault_until_s else "after"
 
     def reported(self, node: str, states: Mapping[Subject, str], now: float) -> None:
         """Record a node's `states_reported`; each change since its last report is an event."""
@@ -337,7 +337,7 @@ class TimelineRecorder:
         return Timeline(
             seconds=seconds,
             fault_from_s=self._fault_from_s if has_fault else None,
-            fault_until_s=min(self._fault_until_s, seconds) if has_fault else None,
+            fault_until_s=min(self.fault_until_s, seconds) if has_fault else None,
             interval_s=self._interval_s,
             intervals=[tally.figures() for tally in self._intervals],
             phases={name: tally.figures() for name, tally in self._phases.items() if has_fault},

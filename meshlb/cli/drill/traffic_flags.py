@@ -23,6 +23,9 @@ FOLDER: Final = "meshlb.drill.folder"
 SESSIONS_MAX: Final = 1_000
 """The most sessions of one kind of traffic, and so the most source addresses that are used."""
 
+ROOM_SIZE_MAX: Final = 50
+"""The most sessions of one room, which are compared in pairs."""
+
 FILE_BYTES_MAX: Final = 16 * 2**20
 """The largest file that a drill reads; a longer one is refused, as each request holds a copy."""
 
@@ -242,6 +245,21 @@ FLAGS: Final = (
         multiple=True,
         callback=_sources,
         help="An address or network of this machine for sessions to come from; repeat it for more.",
+    ),
+    click.option(
+        "--room-size",
+        type=click.IntRange(2, ROOM_SIZE_MAX),
+        help="Let this many sessions share each {session}; they must end up at one backend.",
+    ),
+    click.option(
+        "--client-cert",
+        type=click.Path(dir_okay=False, path_type=Path),
+        help="The certificate that the sessions present to the listener.",
+    ),
+    click.option(
+        "--client-key",
+        type=click.Path(dir_okay=False, path_type=Path),
+        help="The key of --client-cert, if it is in another file.",
     ),
     click.option(
         "--no-sticky",

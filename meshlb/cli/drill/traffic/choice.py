@@ -3,6 +3,8 @@
 import ssl
 from functools import partial
 
+from cryptography.hazmat.primitives.hashes import SHA256
+
 from meshlb.cli.client import under_policy
 from meshlb.cli.drill.options import DrillOptions, TrafficKind
 from meshlb.cli.drill.traffic.probe import visit_by_command
@@ -11,11 +13,29 @@ from meshlb.cli.drill.traffic.socket_io import SocketIoVisits
 from meshlb.cli.drill.traffic.values import ValueVisits
 from meshlb.cli.drill.traffic.visit import Visit
 from meshlb.cli.drill.traffic.web import visit_page, visit_websocket
+from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.config.certificates.loading import load_certificate
+
+
+def tls_for(plan: DrillOptions) -> tuple[ssl.SSLContext, str]:
+    """Return the sessions' TLS context, and the fingerprint of their certificate, or "".
+
+    Raises:
+        CommandUsageError: the certificate or its key cannot be used.
+    """
+    context = under_policy(ssl.create_default_context())
+    if plan.client_cert is None:
+        return context, ""
+    try:
+        chain = load_certificate(context, plan.client_cert, plan.client_key)
+    except ValueError as error:
+        raise CommandUsageError(f"--client-cert: {error}") from None
+    return context, chain[0].fingerprint(SHA256()).hex()
 
 
 def visit_for(plan: DrillOptions) -> Visit:
     """Return the function that sends the sessions' requests."""
-    trust = under_policy(ssl.create_default_context())
+    trust, _ = tls_for(plan)
     match plan.kind:
         case TrafficKind.HTTP:
             return partial(visit_page, plan, trust)

@@ -32,7 +32,8 @@ async def visit_stream(
         is_proven = plan.connect is not None and not plan.send and not plan.reads_responses
         backend = "" if is_proven else await _exchange(plan, stream, session)
         stay = partial(_stay_open, plan, stream, session)
-        yield SessionResponse(SERVED, backend, stay if plan.keep_open else trio.sleep)
+        pings = plan.keep_open and bool(plan.send)
+        yield SessionResponse(SERVED, backend, stay if plan.keep_open else trio.sleep, pings=pings)
 
 
 async def _exchange(plan: DrillOptions, stream: trio.abc.Stream, session: DrillSession) -> str:

@@ -71,6 +71,7 @@ class SocketIoVisits:
                     SERVED,
                     backend,
                     lambda seconds: listen(socket, plan.timeout_s, seconds, replies),
+                    pings=True,
                 )
         else:
             await self._poll(url, session, sid, CLOSE.encode())

@@ -63,15 +63,20 @@ class DrillSession(ClientSession):
         source: the local address to connect from; empty lets the kernel choose.
         address: the local address of the latest connection.
         last_response: the last good response; None before the first.
+        keeps_connection: whether its HTTP requests reuse the connection in `transport`.
     """
 
-    def __init__(self, header: str = "", source: str = "") -> None:
+    def __init__(
+        self, header: str = "", source: str = "", *, name: str = "", keeps_connection: bool = False
+    ) -> None:
         """Begin a session that sends its name in the field `header`, if that is given."""
-        self.name = f"drill-{secrets.token_hex(8)}"
+        self.name = name or f"drill-{secrets.token_hex(8)}"
         super().__init__(fields={header: self.name} if header else None)
         self.issued_key = ""
         self.source = self.address = source
         self.last_response: bytes | None = None
+        self.keeps_connection = keeps_connection
+        self.transport: httpx.AsyncHTTPTransport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +90,8 @@ class SessionResponse:
     """Waits this many seconds with the connection open; raises one of `FAILURES` if it is lost."""
     loss: str = ""
     """A description of stored data that the session has lost, if any."""
+    pings: bool = False
+    """Whether `stay` ends with a round trip on the same connection."""
 
 
 Visit = Callable[[httpx.URL, DrillSession], AbstractAsyncContextManager[SessionResponse]]
@@ -153,6 +160,11 @@ async def receive_expected(
     if (session.last_response or b"").startswith(received):
         raise trio.TooSlowError if waiting.cancelled_caught else trio.BrokenResourceError
     return examine(plan, session, received)
+
+
+def is_response(failure: BaseException) -> bool:
+    """Return whether a failure is a response, which a browser shows instead of trying again."""
+    return isinstance(failure, WorseResponseError | ConnectionRejected)
 
 
 def reason_of(failure: BaseException) -> str:

@@ -4,7 +4,7 @@ import ssl
 import time
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -48,7 +48,7 @@ async def visit_page(
 async def request(
     plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession, body: bytes
 ) -> httpx.Response:
-    """Send a request on a new connection, like a client that has just arrived; keep its cookies."""
+    """Send a request on a new connection, unless the session keeps one; keep its cookies."""
     headers = httpx.Headers(_fields(plan, session), encoding="utf-8")
     extensions = {}
     if body:
@@ -56,12 +56,20 @@ async def request(
     if plan.host:
         headers["Host"] = plan.host
         extensions["sni_hostname"] = split_port(plan.host)[0]
-    async with httpx.AsyncClient(
-        transport=httpx.AsyncHTTPTransport(verify=trust, local_address=session.source or None),
+    transport = session.transport or httpx.AsyncHTTPTransport(
+        verify=trust,
+        local_address=session.source or None,
+        limits=httpx.Limits(keepalive_expiry=None),
+    )
+    if session.keeps_connection:
+        session.transport = transport
+    http = httpx.AsyncClient(
+        transport=transport,
         auth=plan.login(url) if plan.password else None,
         timeout=plan.timeout_s,
         trust_env=False,
-    ) as http:
+    )
+    async with nullcontext() if session.keeps_connection else http:
         # The timeout of httpx applies to each read, so it never ends an endless response.
         with trio.fail_after(plan.timeout_s + plan.max_gap_s):
             response = await http.request(
@@ -113,7 +121,7 @@ async def visit_websocket(
         if message or plan.reads_responses:
             receive = partial(receive_message, socket)
             backend = await receive_expected(plan, session, receive) or backend
-        yield SessionResponse(101, backend, partial(listen, socket, plan.timeout_s))
+        yield SessionResponse(101, backend, partial(listen, socket, plan.timeout_s), pings=True)
 
 
 @asynccontextmanager
