@@ -4,9 +4,8 @@ import time
 from functools import partial
 
 from meshlb.lifecycle.wiring import Node
-from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
+from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic, MemberDetails, own_report
 from meshlb.monitoring.facts.headroom import Outlook
-from meshlb.monitoring.facts.member_details import MemberDetails, own_report
 from meshlb.monitoring.facts.member_parts import MemberParts
 from meshlb.monitoring.facts.outage_watch import STEP_S, OutageWatch
 from meshlb.monitoring.facts.reached_limits import LimitedParts, ReachedLimits

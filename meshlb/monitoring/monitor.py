@@ -15,8 +15,7 @@ from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.monitoring.events import event_views
-from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic
-from meshlb.monitoring.facts.member_details import MemberDetails
+from meshlb.monitoring.facts.cluster_traffic import ClusterTraffic, MemberDetails
 from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.room_survey import RoomSurvey

@@ -127,28 +127,32 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         page.wait_for(f"{shown(button)} === 'Drain'")
         assert "get no backend" in page.evaluate(shown("order-fault"))
 
-        page.click("maintenance/app/s1")
-        page.click("order-yes")
-        page.wait_for(f"{shown('events')}.includes('put backend s1 of pool app into maintenance')")
-
         with (tmp_path / "node.toml").open("a") as settings:
             settings.write("wait = 1\n")
         os.kill(node.pid, signal.SIGHUP)
         page.wait_for(f"{shown('trouble')}.includes('pool.app.backend[0].wait')")
 
-        assert "Correct what meshlb check lists" in page.evaluate(shown("trouble"))
-        mute = "document.querySelector('[data-finding^=reload_failed]')"
-        for next_text in ("Unmute", "Mute"):
-            page.evaluate(f"{mute}.click()")
-            page.wait_for("document.getElementById('order').open")
-            page.click("order-yes")
-            page.wait_for(f"{mute}?.textContent === '{next_text}'")
+        mute_and_begin_maintenance(page)
 
         page.click("filter")
         page.type_line("nothing")
         page.wait_for(f"{shown('pools')}.includes('No pool or backend matches')")
         page.wait_for(f"{shown('listeners')}.includes('No listener or route matches')")
         page.wait_for(f"{shown('events')}.includes('No event matches')")
+
+
+def mute_and_begin_maintenance(page: Page) -> None:
+    assert "Correct what meshlb check lists" in page.evaluate(shown("trouble"))
+    mute = "document.querySelector('[data-finding^=reload_failed]')"
+    for next_text in ("Unmute", "Mute"):
+        page.evaluate(f"{mute}.click()")
+        page.wait_for("document.getElementById('order').open")
+        page.click("order-yes")
+        page.wait_for(f"{mute}?.textContent === '{next_text}'")
+
+    page.evaluate("document.getElementById('maintenance/app/s1').click()")
+    page.click("order-yes")
+    page.wait_for(f"{shown('events')}.includes('put backend s1 of pool app into maintenance')")
 
 
 VISIBLE = "(document.body?.innerText ?? '')"

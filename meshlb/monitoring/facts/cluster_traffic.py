@@ -1,26 +1,48 @@
-"""The recent traffic of all nodes together, for the dashboard's graphs.
+"""The recent traffic of all nodes: their sum for the dashboard's graphs, and each member's share.
 
-The other nodes are asked for their figures only when somebody requests the sum. Periods are matched
-by their ages, so wall clocks need not agree.
+The other nodes are asked for their figures only when somebody requests them. Periods are matched
+by their ages, so wall clocks need not agree. The *details* of a member are its load, whether it is
+drained, and where it serves; releases up to 0.6.1 do not report them.
 
 Spec: protocol/spec/broadcast.md, B47.
 """
 
 import math
 import time
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Final, NamedTuple
 
 import trio
 
-from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry
+from meshlb.cluster.asking import ANSWER_S_MAX, Inquiry, Survey
 from meshlb.cluster.mesh import Mesh
-from meshlb.monitoring.facts.traffic import POINTS_MAX, STEP_S, Period, point_of
-from meshlb.views import ClusterTrafficView, CountedNodesView, iso_time
+from meshlb.model import Address, NodeName
+from meshlb.monitoring.facts.traffic import (
+    POINTS_MAX,
+    STEP_S,
+    Period,
+    Traffic,
+    open_connections,
+    point_of,
+)
+from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.status import StatusSources
+from meshlb.net.addresses.interfaces import Interfaces
+from meshlb.net.sockets.tcp import is_ip
+from meshlb.views import ClusterTrafficView, CountedNodesView, MemberView, iso_time
+from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 KEPT_S: Final = STEP_S / 2
 """How long the sum is cached."""
+
+DETAILS_KEPT_S: Final = 0.25
+"""How long the details are cached, so that many readers cause few questions."""
+
+HOSTS_MAX: Final = 64
+"""How many of its addresses a member reports, so that they fit a payload."""
 
 
 class ClusterTraffic:
@@ -82,3 +104,94 @@ class ClusterTraffic:
                 if len(periods) < count - 1  # Nodes that start together can be one period apart.
             },
         )
+
+
+class MemberReport(NamedTuple):
+    """The answer of a member; `MemberView` explains the fields."""
+
+    condition: str
+    connections: int
+    latest: Period | None
+    client_hosts: tuple[str, ...]
+    admin_url: str
+
+
+QUESTION: Final = Topic("details-survey", int, in_lockdown=True)
+REPORT: Final = Topic("details-report", tuple[int, MemberReport], in_lockdown=True)
+
+
+class MemberDetails:
+    """Asks the other members for their reports, and answers their questions with `here()`."""
+
+    def __init__(
+        self, mesh: Mesh, here: Callable[[], MemberReport], findings: Callable[[], list[Finding]]
+    ) -> None:
+        self._mesh, self._here, self._findings = mesh, here, findings
+        self._survey, self._asking = Survey[MemberReport](), trio.Lock()
+        self._latest, self._asked_at = dict[NodeName, MemberReport](), -math.inf
+        mesh.broadcasts.handle(QUESTION, self._answer)
+        mesh.broadcasts.handle(REPORT, self._receive)
+
+    async def added_to(self, members: Iterable[MemberView]) -> list[MemberView]:
+        """Return `members`, with the details of those that answer."""
+        async with self._asking:
+            if trio.current_time() >= self._asked_at + DETAILS_KEPT_S:
+                self._latest = await self._survey.ask(self._mesh, QUESTION, lambda number: number)
+                self._asked_at = trio.current_time()
+        reports, findings = {**self._latest, self._mesh.name: self._here()}, self._findings()
+        return [_detailed(each, reports.get(NodeName(each.name)), findings) for each in members]
+
+    def _answer(self, sender: NodeName, number: int) -> None:
+        self._mesh.best_effort.post(REPORT, (number, self._here()), to=sender)
+
+    def _receive(self, sender: NodeName, answer: tuple[int, MemberReport]) -> None:
+        number, report = answer
+        if not all(map(is_ip, report.client_hosts)) or (
+            report.latest and not report.latest.is_sound
+        ):
+            raise ValueError("the details of a member are malformed")
+        self._survey.answers_to(number)[sender] = report
+
+
+def _detailed(
+    member: MemberView, report: MemberReport | None, findings: Sequence[Finding]
+) -> MemberView:
+    condition = report.condition if report else ""
+    for each in findings:
+        if each.kind == "sick" and each.about.get("member") == member.name:
+            condition = condition or "sick"
+        elif each.kind == "not_ready" and member.name in each.nodes and report is None:
+            condition = "unready"
+    if report is None or member.witness:
+        return replace(member, condition=condition)
+    latest = report.latest
+    return replace(
+        member,
+        condition=condition,
+        requests_per_s=1_000 * latest.requests / latest.length_ms if latest else None,
+        connections=report.connections,
+        cpu_cores=latest.cpu_ms / latest.length_ms if latest else None,
+        client_hosts=report.client_hosts,
+        admin_url=report.admin_url,
+    )
+
+
+def own_report(own: StatusSources, traffic: Traffic) -> MemberReport:
+    """Return the report of this node."""
+    settings, machine = own.config.reloader.settings, []
+    with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
+        ips = (each.address.ip for each in interfaces.addresses())
+        machine = [str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local)]
+    hosts = [it for it in settings.client_hosts(machine) if it not in own.addresses.addresses]
+    host, admin, url = own.mesh.members()[0].address.host, settings.admin.bind, ""
+    if isinstance(admin, Address) and admin.host in (host, "0.0.0.0", "::", *machine):
+        place = admin if admin.host in machine else Address(host, admin.port)
+        url = f"{'https' if settings.admin.tls else 'http'}://{place}/"
+    condition = "unready" if own.readiness.why_not_ready() else ""
+    return MemberReport(
+        condition="drained" if own.addresses.is_away else condition,
+        connections=open_connections(own.serving.counters()),
+        latest=next(iter(traffic.periods(trio.current_time())), None),
+        client_hosts=tuple(hosts[:HOSTS_MAX]),
+        admin_url=url,
+    )

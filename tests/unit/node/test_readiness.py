@@ -5,7 +5,7 @@ from meshlb.node.readiness import Readiness, why_closed
 
 def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     serving = SimpleNamespace(plane=SimpleNamespace(draining=True), accepting=False)
-    mesh = SimpleNamespace(readiness=lambda: (False, "pulls the table"))
+    mesh = SimpleNamespace(name="lb-1", readiness=lambda: (False, "pulls the table"))
     addresses = SimpleNamespace(is_away=True)
     voting = SimpleNamespace(lacks="waiting to become a voter")
     why = Readiness(mesh, serving, addresses, voting, None, None).why_not_ready
@@ -16,6 +16,6 @@ def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     assert why() == "the listeners do not accept clients yet"
     serving.accepting = True
     assert why_closed(mesh, serving) == ""
-    assert why().startswith("an operator has drained the node")
+    assert why().startswith("an operator has drained the node; `meshlb ready --node` on lb-1")
     addresses.is_away = False
     assert why() == "waiting to become a voter"
