@@ -278,8 +278,10 @@ def test_the_commands_of_the_readme_make_three_empty_machines_a_cluster(
         about = machine.says("stat", "--format=%G %a", "/etc/meshlb/site.key")
         assert about == "meshlb 640\n"
 
-    # What a token does not do.
-    last = others[-1]
+    check_refused_tokens(first, others[-1], token)
+
+
+def check_refused_tokens(first: Machine, last: Machine, token: str) -> None:
     assert "this machine has a node" in refusal(last, token)
     last.says("systemctl", "stop", "meshlb")
     last.says("rm", "-r", "/etc/meshlb")
