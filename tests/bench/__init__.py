@@ -16,6 +16,8 @@ run, unless another peer is named. `frame` says what a bench is.
   idle one with a pin 1,000 bytes.
 - When a node dies (`storm`): CPU of a reconnect, time until 99 % are back, and the worst delay of
   a client that stayed 1.0.
+- With floating addresses, no real client goes unserved for more than 15 s; without them, the drill
+  names the dead address (`clients`).
 - No event splits a room, and 60 rooms are spread over four backends within 15 ± 2 (`rooms`).
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s
   (`overload`).

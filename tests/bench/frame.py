@@ -51,7 +51,7 @@ def main() -> None:
     if getattr(module, "NEEDS_DEBIAN_13", False):
         debian_root.enter(name, sys.argv[2:])
     allow_descriptors(OPEN_FILES)
-    if not getattr(module, "NEEDS_INSTALLED_RIVALS", False):
+    if getattr(module, "HAS_RIVALS", True) and not getattr(module, "NEEDS_INSTALLED_RIVALS", False):
         rivals.prefer()
     with tempfile.TemporaryDirectory() as folder, ending(Child.started):
         try:
