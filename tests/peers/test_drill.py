@@ -6,6 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, new_secret
@@ -92,6 +94,24 @@ def test_a_freeze_of_all_nodes_that_outlasts_the_limit_fails_the_drill(
     assert report["errors"] == {}
     assert report["cluster"]["members"][0]["version"] == node.status()["version"]
     assert drill.wait() == 1
+
+
+@pytest.mark.parametrize(("whose", "failed"), [("sessions", []), ("next-address", ["client_wait"])])
+def test_an_address_that_is_dead_until_the_repair_is_named_and_fails_only_if_asked(
+    start_mesh: StartMesh, tmp_path: Path, whose: str, failed: list[str]
+) -> None:
+    (node,) = start_mesh(echo=1, sticky=[COOKIE], size=1, workers=0).nodes
+    commands = f"--fault=kill -STOP {node.pid}", f"--repair=kill -CONT {node.pid}", "--hold=4"
+    page, junit = tmp_path / "drill.html", tmp_path / "drill.xml"
+    options = "--websocket=/", f"--max-gap-for={whose}", f"--report={page}", f"--junit={junit}"
+    drill = Drill(tmp_path, [node], *commands, *PATIENT, *options)
+
+    assert [check["name"] for check in drill.report()["checks"] if not check["passed"]] == failed
+    assert drill.wait() == len(failed)
+    for text in page.read_text(), junit.read_text():
+        assert f"127.0.0.1:{node.port} stayed dead" in text
+        assert "if it cannot connect waited" in text
+        assert "stays with its address waited" in text
 
 
 def test_nodes_that_are_not_of_one_cluster_fail_the_drill(

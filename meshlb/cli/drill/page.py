@@ -165,7 +165,7 @@ def _summary(report: Report) -> list[str]:
     return [
         f"All {report.sessions:,} sessions were served, and {KEPT[report.keeps]}.",
         f"{responses} worse than before, and the longest wait was"
-        f" {duration(report.longest_wait_s)} for sessions, which try any node.",
+        f" {duration(report.longest_wait_s)} for a session.",
         *sentences,
     ]
 
@@ -178,7 +178,7 @@ def _figures(report: Report) -> Element:
         ("requests", f"{report.requests:,}", ""),
         ("unanswered", f"{max(0, sum(report.errors.values()) - report.worse_responses):,}", ""),
         ("worse responses", f"{report.worse_responses:,}", "responses"),
-        ("longest wait", duration(report.longest_wait_s), "wait"),
+        ("sessions' wait", duration(report.longest_wait_s), "wait"),
     ]
     tiles = [
         tag("div", tag("dt", name), tag("dd", value), class_="bad" if check in failed else "fine")

@@ -184,7 +184,7 @@ class Report:
     def client_summary(self) -> list[str]:
         """What the model clients have met, as clauses for a headline."""
         waits = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in self.client_waits.items()]
-        return waits + [f"{each.address} stayed dead" for each in self.dead_addresses]
+        return waits + [f"the address {each.address} stayed dead" for each in self.dead_addresses]
 
     @property
     def subject(self) -> str:

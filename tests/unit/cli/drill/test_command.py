@@ -2,7 +2,9 @@ import json
 import os
 import re
 import signal
+import socket
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,6 +23,24 @@ def test_a_drill_without_violations_is_exit_0_and_names_itself(ask: Invoke, door
     assert "no violations" in result.stdout
     assert result.stderr == ""
     assert door.agents == {"meshlb-drill"}
+
+
+@pytest.mark.parametrize(
+    ("whose", "host"), [("sessions", "shop.test"), ("same-address", "127.0.0.1")]
+)
+def test_the_sites_name_is_resolved_for_the_clients_and_with_their_check_for_the_sessions(
+    ask: Invoke, door: Door, monkeypatch: pytest.MonkeyPatch, whose: str, host: str
+) -> None:
+    def getaddrinfo(_: object, *arguments: Any, **options: Any) -> Any:
+        return look_up("127.0.0.1", *arguments, **options)
+
+    look_up, port = socket.getaddrinfo, door.server_port
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    options = f"--url=shop.test:{port}", f"--max-gap-for={whose}", "--seconds=1", "--json"
+    report = json.loads(ask("drill", *FEW, *options).stdout)
+    assert (report["passed"], report["warnings"]) == (True, [])
+    assert report["load"]["urls"] == [f"http://{host}:{port}"]
+    assert report["client_waits"]["same-address"]["address"] == f"127.0.0.1:{port}"
 
 
 def test_a_session_that_two_nodes_send_elsewhere_is_exit_1(
@@ -177,3 +197,37 @@ def test_the_pool_is_that_of_the_host_and_path_which_are_asked_for(ask: Invoke, 
     refused = ask("drill", *few, "--host", "two.example")
     assert refused.exit_code == 2
     assert "name the pool with --pool" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (["--room-size=5"], "needs as many --sessions"),
+        (["--room-size=2", "--no-sticky"], "leave out --no-sticky"),
+        (["--client-key=a.key"], "give --client-cert"),
+        (["--client-cert=missing.pem"], "missing.pem"),
+    ],
+)
+def test_rooms_and_certificates_that_cannot_work_are_exit_2(
+    ask: Invoke, door: Door, options: list[str], error: str
+) -> None:
+    result = ask("drill", *FEW, "--url", door.url.replace("http", "https"), *options)
+    assert result.exit_code == 2
+    assert error in result.stderr
+
+
+def test_the_clients_of_a_room_at_two_backends_are_exit_1(
+    ask: Invoke, node: FakeNode, door: Door
+) -> None:
+    class Apart(dict[str, str]):
+        def __setitem__(self, key: str, backend: str) -> None:
+            super().__setitem__(key, "s2" if self else backend)
+
+    def interrupt(count: int) -> None:
+        if count in (30, 36):  # The second signal ends the wait for the room.
+            os.kill(os.getpid(), signal.SIGINT)
+
+    node.pinned, door.on_request = Apart(), interrupt
+    result = ask("drill", *FEW, "--url", door.url, "--room-size=2")
+    assert result.exit_code == 1
+    assert "1 of 2 rooms ended up at several backends (s1 and s2)" in result.stdout
