@@ -111,7 +111,8 @@ def start_cluster(method: str) -> "subprocess.Popen[bytes]":
     nodes: list[subprocess.Popen[bytes]] = []
     for name, address in NODES.items():
         if nodes:
-            sh(at(name, f"meshlb join --folder $PWD/{name} {token}"))
+            join = at(name, f"meshlb join --folder $PWD/{name} {token}")
+            sh(f"{join} || {join} || {join}")  # On a busy machine, the member may answer too late.
         nodes.append(start(name, f"meshlb run $PWD/{name}/node.toml"))
         ask = f"--retry {START_S_MAX} --retry-delay 1 --retry-all-errors --cacert lb-1/ca.pem"
         sh(f"curl -fsS {ask} https://{address}:7900/readyz")
