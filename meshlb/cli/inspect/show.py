@@ -112,34 +112,37 @@ def members(listed: Sequence[MemberView]) -> None:
 
 
 def members_table(listed: Sequence[MemberView]) -> TextTable:
-    """Return a table with a row for each member."""
+    """Return a table with a row for each member; scripts rely on the order of its columns."""
     table = TextTable(
         "member",
         "state",
         "#for",
         "address",
-        "#req/s",
-        "#conns",
-        "#CPU",
         "~stick table",
         "?version",
         "?#incarnation",
         "?boot id",
+        "#req/s",
+        "#conns",
+        "#CPU",
+        "",
     )
     for member in listed:
         name = Text(member.name, "bold" if member.is_self else "")
         if member.is_self:
             name.append(" (this node)", "dim")
+        condition = state(member_state(member))
         table.add_row(
             name,
-            state(member_state(member)),
-            duration(member.for_s) if member_state(member) == member.state else "",
+            Text(member.state, condition.style),
+            duration(member.for_s),
             Text(member.address),
-            *_member_load(member),
             _stick_table(member),
             Text(member.version or "unknown", "" if member.version else "dim"),
             str(member.incarnation),
             Text(member.boot_id, "dim"),
+            *_member_load(member),
+            "" if condition.plain == member.state else condition,
         )
     return table
 

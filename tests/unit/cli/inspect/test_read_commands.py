@@ -198,6 +198,18 @@ def test_no_node_writes_anything_but_text_to_a_terminal(ask: Invoke, node: FakeN
     assert json.loads(told)["reason"] == evil
 
 
+def test_members_adds_load_and_condition_after_the_columns_that_scripts_read(
+    ask: Invoke, node: FakeNode, capsys
+) -> None:
+    _, member, _ = node.members()
+    plain = ask("members").stdout.splitlines()[2].split()
+    load = {"requests_per_s": 2, "connections": 7, "cpu_cores": 0.5}
+    show.members([replace(member, condition="drained", **load)])
+    drained = capsys.readouterr().out.splitlines()[1].split()
+    assert (plain[1], plain[-4]) == ("alive", member.boot_id)
+    assert drained == [*plain[:-3], "2.0", "7", "50%", "drained"]
+
+
 def test_members_says_how_the_last_comparison_ended(ask: Invoke, monkeypatch) -> None:
     assert "in sync as of 3 s ago" in ask("members").stdout
     monkeypatch.setitem(SYNC, "lb-2", replace(SYNC["lb-2"], differing_keys=4))
