@@ -116,8 +116,9 @@ class MemberReport(NamedTuple):
     admin_url: str
 
 
-QUESTION: Final = Topic("details-survey", int, in_lockdown=True)
-REPORT: Final = Topic("details-report", tuple[int, MemberReport], in_lockdown=True)
+QUESTION: Final = Topic("details-survey", int)
+REPORT: Final = Topic("details-report", tuple[int, MemberReport])
+"""Refused in a lockdown, as a thief's `admin_url` could lead to a page that asks for the token."""
 
 
 class MemberDetails:
