@@ -132,7 +132,7 @@ class ModelClients:
     def _result(self, url: httpx.URL, wait: WaitTimer) -> ClientWait:
         (seconds, since), recorder = wait.longest(), self._nodes.recorder
         needed_repair = False
-        if self._plan.repair and recorder.fault_until_s is not None:
+        if self._plan.repair:
             before_repair_s = recorder.fault_until_s - recorder.since_start(since)
             needed_repair = self._plan.hold_s / 2 < before_repair_s <= seconds
         is_unserved = wait.is_failing and wait.has_run_since(trio.current_time() - DEAD_S)

@@ -141,7 +141,7 @@ def start_clients(method: str) -> None:
     need(lambda: sh(look_up).count("STREAM") == len(NODES), "the resolver")
     add_rule("begin", "forward", f"ip daddr != {addresses[0]} tcp dport 443 reject with tcp reset")
     for program in PROGRAMS:
-        start("user", program)
+        start("user", f"nice {program}")  # A starved node would lose its floating address.
     early = [client for client in CLIENTS if "new visitor" not in client]
     need(lambda: all(len(served_at(each, NODES["lb-1"])) > 3 for each in early), "the clients")
 
@@ -186,7 +186,8 @@ def measure(method: str, fault: str, seconds: float) -> dict[str, str]:
     Path("failed").touch()
     while time.time() < failed_at + seconds:
         recently = max(failed_at + HOLD_S, time.time() - 3)
-        if all(max(served_at(each), default=0) > recently for each in CLIENTS):
+        are_served = all(max(served_at(each), default=0) > recently for each in CLIENTS)
+        if are_served and drill.poll() is not None:  # A stopping node may end connections late.
             break
         time.sleep(0.5)
     cells = {client: longest_gap(client, failed_at) for client in CLIENTS}
