@@ -22,7 +22,7 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.version_pins import FIRST_TTL_S, version_name
 from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal, proposal_from_pin, touch_interval_s
-from meshlb.core.upstream.balancing import score, shares_of
+from meshlb.core.upstream.balancing import score, shares_of, weights_that_fit
 from meshlb.errors import AdminError, NoQuorumError
 from meshlb.model import (
     POSITIONS,
@@ -136,7 +136,7 @@ class DrainCommands:
         if (order := self._order(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)
-        redirect = _to_backends(pool, onto or {}) or _to_versions(pool, splits)
+        redirect = _to_backends(pool, backend, onto or {}) or _to_versions(pool, splits)
         if redirect is None:
             message = f"no other backend takes the new sessions of pool {pool.name}"
             raise AdminError(409, "no_backend", message)
@@ -192,7 +192,7 @@ class DrainCommands:
                 await trio.lowlevel.checkpoint()
 
 
-def _to_backends(pool: Pool, onto: Mapping[str, int]) -> Redirect | None:
+def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redirect | None:
     """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
     level, _ = pool.chooser.first  # The backup tier; this node's zone says nothing of clients.
     heirs = [
@@ -210,6 +210,9 @@ def _to_backends(pool: Pool, onto: Mapping[str, int]) -> Redirect | None:
         # Salt the hash with the old backend: an earlier move has biased these keys' scores.
         return lambda pin: replace(pin, backend=_choose(pin.key + pin.backend.encode(), named))
     weights = {each.name: share for each, share in zip(heirs, shares_of(heirs), strict=True)}
+    if pool.has_rooms and (most := pool.settings.max_connections) is not None:
+        free = {each.name: most - each.load for each in heirs}
+        weights = weights_that_fit(weights, free, drained.load)
     return (lambda pin: replace(pin, backend=_choose(pin.key, weights))) if weights else None
 
 

@@ -51,9 +51,13 @@ class RolloutCluster:
 
     def backends(self, pool: str) -> dict[str, BackendView]:
         """Return the backends of a pool by their names."""
+        return {each.name: with_facts(each) for each in self.pool(pool).backends}
+
+    def pool(self, pool: str) -> PoolView:
+        """Return a pool as it is now."""
         for known in decode_each(PoolView, self.send("GET", "/v1/pools")["pools"]):
             if known.name == pool:
-                return {each.name: with_facts(each) for each in known.backends}
+                return known
         raise RolloutStopError("stopped", f"there is no pool {pool!r}; see `meshlb pools`")
 
     def remainder(self, pool: str, backend: str) -> RemainderView:

@@ -34,9 +34,14 @@ def destinations(moving: int, heirs: Mapping[str, Heir], done: Collection[str]) 
     first = {name: heir for name, heir in heirs.items() if name in done}
     rest = {name: heir for name, heir in heirs.items() if name not in done}
     room = sum(max(0, math.ceil(LOAD_MAX * fair * h.weight) - h.pins) for h in first.values())
-    parts = _fill(first, min(moving, room)) | _fill(rest, moving - room)
+    return scaled(_fill(first, min(moving, room)) | _fill(rest, moving - room))
+
+
+def scaled(parts: Mapping[str, float]) -> dict[str, int]:
+    """Return the largest `parts` as weights that a move accepts."""
+    total = sum(parts.values()) or 1
     largest = sorted(parts, key=lambda name: -parts[name])[:HEIRS_MAX]
-    return {name: round(WEIGHT_MAX * parts[name] / moving) for name in largest}
+    return {name: round(WEIGHT_MAX * parts[name] / total) for name in largest}
 
 
 def _fill(heirs: Mapping[str, Heir], count: int) -> dict[str, float]:

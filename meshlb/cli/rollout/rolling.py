@@ -148,6 +148,7 @@ class RollingDeployment:
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
         """Empty a backend and run the `role` command; return its earlier relative slowness."""
         progress, steering, handicap = self._progress, self._steering, 1.0
+        moved = self._narrator.report.moved
         if not (progress.current == name and progress.is_installed):
             meter = Meter(steering.cluster, [self._pool])
             steering.empty(name, done=done, is_urgent=role == "rollback")
@@ -159,6 +160,7 @@ class RollingDeployment:
             progress.is_installed = True
             self._journal.save()
         self._watch.until_healthy(self._pool, name)
+        self._watch.begin_step(has_moved=self._narrator.report.moved > moved)
         return handicap
 
     def _serve(self, name: str, lender: str, *, handicap: float = 1.0) -> Comparison:
@@ -218,6 +220,7 @@ class RollingDeployment:
         if self._steering.drain(lender) <= 0 and time.monotonic() >= self._trial_at:
             self._narrator.say(f"{name}: needs traffic, so it gets {share:.0%} of {lender}'s users")
             self._steering.move(lender, self._trial_share, share, {name: 1})
+            self._watch.note_move()
             self._trial_share, self._trial_at = share, time.monotonic() + self._watch.observe_s / 2
         return True
 

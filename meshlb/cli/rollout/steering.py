@@ -17,9 +17,10 @@ from meshlb.cli.rollout.cluster import (
     unknown_at,
 )
 from meshlb.cli.rollout.journal import Journal
-from meshlb.cli.rollout.placement import Heir, destinations
+from meshlb.cli.rollout.placement import Heir, destinations, scaled
 from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.cli.steer.backend_waiting import STEP_S_MAX, paced_shares, wait_for_empty, what_is_left
+from meshlb.core.upstream.balancing import weights_that_fit
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import BackendView, MovedView, RemainderView
 
@@ -119,7 +120,7 @@ class PoolSteering:
             left_s = self.drain(name)
             left = self._until_empty(name, 0.0 if is_urgent else left_s)
             if not left.empty and (heirs := self.heirs(name)):
-                onto = destinations(left.pins, heirs, done)
+                onto = self._within_limit(destinations(left.pins, heirs, done), name, heirs)
                 self._narrator.say(f"{name}: moving its sessions to {', '.join(sorted(onto))}")
                 for start, end in paced_shares(left.pins, self._move_s):
                     self._look(name)
@@ -133,6 +134,17 @@ class PoolSteering:
             raise RolloutStopError("unknown", unknown_at(left.missing))
         if not left.empty:
             raise RolloutStopError("timeout", f"something is left at {what_is_left(left)}")
+
+    def _within_limit(
+        self, onto: dict[str, int], name: str, heirs: Collection[str]
+    ) -> dict[str, int]:
+        """Return `onto`, or other weights if the connections of `name` would not fit there."""
+        pool = self.cluster.pool(self.pool)
+        if pool.max_connections is None:
+            return onto
+        loads = {each.name: each.connections + each.connections_elsewhere for each in pool.backends}
+        free = {heir: pool.max_connections - loads.get(heir, 0) for heir in heirs}
+        return scaled(weights_that_fit(onto, free, loads.get(name, 0)))
 
     def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
         """Move the sessions from `start` to `end` of the key space (0 to 1), with their tunnels."""

@@ -31,6 +31,9 @@ HANG_SHOWS_S: Final = SILENT_S + 7
 PAST_S_MAX: Final = 5.0
 """The longest wait for enough traffic to measure the pools before the first change."""
 
+EXCUSED_S: Final = 10.0
+"""How long moved clients may get 4xx statuses, because their new backend does not know them."""
+
 
 class Meter:
     """Turns the cumulative counts of the nodes into those of consecutive periods.
@@ -67,6 +70,27 @@ class Meter:
         return grown
 
 
+class MoveExcuse:
+    """The time in which some backends may refuse the clients that the rollout has moved to them.
+
+    It begins with the first 4xx status after a move, because a room first waits for its old server.
+
+    Attributes:
+        is_due: whether clients have moved, and none has been refused since.
+        later: the counts of the periods after that time; all periods if nothing was excused.
+    """
+
+    def __init__(self) -> None:
+        self.is_due, self.until, self.later = False, -math.inf, list[Tally]()
+
+    def add(self, period: Tally, now: float) -> None:
+        """Note the counts of the period that ends `now`."""
+        if self.is_due and (period.doubtful or period.denied):
+            self.is_due, self.until, self.later = False, now + EXCUSED_S, []
+        if now >= self.until:
+            self.later.append(period)
+
+
 class ReleaseWatch:
     """Judges the steps of one rollout."""
 
@@ -84,6 +108,16 @@ class ReleaseWatch:
         self._baseline: list[Tally] = []
         self._at_release: dict[BackendKey, Tally] = {}
         self._past, self._was_failing = Tally(), False
+        self.begin_step(has_moved=False)
+
+    def begin_step(self, *, has_moved: bool) -> None:
+        """Forget earlier moves; `has_moved` says that the old release has just got sessions."""
+        self._at_new, self._at_old = MoveExcuse(), MoveExcuse()
+        self._at_old.is_due = has_moved
+
+    def note_move(self) -> None:
+        """Note that sessions have just moved to the release that is being judged."""
+        self._at_new.is_due = True
 
     def note_past(self, pools: Sequence[str]) -> None:
         """Measure `pools` before the rollout, as the new release may also break the old one."""
@@ -156,26 +190,25 @@ class ReleaseWatch:
             grown, now = meter.read(), time.monotonic()
             ours.append(summed(grown[place] for place in new))
             theirs.append(summed(grown[place] for place in old))
-            # If the old release has too few clients, as in the last step, add its earlier counts.
-            is_enough = summed(theirs).clients >= max(1, self.limits.requests_min)
-            self._baseline = (
-                [_websockets_of(summed(earlier)), *theirs] if is_enough else [*earlier, *theirs]
-            )
+            self._at_new.add(ours[-1], now)
+            self._at_old.add(theirs[-1], now)
+            deadline = max(deadline, self._at_new.until + self.timeout_s)
+            self._baseline = self._baseline_of(earlier, theirs)
             is_due = now >= began_at + self.observe_s
-            result, found = self._compare(ours, handicap)
+            result, found = self._compare_moved(ours, handicap, is_over=now >= deadline)
             if result == "broken" or (result == "worse" and is_due):
                 raise BadReleaseError("failed", found)
             self._check_passed(
                 since, grown, self._baseline if since.keys().isdisjoint(old) else earlier
             )
-            if is_due and result == "good" and since.keys().isdisjoint(old):
-                self._check_old(theirs)
+            checks_old = is_due and result == "good" and since.keys().isdisjoint(old)
+            awaits_old = checks_old and not self._check_old(theirs, now)
             served, failed = summed(ours)[:2]
             is_scarce = summed(ours).traffic < self.limits.requests_min
             is_blameless = result == "scarce" and failed <= served
             is_fine = result == "good" or (is_blameless and excuse(served, now >= deadline))
             shown_at = min(shown_at, now + HANG_SHOWS_S) if is_fine else math.inf
-            if tend(is_due and is_scarce and not is_fine):
+            if tend(is_due and is_scarce and not is_fine) or awaits_old:
                 deadline = max(deadline, now + self.timeout_s)
             elif is_due and is_fine and not meter.missing:
                 if now >= shown_at or not self._may_hang(new):
@@ -186,11 +219,30 @@ class ReleaseWatch:
                 )
             self._narrator.waiting(f"{step}: so far, {meter.missing or found}")
 
+    def _baseline_of(self, earlier: Sequence[Tally], theirs: Sequence[Tally]) -> list[Tally]:
+        """Return the old release's counts; with too few, as in the last step, add earlier ones."""
+        is_enough = summed(theirs).clients >= max(1, self.limits.requests_min)
+        return [_websockets_of(summed(earlier)), *theirs] if is_enough else [*earlier, *theirs]
+
     def _since_release(self, place: BackendKey, ever: Tally) -> Tally:
         """Return a backend's WebSockets since it got the release; they may fail much later."""
         before = self._at_release.get(place, Tally(dropped=ever.dropped))
         grown = _websockets_of(Tally(*map(sub, ever, before)))
         return grown if min(grown) >= 0 else Tally(websockets=ever.websockets)
+
+    def _compare_moved(
+        self, ours: Sequence[Tally], handicap: float, *, is_over: bool
+    ) -> Comparison:
+        """Do as `_compare`, but excuse the 4xx statuses of a move if later clients fare well."""
+        strict, later = self._compare(ours, handicap), self._at_new.later
+        if strict.result in ("good", "scarce") or self._at_new.until == -math.inf:
+            return strict
+        excused = self._compare([each._replace(doubtful=0, denied=0) for each in ours], handicap)
+        after = self._compare(later, handicap)
+        must_suffice = is_over and after.result == "scarce" and summed(later).traffic
+        if excused.is_worse or after.result == "good" or must_suffice:
+            return excused
+        return after if after.is_worse else strict._replace(result="unclear")
 
     def _compare(self, ours: Sequence[Tally], handicap: float) -> Comparison:
         """Compare the release with the old one and, if that finds no fault, with the past."""
@@ -209,17 +261,26 @@ class ReleaseWatch:
             return beside
         return past._replace(found=f"worse than before the rollout: {past.found}")
 
-    def _check_old(self, theirs: Sequence[Tally]) -> None:
-        """Stop if only the old release has got worse; a rollback would send it more clients."""
+    def _check_old(self, theirs: Sequence[Tally], now: float) -> bool:
+        """Stop if only the old release has got worse; a rollback would send it more clients.
+
+        Return False while that may be due to the clients that have moved there.
+        """
+        is_early = now < self._at_old.until + self.observe_s
+        if not is_early and self._at_old.until > -math.inf:
+            theirs = self._at_old.later
         # WebSockets that end now were opened before this step, so their share means nothing.
         theirs = [each._replace(dropped=0) for each in theirs]
         past = compare(theirs, [self._past], self.limits.for_past())
         if past.is_worse and self._past.clients and not self._was_failing:
+            if is_early:
+                return False
             raise RolloutStopError(
                 "stopped",
                 f"the old release is now worse than before the rollout: {past.found};"
                 " repair what it shares with the new one, or repeat this command to replace it",
             )
+        return True
 
     def _check_passed(
         self, since: dict[BackendKey, Tally], grown: dict[BackendKey, Tally], old: Sequence[Tally]

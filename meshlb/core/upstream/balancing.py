@@ -98,6 +98,7 @@ class Routable(Candidate, Protocol):
         """Whether the backend has several addresses, so that a session needs a pin to one."""
 
 
+N = TypeVar("N", bound=str)
 C = TypeVar("C", bound=Candidate)
 
 
@@ -562,6 +563,22 @@ _POLICIES: Final[Mapping[str, Callable[[FindPlace], Policy]]] = MappingProxyType
 
 HASHED_MAX: Final = 64
 """The size of a pool up to which each new key is hashed with the name of every backend."""
+
+
+def weights_that_fit(weights: Mapping[N, int], free: Mapping[N, int], moving: int) -> dict[N, int]:
+    """Return weights by which `moving` connections of rooms go to backends with `free` ones.
+
+    A room cannot avoid a full backend later. So `weights` stay only if each backend has space for
+    its part, or if all are full. Otherwise the backends that have that space are preferred.
+    """
+    total = sum(weights.values()) or 1
+    parts = {name: moving * weights.get(name, 0) / total for name in free}
+    roomy = {name: count for name, count in free.items() if count >= max(1, parts[name])}
+    if weights.keys() <= roomy.keys():
+        return dict(weights)
+    if sum(roomy.values()) < moving:
+        roomy = {name: count for name, count in free.items() if count > 0}
+    return roomy or dict(weights)
 
 
 def policy_named(name: str, *, backends: int = 1, find_place: FindPlace = first_place) -> Policy:
