@@ -111,6 +111,8 @@ class MembershipTimers(Machine[swim.Effect]):
 class Dispatcher:
     """Connects the parts of a member. Implements `meshlb.cluster.transport.links.LinkEvents`."""
 
+    on_view: Callable[[], None] = staticmethod(lambda: None)
+
     def __init__(
         self,
         me: Identity,
@@ -312,6 +314,8 @@ class Dispatcher:
         if is_changed:
             with Contained("fitness checks"):
                 self.fitness.view_changed()
+            with Contained("rooms"):
+                self.on_view()
 
     def _send(self, peer: NodeName, messages: Iterable[Message]) -> None:
         if (link := self.links.to(peer)) is not None:

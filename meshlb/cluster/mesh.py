@@ -273,6 +273,12 @@ class Mesh:
             if member.is_live and feature not in member.versions.features
         )
 
+    def watch_view(self, on_view: Callable[[], None]) -> None:
+        """Call `on_view` now, and whenever a member has changed."""
+        if self._member is not None:
+            self._member.dispatcher.on_view = on_view
+        on_view()
+
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
         """Return the primary and the backup of `key`, as far as there are owners."""
         owners = self.membership.ownership.owners

@@ -93,6 +93,7 @@ from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory
 from meshlb.store.files import own_secret
 from meshlb.wire.seal import Keyring, cluster_label
+from meshlb.wire.versions import Feature
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import Standby
 
@@ -269,6 +270,9 @@ class Node:
         self.mesh.pins.on_moved = self.serving.plane.count_move
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.follow(self.store)
+        self.mesh.watch_view(
+            lambda: self.serving.merge_names(merges=not self.mesh.lacking(Feature.ROOM_NAMES))
+        )
         self.mesh.table.why_unusable = self._why_unusable
         plane = self.serving.plane
         self._opinions = SecondOpinions(

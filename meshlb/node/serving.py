@@ -52,6 +52,7 @@ from meshlb.workers.messages import (
     EarlierConnections,
     FindLongRequests,
     KeepConnections,
+    MergeNames,
     OverrideSplits,
     Secrets,
     SendConnections,
@@ -110,6 +111,7 @@ class Serving:
         self._as_earlier: EarlierProcess | None = None
         self._next_table: tuple[StickTable, Callable[[], float]] | None = None
         self.earlier = EarlierProcesses(plane)
+        self._merges_names = True
         self.rooms = Rooms(plane)
         workers.on_rooms = self.earlier.on_rooms = self.rooms.receive
         self.earlier.on_connections = lambda counts: self._order(EarlierConnections(counts))
@@ -355,6 +357,13 @@ class Serving:
         """Use other secrets from now on to seal, open and hash."""
         self._order(Secrets(cookie_secrets, key_secret))
         self.rooms.note_key_secret(key_secret)
+
+    def merge_names(self, *, merges: bool) -> None:
+        """Begin or cease to merge the names of rooms; connections whose key changes are closed."""
+        if merges != self._merges_names:
+            self._order(MergeNames(merges))
+            self.rooms.review_all()
+            self._merges_names = merges
 
     def date_cookies(self, ahead_s: float) -> None:
         """Date cookies by a clock that is `ahead_s` seconds ahead of table time."""

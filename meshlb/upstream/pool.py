@@ -18,6 +18,7 @@ from meshlb.config.values.kinds import ServicePort
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.old_proxy import OldCookie, OldHash, OldServer
+from meshlb.core.affinity.room_names import RoomNames
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.upstream.balancing import HASHED_MAX, FindPlace, Policy, policy_named
@@ -287,6 +288,18 @@ class Pool:
             self._sealer.use(cookie_secrets)
         self._cookie_secrets = cookie_secrets
         self.chooser.set_key_secret(key_secret)
+
+    def name_rooms(self, group: Sequence[PoolSettings], before: "Pool | None") -> None:
+        """Find the common form of room names; `group` has all pools that share sessions."""
+        rules = [rule for each in group for rule in _rules(each, ())] or self.rules
+        self.chooser.room_names = RoomNames(rules, before.chooser.room_names if before else None)
+
+    def merge_names(self, *, merges: bool) -> None:
+        """Begin or cease to give equal names under all shared rules one key; see `room_names`."""
+        rules = [self.chooser.room_names.applied_to(rule, merges=merges) for rule in self.rules]
+        if rules != self.rules:
+            self.rules = rules
+            self.chooser.use_rules(rules, takes_connections=self.takes_connections)
 
     def forget_cookies(self) -> None:
         """Clear the cache of decrypted cookies, because the cookie clock has changed."""

@@ -70,6 +70,8 @@ class Feature(enum.IntFlag):
     """This member reports its connections with a shared key on request."""
     PACKED_BALLOTS = 2147483648
     """This member answers a RecordsPull whose ballots are packed."""
+    ROOM_NAMES = 536870912
+    """This member can give equal names under a pool's shared rules one key."""
 
 
 TERM_SHIFT: Final = 48
@@ -100,6 +102,7 @@ ALL_FEATURES: Final = (
     | Feature.ROTATION
     | Feature.ROOMS
     | Feature.PACKED_BALLOTS
+    | Feature.ROOM_NAMES
 )
 NO_FEATURES: Final = Feature(0)
 

@@ -26,6 +26,7 @@ from meshlb.workers.messages import (
     EarlierConnections,
     FindLongRequests,
     KeepConnections,
+    MergeNames,
     OverrideSplits,
     Secrets,
     SendConnections,
@@ -44,6 +45,7 @@ Notice = (
     | CloseTunnels
     | EarlierConnections
     | OverrideSplits
+    | MergeNames
     | DateCookies
 )
 """Messages that take effect at once."""
@@ -85,6 +87,8 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             for listener in plane.stream_listeners:
                 listener.context.gate.connections_earlier = listeners.get(listener.name, 0)
                 listener.clients.accept_credit = 0
+        case MergeNames(merges):
+            plane.merge_names(merges=merges)
         case OverrideSplits(overrides):
             plane.override_splits(overrides)
         case _:

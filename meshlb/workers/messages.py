@@ -167,6 +167,12 @@ class OverrideSplits(NamedTuple):
     overrides: dict[str, SplitOverride]
 
 
+class MergeNames(NamedTuple):
+    """Whether equal names under a pool's shared rules have one key."""
+
+    merges: bool
+
+
 class Linger(NamedTuple):
     """A command to keep serving the clients that an upgrade could not hand over.
 
@@ -374,6 +380,7 @@ Message = (
     | CloseTunnels
     | EarlierConnections
     | OverrideSplits
+    | MergeNames
     | Linger
     | Pause
     | SendConnections
@@ -406,6 +413,7 @@ Message = (
 Essential = (
     Reload
     | Secrets
+    | MergeNames
     | Open
     | Pause
     | Resume

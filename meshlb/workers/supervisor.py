@@ -114,6 +114,7 @@ class Supervisor:
         self._earlier = messages.EarlierConnections({})
         self._cookie_clock = messages.DateCookies(0.0)
         self._splits = messages.OverrideSplits({})
+        self._names = messages.MergeNames(merges=True)
         self.on_admitted: Callable[[Payload], None] = lambda payload: None
         self.on_rooms: Callable[[WorkerSlot, RoomReport], None] = lambda slot, report: None
         self.known_admitted: Callable[[], Sequence[Payload]] = tuple
@@ -187,6 +188,8 @@ class Supervisor:
                 self._cookie_clock = message
             case messages.OverrideSplits():
                 self._splits = message
+            case messages.MergeNames():
+                self._names = message
             case messages.ShareLimits():
                 self._shares = message._replace(owed_s=0.0)
         for slot in self.slots:
@@ -360,7 +363,7 @@ class Supervisor:
 
     def _notices(self) -> tuple[messages.Message, ...]:
         """Return the notices in force that are not part of a worker's `Setup`."""
-        return self._shares, self._earlier, self._cookie_clock, self._splits
+        return self._shares, self._earlier, self._cookie_clock, self._splits, self._names
 
     def update_backends(self, pool: Pool) -> None:
         """Send the backends to which the name of `pool` now resolves to all workers."""

@@ -9,10 +9,11 @@ Spec: protocol/spec/sealing.md.
 
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from meshlb.core.expressions import Expression, ExpressionError, expression_of
+from meshlb.model import KeySource
 
 SEARCHED_BYTES_MAX: Final = 4_096
 """How much of a text a rule's expression searches; a key behind that is not found.
@@ -93,6 +94,24 @@ class KeyForm:
     def _fold(self, key: bytes) -> bytes:
         if self._decode is decode_path:
             key = key.replace(b"%2F", b"/")
-        if not self._ignores_case:
-            return key
-        return key.decode(errors="surrogateescape").casefold().encode(errors="surrogateescape")
+        return _fold_case(key) if self._ignores_case else key
+
+
+class NameForm(NamedTuple):
+    """How the name of a room is hashed; see `room_names`."""
+
+    by: KeySource
+    name: str
+    ignores_case: bool
+    joins_plus: bool
+    """Whether `+` and a space are the same, as in a query."""
+
+    def parts(self, key: bytes) -> tuple[KeySource, str, bytes]:
+        """Return the source, the name and the value to hash for a key that any rule has found."""
+        if self.joins_plus:
+            key = key.replace(b" ", b"+") if self.by is KeySource.QUERY else key.replace(b"+", b" ")
+        return self.by, self.name, _fold_case(key) if self.ignores_case else key
+
+
+def _fold_case(key: bytes) -> bytes:
+    return key.decode(errors="surrogateescape").casefold().encode(errors="surrogateescape")

@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
-from meshlb.core.affinity.key_form import KeyForm, decode_parameter, decode_path
+from meshlb.core.affinity.key_form import KeyForm, NameForm, decode_parameter, decode_path
 from meshlb.core.pins.pin import touch_interval_s
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_cookie
@@ -135,6 +135,8 @@ class KeyRule:
     form: KeyForm = field(init=False, repr=False, compare=False)
     shared_before: int = 0
     """How many rules with shared keys come before this one, and so may match requests first."""
+    merged: NameForm | None = None
+    """The form that the pool's shared rules have in common, if it is not this rule's own."""
     token: bytes = field(init=False, repr=False, compare=False)
     """`name` as the bytes to look for, in lower case for a header."""
     quiet_s: float = field(init=False, repr=False, compare=False)
@@ -169,6 +171,7 @@ class KeyRule:
         object.__setattr__(self, "quiet_s", self.ttl_s - touch_interval_s(self.ttl_s))
         label = f"{self.by} {token.decode()} {self.is_shared:d}{self.ignores_case:d}"
         label += "" if self.prefixes is None else f"{self.prefixes}"
+        label += "" if self.merged is None else "[{} {} {:d}{:d}]".format(*self.merged)
         object.__setattr__(self, "label", f"{label}{self.shared_before} {self.regex or ''}")
         object.__setattr__(self, "reseal_s", self.ttl_s * COOKIE_REFRESH_FRACTION)
         object.__setattr__(self, "source", source)
@@ -178,6 +181,11 @@ class KeyRule:
     def identifies_client(self) -> bool:
         """Whether a key stands for one client, and not for a room or a page."""
         return not (self.is_shared or self.is_by_url_path)
+
+    @property
+    def names_rooms(self) -> bool:
+        """Whether a key is shared, and is a name instead of an address or a certificate."""
+        return self.is_shared and self.by is not KeySource.SOURCE_IP and not self.is_by_certificate
 
 
 def extract(rule: KeyRule, request: RequestHead | None, client: bytes) -> bytes | None:
@@ -310,7 +318,8 @@ SOURCES: Final[Mapping[str, SourceRules]] = {
 def hash_key(secret: bytes, pool: PoolName, by: KeySource, name: str, value: bytes) -> SessionKey:
     """Return the session key of a raw value: a keyed BLAKE2b hash that nobody can reverse or guess.
 
-    Pool, source and name are hashed as well, so pools and rules share no keys.
+    Pool, source and name are hashed as well, so pools and rules share no keys; but see
+    `room_names`.
 
     Args:
         secret: at most 64 bytes; the same on all nodes.

@@ -8,7 +8,7 @@ makes pins.
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
@@ -82,12 +82,14 @@ class SessionFinder:
         table: StickTable,
         sealer: CookieSealer | None,
         hash_value: Callable[[KeyRule, bytes, PoolName | None], SessionKey],
+        earlier_keys: Callable[[KeyRule, bytes], Iterable[SessionKey]],
         usable_backend: Callable[[Pin], Routable | None],
         takes_connections: bool,
     ) -> None:
         """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
         self._rules, self._table, self._sealer = tuple(rules), table, sealer
         self._hash, self._usable_backend = hash_value, usable_backend
+        self._earlier_keys = earlier_keys
         later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
         asked = rules_asked(rules, takes_connections=takes_connections)
         self._asked = tuple((place, rule, later.get(rule)) for place, rule in enumerate(asked))
@@ -168,6 +170,8 @@ class SessionFinder:
                 sessions.append(session)
         by_key: dict[SessionKey, FoundSession] = {}  # Rules that differ in `regex` share keys.
         for each in filter(None, sessions):
+            if each.pin is None and (earlier := self.earlier_pin(each.rule, each.value, now)):
+                each.key, each.pin = earlier
             by_key.setdefault(each.key, each)
         return list(by_key.values())
 
@@ -175,7 +179,21 @@ class SessionFinder:
         """Return the pin of `session`, even in its grace period, in which a claim renews it."""
         rule = session.rule
         pin = session.pin or self._table.look_up(session.key, now - (rule.ttl_s - rule.quiet_s))
+        if pin is None and rule.is_shared:
+            _, pin = self.earlier_pin(rule, session.value, now) or (None, None)
         return pin if pin is not None and now < pin.ends_at else None
+
+    def earlier_pin(self, rule: KeyRule, name: bytes, now: float) -> tuple[SessionKey, Pin] | None:
+        """Return a key and a pin that the room `name` has in another form; see `room_names`."""
+        for key in self._earlier_keys(rule, name) if rule.names_rooms else ():
+            pin = self._table.look_up(key, now - (rule.ttl_s - rule.quiet_s))
+            if pin is not None and now < pin.ends_at:
+                return key, pin
+        return None
+
+    def has_pin(self, rule: KeyRule, name: bytes, now: float) -> bool:
+        """Return whether the room `name` has a pin that a request would follow or renew."""
+        return self.has_begun(self._of_value(rule, name, now), now)
 
     def has_begun(self, session: FoundSession, now: float) -> bool:
         """Return whether the cluster knows `session`, so that no client has just made it up."""

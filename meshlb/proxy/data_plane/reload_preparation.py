@@ -236,6 +236,9 @@ class DataPlaneFactory(PoolContext):
                     tls=tls.get(name),
                     **uses,
                 )
+                if pool.has_rooms:
+                    pool.name_rooms([settings.pools[each] for each in group], before.get(name))
+                    pool.merge_names(merges=self.merges_names)
             pool.side, pool.zone = self.side, settings.node.zone
             yield pool
 
@@ -372,6 +375,7 @@ def _note_splits(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
         pool.partners = [pools[each] for each in pool.group if each != name] or ()
         pool.chooser.partners = [each.chooser for each in pool.partners] or ()
         pool.versions = versions.get(name, ())
+        pool.chooser.versions = [each.chooser for each in pool.versions] or ()
         pool.chooser.splits = splits.get(name, ())
         pool.chooser.has_other_routes = name in unsplit or len(pool.chooser.splits) > 1
 

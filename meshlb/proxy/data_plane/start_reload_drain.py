@@ -426,6 +426,8 @@ class DataPlane:
         self._factory.buffers.settings = change.settings.node.buffers
         # The secrets may have changed since the preparation.
         made = self._factory
+        for pool in changed:
+            pool.merge_names(merges=made.merges_names)
         if change.only is None:
             self._forget_destinations()
             self._tls, self._forward = change.tls, change.forward
@@ -724,6 +726,14 @@ class DataPlane:
         for tls in self._tls.values():
             tls.use_secrets(cookie_secrets)
         self._forget_destinations()
+
+    def merge_names(self, *, merges: bool) -> None:
+        """Begin or cease to merge the names of rooms; see `core.affinity.room_names`."""
+        self._factory.merges_names = merges
+        for pool in self.pools.values():
+            pool.merge_names(merges=merges)
+        for listener in self.stream_listeners:
+            listener.context.cache.clear()
 
     @property
     def route_splits(self) -> dict[PoolWeights, Split[Pool]]:

@@ -61,6 +61,7 @@ from meshlb.proxy.exchange.request_state import (
 )
 from meshlb.proxy.exchange.retries import Retries
 from meshlb.proxy.exchange.room_streams import join_if_stream, leave_room
+from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.rewriting.body_changes import ChangedBody
 from meshlb.proxy.route_parts.own_answer import OwnAnswer
 from meshlb.proxy.routing.route import Route
@@ -469,10 +470,23 @@ class Exchange(ResponseReceiver):
         state = self.state
         if state.route.filters.wants_retry and self._retry(response, upstream):
             return True
-        holds = state.connector.learns and state.connector.holds(response, state.request, upstream)
+        connector = state.connector
+        holds = connector.learns and (
+            (connector.reads_locations and self._holds_for_room(response, upstream))
+            or connector.holds(response, state.request, upstream)
+        )
         if holds:
             state.wait_for(Wait.PIN)
         return holds
+
+    def _holds_for_room(self, response: ResponseHead, upstream: Upstream) -> bool:
+        """Pin the room that `response` creates, by the `Location` that the client is to get."""
+        state, request = self.state, self.state.request
+        if request is None or response.status == 200:
+            return False
+        if (prefix := state.route.filters.find(Prefix)) is not None:
+            response = prefix.edit_switch(request, response, upstream.backend.address)
+        return state.connector.holds_for_room(response, request.target, upstream)
 
     def _retry(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Send the request again if that is safe and a filter asks for it; return whether it is."""

@@ -222,6 +222,8 @@ def claim_for_response(
     if envelope is not None and not envelope.feed(body):
         return False
     said = NOTHING_SAID if envelope is None else envelope.found
+    if chooser.location_rules:
+        said = {**said, **chooser.location_in(parse().status, lines, request.target)}
     if after is None:
         return not chooser.learn(lines, session.backend, context.table_now, said)
     claim = AwaitedClaim(context.reactor, fd, after, lambda: received)

@@ -126,6 +126,7 @@ class PoolContext:
         table, table_now: the stick table, and its clock in seconds.
         cookie_secrets: the first encrypts load-balancer cookies and TLS tickets, all decrypt them.
         key_secret: the key for the hash of session keys; the same on all nodes.
+        merges_names: whether all members merge the names of rooms; see `room_names`.
         find_place: see `core.upstream.balancing.RoundRobin`.
         speed_up_tls: gets each connection whose handshake is done; see `TlsChannel.records`.
     """
@@ -136,6 +137,7 @@ class PoolContext:
     table_now: Callable[[], float]
     cookie_secrets: tuple[bytes, ...]
     key_secret: bytes
+    merges_names: bool = True
     cookie_clock: CookieClock = field(default_factory=CookieClock)
     find_place: FindPlace = first_place
     samples: SampleQueue = field(default_factory=SampleQueue)
@@ -168,6 +170,7 @@ class Connector:
         )
         self.endpoints = EndpointChooser(pool, context.table, context.table_now, context.find_place)
         self.learns = chooser.learns or chooser.knows_handed_out
+        self.reads_locations = bool(chooser.location_rules)
         self.names_hosts = settings.tls is not None and settings.tls.use_request_host
         self.meter, self.samples = SessionMeter(is_sticky=bool(settings.sticky)), context.samples
         self._pool = pool
@@ -265,6 +268,11 @@ class Connector:
                 upstream.hold_for(envelope)
                 return True
         return self.learn(response.forward, upstream.backend, upstream)
+
+    def holds_for_room(self, response: ResponseHead, asked: bytes, upstream: Upstream) -> bool:
+        """Do as `holds`, for a room in the `Location` of the response to the target `asked`."""
+        said = self._chooser.location_in(response.status, response.forward, asked)
+        return bool(said) and self.learn(response.forward, upstream.backend, upstream, said)
 
     def learn(
         self,
