@@ -60,6 +60,8 @@ UNMIRRORED = {
     "meshlb/text/name_lists.py": "tests/unit/monitoring/rules/test_findings.py",
     "meshlb/cli/fips_mode.py": "tests/peers/test_machine_policy.py",
     "meshlb/monitoring/facts/room_survey.py": "tests/peers/test_following_pins.py",
+    "meshlb/core/affinity/room_gate.py": "tests/peers/test_planned_moves.py",
+    "meshlb/proxy/data_plane/room_changes.py": "tests/peers/test_planned_moves.py",
     "meshlb/node/rooms.py": "tests/peers/test_following_pins.py",
     "meshlb/tunnel/room_census.py": "tests/peers/test_following_pins.py",
     "meshlb/tunnel/room_register.py": "tests/runtime/proxy/tunnels/test_room_register.py",

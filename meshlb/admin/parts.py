@@ -47,7 +47,9 @@ class AdminParts:
         self.programs, self.upgrades_on_request = programs, upgrades_on_request
         self.upgrade, self.leave = upgrade, leave
         self.confirmations = Confirmations(mesh, serving, own.config.reloader, own.addresses)
-        self.draining = DrainCommands(mesh, store, monitor.pools.usage.survey, ahead_s)
+        self.draining = DrainCommands(
+            mesh, store, monitor.pools.usage.survey, ahead_s, serving.rooms.waits.left_s
+        )
         self.find_routes = partial(routes_at, mesh, store, serving)
         self.inviter = Inviter(mesh, own.config, monitor.members)
         self.keys = KeyCommands(

@@ -491,6 +491,8 @@ def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> I
             f" {_key_source(rule)}, because both use the same pins"
         )
     if not rule.get("shared"):
+        for option in sorted(rule.keys() & {"save_time", "finish_time"}):
+            yield f"{shown}.{option}: has no effect without `shared = true`; set that, or remove it"
         return
     if by == "cookie":
         yield (

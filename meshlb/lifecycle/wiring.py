@@ -280,7 +280,8 @@ class Node:
         )
         table = self.mesh.table
         table.check_move = self._opinions.check_move
-        table.claim_shared = SharedKeys(self.mesh, lambda: plane.pools, self._opinions).claim
+        shared_keys = SharedKeys(self.mesh, lambda: plane.pools, self._opinions)
+        table.claim_shared = partial(self.serving.rooms.waits.claim, shared_keys.claim)
         table.claim_balanced = SessionBalancer(
             self.mesh,
             lambda: plane.pools,

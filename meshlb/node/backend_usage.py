@@ -9,7 +9,7 @@ import trio
 
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.backends.loads import CONNECTIONS, TUNNELS, WAITING, BackendLoads
-from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
+from meshlb.cluster.backends.survey import WRITING_MAX, BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.model import BackendId, BackendState
 from meshlb.node.serving import Serving
@@ -114,4 +114,5 @@ class BackendUsage:
             waiting=total(serving.waiting()),
             pins=total(self._store.counts()),
             doubt="it is being upgraded" if is_upgrading else serving.why_behind,
+            writing=tuple(sorted(serving.rooms.writing_at(places))[:WRITING_MAX]),
         )

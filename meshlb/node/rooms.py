@@ -14,7 +14,7 @@ Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final, Protocol, TypeAlias
 
@@ -25,8 +25,9 @@ from meshlb.core.affinity.address_pins import code_of
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import LIFETIME_S_MAX, Pin, Proposal, endpoint_key
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.model import BackendId, BackendName, PoolName, SessionKey, position_of
 from meshlb.net.containment import Contained
+from meshlb.node.room_waits import RoomWaits
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.store import LmdbPins
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
@@ -66,6 +67,8 @@ class Rooms:
         """Store the data plane of this process; the caller runs `run`."""
         self._plane, self._register = plane, plane.tunnels.rooms
         self._rooms: dict[SessionKey, _Room] = {}
+        self.waits = RoomWaits(plane)
+        self._writing: set[tuple[RoomProcess, RoomPlace]] = set()
         self._apart: dict[SessionKey, _Room] = {}
         self._due: set[SessionKey] = set()
         self._unsettled: set[SessionKey] = set()
@@ -92,6 +95,10 @@ class Rooms:
             found[place.backend] += count
         return found
 
+    def writing_at(self, backends: Collection[BackendId]) -> set[int]:
+        """Return the `position_of` each room that has an unanswered write at these backends."""
+        return {position_of(at.key) for _, at in self._writing if (at.pool, at.backend) in backends}
+
     def apart(self) -> list[tuple[PoolName, KeyRule, int]]:
         """Return how many connections are apart from their pins, for each pool and rule."""
         found = Counter[tuple[PoolName, str]]()
@@ -116,6 +123,7 @@ class Rooms:
         for place, count in (*gone, *report.rows):
             room = self._rooms.setdefault(place.key, {})
             room[process, place] = count
+            self._writing.discard((process, place))
             if not count:
                 del room[process, place]
             if not room:
@@ -123,6 +131,7 @@ class Rooms:
                 self._void.pop(place.key, None)
             self._due.add(place.key)
             self._wake()
+        self._writing.update((process, place) for place in report.writing)
 
     def review_all(self, among: Among = None) -> None:
         """Review all rooms soon, or those of some pools."""
@@ -140,7 +149,9 @@ class Rooms:
             self._key_secret = secret
             self.review_all()
 
-    def _note_move(self, key: SessionKey) -> None:
+    def _note_move(self, key: SessionKey, old: Pin, new: Pin) -> None:
+        with Contained("rooms"):  # The store is in the middle of a write.
+            self.waits.note_move(key, old, new)
         for each in (key, endpoint_key(key)) if self._rooms else ():
             if each in self._rooms:
                 self._due.add(each)

@@ -23,7 +23,7 @@ from meshlb.cluster.asking import Survey, Waiter, question_number, unreachable_n
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.fitness.checks import Duty
 from meshlb.errors import UpstreamError
-from meshlb.model import BackendName, BackendState, MemberState, NodeName, PoolName
+from meshlb.model import Address, BackendName, BackendState, MemberState, NodeName, PoolName
 from meshlb.net.callbacks import answer_of
 from meshlb.net.containment import Contained, call_each, run_once
 from meshlb.net.sockets.connecting import connect_tcp, describe_address
@@ -251,7 +251,7 @@ class SecondOpinions:
         opinion.stalled_at = min(opinion.stalled_at, now)
         is_blind = not await answer_of(self.call_roll)
         is_empty = not is_blind and (backend.is_cut_off or not self._is_in_use(backend.whole))
-        if is_empty or await _refuses(backend):
+        if is_empty or await refuses(backend.address):
             opinion.kept_until = None
         elif is_blind and not mesh.is_quorate and mesh.count > 2:
             opinion.kept_until = math.inf  # The majority may well reach it.
@@ -332,10 +332,10 @@ class SecondOpinions:
         self._waiter.wake()
 
 
-async def _refuses(backend: Backend) -> bool:
-    """Return whether the machine of `backend` says that nothing listens there, as after a crash."""
+async def refuses(address: Address) -> bool:
+    """Return whether the machine at `address` says that nothing listens there, as after a crash."""
     try:
-        (await connect_tcp(backend.address, timeout_s=ANSWER_S_MAX)).close()
+        (await connect_tcp(address, timeout_s=ANSWER_S_MAX)).close()
     except UpstreamError as error:
         return error.outcome is Reason.CONNECT_REFUSED
     return False

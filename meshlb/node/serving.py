@@ -148,6 +148,7 @@ class Serving:
             await nursery.start(serve)
             nursery.start_soon(self._workers.run, self.plane)
             nursery.start_soon(keep_running, "rooms", self.rooms.run)
+            nursery.start_soon(keep_running, "rooms", self.rooms.waits.run)
             task_status.started()
             await may_listen.wait()
             await self._workers.ready.wait()

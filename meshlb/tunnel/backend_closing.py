@@ -77,6 +77,7 @@ class BackendClosing:
         """Close a tunnel of a room that has moved, without waiting for a pause."""
         now = trio.current_time()
         self._order(tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + ORDER_S))
+        self._closing.hurry(tunnel, now + ROOM_CUT_S)  # The server saves once all have left.
 
     def _order(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         """Schedule the closing of a tunnel; a repeated order can postpone only `lapses_at`."""

@@ -306,6 +306,12 @@ class Tunnels:
                 place = place._replace(ip=ends_of(tunnel.upstream.fd)[0].host)
         self.rooms.join(tunnel, place)
 
+    def reroute(self, tunnel: Tunnel) -> None:
+        """See `Tunnel.reroute`."""
+        if tunnel.key is not None and not tunnel.closed:
+            self.join_room(tunnel)  # It has not joined if its pool is gone.
+            self.rooms.reroute(tunnel)
+
     def _count(self, terms: TunnelTerms, change: int) -> None:
         if terms.is_websocket:
             self._websockets += change

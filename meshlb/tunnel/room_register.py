@@ -5,10 +5,11 @@ connections have to be found without looking at all others. So each process keep
 (room and backend), and reports their numbers to the node's main process, which compares them with
 the pins (`node.rooms`).
 
-The register has all tunnels and streams of rules with `shared`. Of other rules it has only the
-tunnels that `room_census` has found at another backend than their pin names.
+The register has all tunnels, streams and unanswered requests of rules with `shared`. Of other rules
+it has only the tunnels that `room_census` has found at another backend than their pin names.
 """
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -19,6 +20,15 @@ from meshlb.upstream.pool import Pool
 
 ROWS_MAX: Final = 1_024
 """The most places in one message between two processes."""
+
+REROUTED: Final = "rerouted"
+"""The `RoomPlace.rule` of a connection whose route now leads to another pool. No rule has this
+label, so the connection is closed like that of a removed rule."""
+
+
+def is_shared_label(label: str) -> bool:
+    """Return whether a `KeyRule.label` is that of a rule with `shared`, even of a removed pool."""
+    return bool(label) and label.split(" ", 2)[-1].startswith("1")
 
 
 class RoomPlace(NamedTuple):
@@ -47,6 +57,8 @@ class RoomReport(NamedTuple):
     is_first: bool
     """Whether all earlier reports of that process are void."""
     rows: tuple[tuple[RoomPlace, int], ...]
+    writing: tuple[RoomPlace, ...] = ()
+    """The places among `rows` that have some of the `RoomRegister.writes`."""
 
 
 class RoomRegister:
@@ -54,12 +66,14 @@ class RoomRegister:
 
     Attributes:
         places: the place of each connection; the C code reads it too.
+        writes: the unanswered requests that may be saves, each with when it has to end.
         find_pool: returns the current pool with a name, if there is one.
         on_news: called when `take_reports` has something again.
     """
 
     def __init__(self) -> None:
         self.places: dict[object, RoomPlace] = {}
+        self.writes: dict[object, float] = {}
         self.find_pool: Callable[[PoolName], Pool | None] = lambda name: None
         self.on_news: Callable[[], None] = lambda: None
         self._connections: dict[RoomPlace, set[object]] = {}
@@ -75,7 +89,7 @@ class RoomRegister:
     def is_shared(self, name: PoolName, label: str) -> bool:
         """Return whether the rule `label` is `shared`; in a pool with rooms, a removed rule is."""
         if (pool := self.find_pool(name)) is None or not pool.has_rooms:
-            return False
+            return label == REROUTED
         rules = (*pool.rules, *pool.chooser.sessions.id_rules)
         return all(rule.is_shared for rule in rules if rule.label == label)
 
@@ -93,11 +107,29 @@ class RoomRegister:
         if (place := self.places.pop(connection, None)) is None:
             return
         self._note_change(place)
+        self.writes.pop(connection, None)
         self._connections[place].remove(connection)
         if not self._connections[place]:
             del self._connections[place]
             if not self._changed[place]:
                 del self._changed[place]
+
+    def reroute(self, connection: object) -> None:
+        """Have a connection closed, because its route leads to another pool now."""
+        place, ends_at = self.places[connection], self.writes.get(connection)
+        self.leave(connection)
+        self.join(connection, place._replace(rule=REROUTED))
+        if ends_at is not None:
+            self.writes[connection] = ends_at
+
+    def begin_write(self, connection: object) -> None:
+        """Note that a request which has just joined may be a save."""
+        self.writes.setdefault(connection, math.inf)
+
+    def end_write(self, connection: object) -> None:
+        """Note that a request has its response, and stays as a stream."""
+        if self.writes.pop(connection, None) is not None:
+            self._note_change(self.places[connection])
 
     def connections_at(self, place: RoomPlace) -> list[object]:
         """Return the tunnels and exchanges at `place`."""
@@ -119,4 +151,5 @@ class RoomRegister:
             places = [self._changed.popitem()[0] for _ in range(min(ROWS_MAX, len(self._changed)))]
             rows = tuple((place, len(self._connections.get(place, ()))) for place in places)
             is_first, self._is_first = self._is_first, False
-            yield RoomReport(is_first, rows)
+            writing = {self.places[each] for each in self.writes}.intersection(places)
+            yield RoomReport(is_first, rows, tuple(writing))

@@ -461,6 +461,10 @@ class TunnelOwner(Protocol):
         """Keep the pin of `tunnel` alive."""
         ...
 
+    def reroute(self, tunnel: "Tunnel") -> None:
+        """See `Tunnel.reroute`."""
+        ...
+
     def release(self, tunnel: "Tunnel") -> None:
         """Remove `tunnel`, which has ended."""
         ...
@@ -725,6 +729,10 @@ class Tunnel:
                     end.reset_on_close()
                 end.close()
             self._end()
+
+    def reroute(self) -> None:
+        """Have the tunnel closed like that of a moved room: its route leads to another pool now."""
+        self._owner.reroute(self)
 
     def cut(self) -> None:
         """End the tunnel early, with resets, so that neither side takes its stream for complete.

@@ -123,6 +123,11 @@ class WebSocketClosing:
         tunnel.upstream.tap = _drop
         return close_frame(self._code)
 
+    def hurry(self, tunnel: Tunnel, due_at: float) -> None:
+        """Wait no longer than `due_at` for the answer to a Close frame, if one has been sent."""
+        if tunnel in self._answers_due:
+            self._answers_due[tunnel] = min(due_at, self._answers_due[tunnel])
+
     def end_unanswered(self) -> int:
         """End tunnels whose clients do not answer; return how many ended since the last call."""
         now, before = trio.current_time(), self.unanswered

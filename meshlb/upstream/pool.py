@@ -13,11 +13,12 @@ from functools import partial
 from typing import NamedTuple
 
 from meshlb.config.schema import BackendSettings, PoolSettings, PoolTlsSettings
-from meshlb.config.schema.pool import PersistenceSettings, RemotePoolSettings
+from meshlb.config.schema.pool import FINISH_TIME_S, PersistenceSettings, RemotePoolSettings
 from meshlb.config.values.kinds import ServicePort
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.old_proxy import OldCookie, OldHash, OldServer
+from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.room_names import RoomNames
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.load.rate_limits import LimitSharing
@@ -139,6 +140,9 @@ class Pool:
         self.chooser = self._chooser(
             context, meets_tls=meets_tls, takes_connections=takes_connections
         )
+        self.chooser.gate = RoomGate(
+            max([0.0, *(s.save_time_s for s in settings.sticky if s.shared)])
+        )
         self.connector = Connector(name, settings, context, chooser=self.chooser, tls=self.tls)
         self._keep_counts_of(before)
         self.needs = self._needs(settings)
@@ -160,6 +164,12 @@ class Pool:
     def has_rooms(self) -> bool:
         """Whether a sticky rule is `shared`, so that several clients use one session key."""
         return any(rule.is_shared for rule in self.rules)
+
+    @property
+    def finish_time_s(self) -> float:
+        """How long a write may stay at the backend that its room has left."""
+        times = (rule.finish_time_s for rule in self.settings.sticky if rule.shared)
+        return max(times, default=FINISH_TIME_S)
 
     @property
     def takes_connections(self) -> bool:

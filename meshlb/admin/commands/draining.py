@@ -44,6 +44,11 @@ PINS_PER_TURN_MAX: Final = 2_000
 CLAIMS_MAX: Final = 32
 """The most pins that move at a time, so that the claims of clients do not queue behind them."""
 
+WRITES_S_MAX: Final = 10.0
+"""How long a step waits for the running writes of its rooms, unless `finish_time` is shorter."""
+
+WRITES_POLL_S: Final = 0.25
+
 Redirect = Callable[[Proposal], Proposal]
 """A function that changes a proposed pin to name the session's new backend or pool."""
 
@@ -59,9 +64,13 @@ class DrainCommands:
         store: LmdbPins,
         survey: BackendSurvey,
         ahead_s: Callable[[NodeName], float | None],
+        saving_s: Callable[[BackendName], float] = lambda name: 0.0,
     ) -> None:
-        """`ahead_s` returns how far the clock of a member is ahead, if that is known."""
-        self._ahead_s = ahead_s
+        """`ahead_s` returns how far the clock of a member is ahead, if that is known.
+
+        `saving_s` returns for how long a backend may still be saving the rooms that have left it.
+        """
+        self._ahead_s, self._saving_s = ahead_s, saving_s
         self._mesh, self._store, self._survey = mesh, store, survey
 
     async def remainder(
@@ -144,13 +153,32 @@ class DrainCommands:
             log.info(
                 "moving the sessions of a drained backend", pool=pool.name, backend=backend.name
             )
-        moved, positions = 0, range(int(start * POSITIONS), int(end * POSITIONS))
-        async with aclosing(self._pins(pool, backend, positions)) as pages:
-            async for page in pages:
-                moved += await self._move_pins(page, redirect)
+        positions = range(int(start * POSITIONS), int(end * POSITIONS))
+        moved = await self._move_range(pool, backend, positions, redirect)
         for each in pool.sharing(backend.name):
             self._survey.close_tunnels((each.name, backend.name), positions.stop)
+        if start < end == 1:  # The caller may stop the server next.
+            await trio.sleep(self._saving_s(backend.name))
         return MovedView(pool=pool.name, backend=backend.name, moved=moved)
+
+    async def _move_range(
+        self, pool: Pool, backend: Backend, positions: range, redirect: Redirect
+    ) -> int:
+        """Move the pins at `positions`, a room's after its running writes; return their number."""
+        has_rooms = any(each.has_rooms for each in pool.sharing(backend.name))
+        moved, deadline = 0, trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
+        while True:
+            writing: set[int] = set()
+            if has_rooms and positions and trio.current_time() < deadline:
+                uses = (await self._survey.ask((pool.name, backend.name))).answers.values()
+                writing = {each for use in uses for each in use.writing if each in positions}
+            async with aclosing(self._pins(pool, backend, positions)) as pages:
+                async for page in pages:
+                    ready = [(key, pin) for key, pin in page if position_of(key) not in writing]
+                    moved += await self._move_pins(ready, redirect)
+            if not writing:
+                return moved
+            await trio.sleep(WRITES_POLL_S)
 
     async def _move_pins(self, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:
         """Move the live ones among `pins`, and return how many have moved."""

@@ -15,6 +15,9 @@ from meshlb.model import POSITIONS, BackendId, BackendName, NodeName, PoolName
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
+WRITING_MAX: Final = 1_024
+"""The most rooms in `BackendUse.writing`, so that a report fits into one payload."""
+
 
 class BackendQuestion(NamedTuple):
     """A request for a `BackendReport`."""
@@ -37,6 +40,8 @@ class BackendUse(NamedTuple):
     pins: int = 0
     doubt: str = ""
     """Why the node may have more than these numbers say; empty if it does not."""
+    writing: tuple[int, ...] = ()
+    """The `position_of` rooms with unanswered writes; releases up to 0.6.1 send none."""
 
 
 class BackendReport(NamedTuple):

@@ -64,6 +64,8 @@ _COOKIE_PATH = public_text(
     r"/[A-Za-z0-9._~%/-]{0,255}", "a path of letters, digits and `._~%/-`, such as /shop"
 )
 
+FINISH_TIME_S: Final = 30.0
+
 
 class StickySettings(Table):
     """A rule that recognizes a returning client, so that it stays with its backend.
@@ -141,6 +143,19 @@ class StickySettings(Table):
     at one backend. When the pin moves or is removed, their WebSockets, streams and TCP connections
     are ended, so that they reconnect. A node that cannot reach the backend responds with 503, and
     uses no other one. Different percent-encodings of a key are one key."""
+
+    save_time_s: Annotated[float, duration("0s", "30s")] = Field(default=3.0, alias="save_time")
+    """How long a server needs to save a room after its last client has left. When a `shared` key
+    moves, its new requests wait for one second, in which its connections are closed, and then for
+    this long. They do not wait with `"0s"`, or if the old backend refuses connections. The wait
+    does not count against `queue_timeout`. The longest time of a pool's shared rules applies."""
+
+    finish_time_s: Annotated[float, duration("0s", "1m")] = Field(
+        default=FINISH_TIME_S, alias="finish_time"
+    )
+    """How long a request that may be a save, such as a POST, can stay unanswered at the old backend
+    after its `shared` key has moved. Then it gets 504. Shorten it for long polls by POST, as in
+    BOSH. The longest time of a pool's shared rules applies."""
 
     persistent: Annotated[bool, FLAG] = False
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the

@@ -231,7 +231,7 @@ class Split(Generic[V]):
         if left := [each for each in sessions if each[0].backend]:
             session, pool = max(left, key=lambda each: each[0].pinned_at)
             if (target := self._named_by(session.backend, failed)) is not None:
-                return target, None
+                return target, _confirmation(session, pool)
             return self._move(session, pool, failed)
         if near is not None and (near in failed or self.loses_sessions(near)):
             near = None
@@ -329,7 +329,7 @@ class Split(Generic[V]):
             session.backend,
             session.epoch,
             by_hash=by_hash,
-            is_shared=rule.is_shared and not self.loses_sessions(pool),  # Overrides never wait.
+            is_shared=rule.is_shared and not self.loses_sessions(pool),  # Nobody may veto these.
         )
 
 
@@ -353,6 +353,14 @@ def _located(
 
 def _yield_to_ids(sessions: Sequence[tuple[PoolSession, V]]) -> bool:
     return not sessions or sessions[0][0].found.yields_to_ids
+
+
+def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
+    """Return the claim by which a room that has left `pool` waits for its old server to save."""
+    rule, key = session.found.rule, session.found.key
+    if not rule.is_shared:
+        return None
+    return Proposal(key, pool.name, session.backend, rule.by, rule.ttl_s, None, is_shared=True)
 
 
 def _precedence(found: tuple[PoolSession, Version]) -> tuple[object, ...]:

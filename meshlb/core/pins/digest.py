@@ -107,7 +107,7 @@ class Buckets:
         self.changed: set[int] = set()
         self.moves = memoryview(array("Q", [0]) * MOVES_COUNTERS)
         self.moved: set[int] = set()
-        self.on_moved: Callable[[SessionKey], None] = lambda key: None
+        self.on_moved: Callable[[SessionKey, Pin, Pin], None] = lambda key, old, new: None
         self.on_restart: Callable[[], None] = lambda: None
         self.restart(sums)
 
@@ -149,7 +149,7 @@ class Buckets:
             place = place_of_moves(self.moves, key)
             self.moves[place] += 1
             self.moved.add(place)
-            self.on_moved(key)
+            self.on_moved(key, old, new)
         if old is not None:
             self.flip(key, old)
         self.flip(key, new)

@@ -16,7 +16,7 @@ from meshlb.kubernetes.translation.objects import Options, fault_of
 CHARACTERS_MAX: Final = 256
 """The longest value, which also bounds its nesting and its expression. A longer one is noted."""
 
-_OPTIONS: Final = ("name", "regex", "ignore_case", "ttl")
+_OPTIONS: Final = ("name", "regex", "ignore_case", "ttl", "save_time", "finish_time")
 _EXPECTED: Final = (
     f'expected up to {CHARACTERS_MAX} characters such as `by = "query", name = "room"`: `by` is '
     f"url-path, query or header, and the other options are {', '.join(_OPTIONS)}, balance"

@@ -230,7 +230,8 @@ class EarlierProcesses:
                     if number % KEYS_PER_TURN_MAX == 0:
                         await trio.lowlevel.checkpoint()
             case "rooms":  # The codec checks the types.
-                self.on_rooms(process, _ROOMS.unpack(pack((facts["is_first"], facts["rows"]))))
+                report = facts["is_first"], facts["rows"], facts.get("writing", ())
+                self.on_rooms(process, _ROOMS.unpack(pack(report)))
             case "questions":
                 assert self._nursery is not None
                 questions = unpack_questions(facts["questions"])

@@ -22,8 +22,9 @@ import trio
 
 from meshlb.config.schema import ListenerSettings
 from meshlb.core.access.destinations import destination_of
+from meshlb.core.affinity.split import Split
 from meshlb.core.protocols.http.fields import field_value
-from meshlb.core.protocols.http.forwarded import Forwarding
+from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
 from meshlb.core.protocols.http.request import ForwardRequestParser, RequestHead, RequestParser
 from meshlb.core.protocols.tls.client_identity import first_certificate
 from meshlb.errors import DownstreamError, UpstreamError
@@ -38,7 +39,9 @@ from meshlb.proxy.logins.route_login import Proof
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route_matching import RouteTable
+from meshlb.tunnel.room_register import is_shared_label
 from meshlb.tunnel.tunnel import Tunnel
+from meshlb.upstream.pool import Pool
 
 GRACE_S: Final = 5.0
 """How long the response to a client that is no longer admitted may still take.
@@ -175,11 +178,11 @@ class Guards:
         self,
         context: GuardedListener,
         tls: ServerTls | None,
-        passes_through: Callable[[str], object] = lambda name: False,
+        passes_through: Callable[[str], Pool | Split[Pool] | None] = lambda name: None,
     ) -> None:
         """Take the rules from the listener's settings and from its `tls` requirements.
 
-        `passes_through` returns whether TLS is passed through for a server name.
+        `passes_through` returns where TLS is passed through to for a server name, if it is.
         """
         settings = context.settings
         self._context, self._tls, self._passes_through = context, tls, passes_through
@@ -203,12 +206,33 @@ class Guards:
         return self._conditions is None or self._conditions.is_within(client)
 
     def review_tunnel(self, tunnel: Tunnel) -> None:
-        """Close `tunnel` if the current rules refuse its client."""
+        """Close `tunnel` if the current rules refuse its client, or send its room elsewhere."""
         admission = tunnel.admission
         if isinstance(admission, Admission) and not (
             self.admit_connection(admission) and self.admit_request(admission, tunnel.cut)
         ):
             tunnel.cut()
+        elif isinstance(admission, Admission) and is_shared_label(tunnel.terms.rule):
+            pools = self.pools_for(admission)
+            own = admission.target if admission.head else tunnel.terms.backend.pool
+            if pools and own not in pools:
+                tunnel.reroute()
+
+    def pools_for(self, admission: Admission) -> Sequence[str]:
+        """Return the names of the pools that the client would be sent to now."""
+        settings = self._context.settings
+        if admission.head:
+            if settings.protocol == "forward" or (found := self._request_of(admission)) is None:
+                return ()
+            request, client = found
+            routes = self._context.routes
+            route = routes.answering(request, client=client.address, secure=client.secure)
+            return [pool.name for pool in route.pools]
+        if admission.target and (passed := self._passes_through(admission.target)):
+            return list(passed.configured) if isinstance(passed, Split) else [passed.name]
+        if settings.split is not None:
+            return list(settings.split.pools)
+        return [settings.pool] if settings.pool else ()
 
     def review_request(
         self, admission: Admission, state: RequestInHand, end: Callable[[], None]
@@ -283,18 +307,23 @@ class Guards:
                     continue
             del self._undecided[admission, refuse]
 
+    def _request_of(self, admission: Admission) -> tuple[RequestHead, ClientFacts] | None:
+        try:
+            request = self._parser.parse(admission.head)
+        except DownstreamError:
+            return None  # The listener has become a forward proxy, or is no longer one.
+        peer = (
+            admission.client if admission.tls is None else admission.tls.client_at(admission.client)
+        )
+        return request, self._context.forwarding.facts(peer, request, secure=admission.secure)
+
     def _judge_request(self, admission: Admission) -> bool | PasswordCheck:
         context = self._context
         if not (context.settings.speaks_http and admission.head):
             return True
-        try:
-            request = self._parser.parse(admission.head)
-        except DownstreamError:
-            return False  # The listener has become a forward proxy, or is no longer one.
-        peer = (
-            admission.client if admission.tls is None else admission.tls.client_at(admission.client)
-        )
-        client = context.forwarding.facts(peer, request, secure=admission.secure)
+        if (found := self._request_of(admission)) is None:
+            return False
+        request, client = found
         return context.routes.admits(
             request,
             client=client.address,

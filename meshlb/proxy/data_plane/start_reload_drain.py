@@ -48,6 +48,7 @@ from meshlb.proxy.data_plane.reload_preparation import (
     PreparedChange,
     ProcessRole,
 )
+from meshlb.proxy.data_plane.room_changes import close_gates
 from meshlb.proxy.exchange.event_stream_draining import end_event_streams
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.room_streams import end_stream, join_earlier_streams
@@ -421,13 +422,16 @@ class DataPlane:
         finally:  # Discovery must forget a removed pool, or it stays empty when it returns.
             follow = partial(self.backend_watch.follow_pools, change.among)
             call_until_done(self._nursery, "health checks", follow)
-        self._settings = change.settings
+        old, self._settings = self._settings, change.settings
         change.limits.apply()
         self._factory.buffers.settings = change.settings.node.buffers
         # The secrets may have changed since the preparation.
         made = self._factory
         for pool in changed:
             pool.merge_names(merges=made.merges_names)
+        with Contained("rooms"):
+            if close_gates(old, before, change, self.table.now()):
+                guards = dict.fromkeys(guards, ())  # The review finds the connections to move.
         if change.only is None:
             self._forget_destinations()
             self._tls, self._forward = change.tls, change.forward
@@ -718,8 +722,11 @@ class DataPlane:
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
         """Seal, open and hash with other secrets from now on; see `__init__`."""
+        changes_keys = key_secret != self._factory.key_secret and self.accepting.is_set()
         self._factory.cookie_secrets, self._factory.key_secret = cookie_secrets, key_secret
         for pool in self.pools.values():
+            if changes_keys:
+                pool.chooser.gate.close(self.table.now())
             pool.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         for listener in self.stream_listeners:
             listener.context.cache.clear()
@@ -731,7 +738,10 @@ class DataPlane:
         """Begin or cease to merge the names of rooms; see `core.affinity.room_names`."""
         self._factory.merges_names = merges
         for pool in self.pools.values():
+            rules = pool.rules
             pool.merge_names(merges=merges)
+            if pool.rules != rules and self.accepting.is_set():
+                pool.chooser.gate.close(self.table.now())
         for listener in self.stream_listeners:
             listener.context.cache.clear()
 

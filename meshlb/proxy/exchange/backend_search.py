@@ -5,13 +5,13 @@ The request may have to wait for the cluster: to *claim* a pin for a new session
 """
 
 from collections.abc import Collection
+from dataclasses import replace
 from functools import partial
-from typing import Protocol
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.version_pins import pool_named_by
-from meshlb.core.pins.pin import Proposal
+from meshlb.core.pins.pin import NO_BACKEND, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.outcomes import Reason
@@ -29,18 +29,12 @@ from meshlb.upstream.pool import Pool
 from meshlb.upstream.waits import Wait
 
 
-class SearchingExchange(ConnectingExchange, Protocol):
-    """The part of an `Exchange` that `BackendSearch` uses."""
-
-    def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
-
-
 class BackendSearch:
     """Phase 5 of a request (see `exchange`); it ends with `find_connection` or a refusal."""
 
     __slots__ = ("_client", "_context", "_exchange", "_request", "_state")
 
-    def __init__(self, exchange: SearchingExchange, request: RequestHead, client: bytes) -> None:
+    def __init__(self, exchange: ConnectingExchange, request: RequestHead, client: bytes) -> None:
         """Search for `request`, which comes from the address `client`."""
         self._exchange, self._context, self._state = exchange, exchange.context, exchange.state
         self._request, self._client = request, client
@@ -184,6 +178,10 @@ async def confirm_pool(
         if proposal is None:
             return pool
         pin = await context.table.claim(proposal)
+        if proposal.moved_from and not proposal.is_shared and pool.has_rooms:
+            # An override has moved a room without asking, but its old server still has to save.
+            waiting = replace(proposal, moved_from=NO_BACKEND, by_hash=NO_BACKEND, is_shared=True)
+            pin = await context.table.claim(waiting)
     except NoQuorumError as error:
         raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
     finally:

@@ -37,9 +37,11 @@ from meshlb.upstream.waits import Wait
 
 
 class ConnectingExchange(RunningExchange, Protocol):
-    """The part of an `Exchange` that the search for a connection uses."""
+    """The part of an `Exchange` that the searches for a backend and a connection use."""
 
     kept: PrivateBackendConnection | None
+
+    def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
 
     async def may_connect(self) -> bool: ...
 
@@ -138,6 +140,9 @@ class ConnectionSearch:
         if self._context.reactor.now >= self._ends_at():
             turn.capacity.wake_next()
             self._refuse_as_late(Reason.QUEUE_TIMEOUT)
+        elif decision.is_shared and self._has_moved(decision):
+            turn.capacity.wake_next()
+            self._exchange.await_pin(request)
         elif turn.result is ROOM:
             self._connect(decision, request, turn)
         elif turn.result is ELSEWHERE:
@@ -150,6 +155,13 @@ class ConnectionSearch:
                 self._connect(decision, request, None)
         else:
             self._exchange.fail_unserved(turn.capacity.refusal(has_waited=True), request)
+
+    def _has_moved(self, decision: Decision[Backend]) -> bool:
+        """Return whether the pin of `decision` has been replaced by one to another backend."""
+        if decision.key is None or decision.pin is None:
+            return False
+        pin = self._context.table.look_up(decision.key, self._context.table_now)
+        return pin is not None and pin.backend != decision.pin.backend
 
     def _connect(
         self, decision: Decision[Backend], request: RequestHead, turn: QueuedRequest | None

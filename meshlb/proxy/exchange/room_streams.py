@@ -1,17 +1,21 @@
-"""Ends the long-lived HTTP streams of a room when its pin moves, so that its clients reconnect.
+"""Ends the streams and long polls of a room when its pin moves, so that its clients follow.
 
 A *room* is a session key that several clients share, such as a chat's id. If its pin moves from
 web1 to web2, a client that still streams from web1 would be separated from the others.
 
 A stream is a response with Server-Sent Events to a GET, or a call of gRPC that goes on for a while.
-Any other request may finish. That includes a call whose request is complete and has no response
-yet, because nothing tells it from a slow unary call; `response_timeout` limits it.
+Any other response that has begun may finish. An unanswered GET may be a long poll, and is
+redirected to its own URL. Any other unanswered request is a *write*: it may be a save, so it gets
+`finish_time`, and is not asked to repeat. Nothing tells a quiet gRPC subscription from a write.
 """
 
+from collections.abc import Collection
 from typing import Final, Protocol
 
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.errors import UpstreamError
 from meshlb.net.containment import Abortable
+from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange.timeouts import TimedExchange
 from meshlb.tunnel.room_register import RoomPlace
@@ -27,6 +31,11 @@ SLOW_BYTES_PER_S: Final = 16_000
 would need at `SLOW_BYTES_PER_S`, or at most `UNARY_S_MAX`.
 """
 
+POLL_S_MIN: Final = 0.5
+"""The age from which an unanswered GET counts as a long poll."""
+
+_READS: Final = (b"GET", b"HEAD")
+
 _UNAVAILABLE: Final = b"grpc-status: 14\r\ngrpc-message: the session has moved; call again\r\n"
 
 
@@ -35,9 +44,11 @@ class RoomExchange(TimedExchange, Protocol):
 
     is_in_room: bool
 
+    def refuse_or_abort(self, status: int, location: bytes = b"") -> None: ...
+
 
 def join_if_stream(exchange: RoomExchange) -> None:
-    """Enter the exchange into the `RoomRegister` if it has a shared key, and may be a stream."""
+    """Enter the exchange into the `RoomRegister` if it has a shared key, and is no download."""
     decision = exchange.state.decision
     if decision is not None and decision.rule is not None and decision.rule.is_shared:
         _join(exchange)
@@ -54,10 +65,28 @@ def _join(exchange: RoomExchange) -> None:
     if upstream is None or request is None or decision is None or request.upgrade:
         return
     rooms, key, rule = exchange.context.clients.tunnels.rooms, decision.key, decision.rule
-    may_last = is_conversation(request) or (upstream.sends_events and request.method == b"GET")
-    if may_last and key and rule and rooms.is_shared(upstream.backend.whole.pool, rule.label):
-        exchange.is_in_room = True
-        rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, rule.ttl_s))
+    pool = upstream.backend.whole.pool
+    if not (key and rule and (rule.is_shared or rooms.is_shared(pool, rule.label))):
+        return
+    is_stream = is_conversation(request) or (upstream.sends_events and request.method == b"GET")
+    if upstream.answering and not is_stream:
+        leave_room(exchange)
+        return
+    exchange.is_in_room = True
+    rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, rule.ttl_s))
+    if upstream.answering:
+        rooms.end_write(exchange)
+    elif request.method not in _READS:
+        rooms.begin_write(exchange)
+    if exchange.state.asked_at <= exchange.context.gate.judged_at:  # It has waited over a reload.
+        follow_route(exchange, [each.name for each in exchange.state.find_route(request).pools])
+
+
+def follow_route(exchange: RoomExchange, pools: Collection[str]) -> None:
+    """Have an exchange of a room ended if its route now leads to other `pools`."""
+    rooms = exchange.context.clients.tunnels.rooms
+    if pools and exchange.state.pool_name not in pools and exchange in rooms.places:
+        rooms.reroute(exchange)
 
 
 def leave_room(exchange: RoomExchange) -> None:
@@ -67,17 +96,37 @@ def leave_room(exchange: RoomExchange) -> None:
 
 
 def end_stream(exchange: RoomExchange) -> None:
-    """End a stream so that its client opens it again; leave what may still be a unary call."""
+    """End a request of a room that has moved, if its time is up. The order is repeated."""
     upstream, request = exchange.upstream, exchange.state.request
     if upstream is None or request is None or not exchange.is_in_room:
         return
     if is_conversation(request):
         _end_call(exchange, upstream, request)
+    if exchange.upstream is not upstream:
         return
-    upstream.end_events()
-    if exchange.state.request is request and exchange.is_in_room:  # It is within a chunk.
-        exchange.drop_upstream()
-        exchange.connection.abort()
+    if not upstream.answering:
+        _end_unanswered(exchange, upstream, request)
+    elif upstream.sends_events and request.method == b"GET":
+        upstream.end_events()
+        if exchange.state.request is request and exchange.is_in_room:  # It is within a chunk.
+            exchange.drop_upstream()
+            exchange.connection.abort()
+
+
+def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
+    state, now = exchange.state, exchange.context.reactor.now
+    writes = exchange.context.clients.tunnels.rooms.writes
+    if exchange in writes:
+        writes[exchange] = min(writes[exchange], now + state.find_pool().finish_time_s)
+        if now >= writes[exchange]:
+            reason = "the room has moved, and its old backend did not answer within `finish_time`"
+            error = UpstreamError(504, reason, outcome=Reason.BACKEND_TIMEOUT)
+            state.log_failure(error, upstream.backend.name)
+            exchange.refuse_or_abort(504)
+    elif now >= state.forwarded_at + POLL_S_MIN:
+        # Unlike a 503, this also makes an EventSource or a page ask again.
+        names_host = request.target.startswith((b"//", b"/\\"))
+        exchange.refuse_or_abort(307, b"/." * names_host + request.target)
 
 
 def _end_call(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:

@@ -45,6 +45,7 @@ from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import AWAITING_UPLOAD, DECIDING
+from meshlb.proxy.exchange.room_streams import follow_route
 from meshlb.proxy.exchange.timeouts import client_left, due_at, keep_up, time_out
 from meshlb.proxy.exchange.unread_body_limits import PARTING_S, UnreadBodyLimits
 from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
@@ -721,6 +722,8 @@ class Http1Connection(ReactorStream, ClientConnection):
                 self.close()
         elif is_asking:
             guards.review_request(admission, self.exchange.state, self.cut)
+            if self.exchange.is_in_room:
+                follow_route(self.exchange, guards.pools_for(admission))
 
     # The end of the connection
 

@@ -32,6 +32,7 @@ from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.client_connection import ClientConnection, RenderAnswer
 from meshlb.proxy.exchange.exchange import Exchange
 from meshlb.proxy.exchange.request_state import DECIDING, RequestState
+from meshlb.proxy.exchange.room_streams import follow_route
 from meshlb.proxy.exchange.timeouts import client_left, due_at, time_out
 from meshlb.proxy.exchange.unread_body_limits import UnreadBodyLimits
 from meshlb.proxy.http2.websocket_stream import StreamPipe, pipe_to_tunnel
@@ -523,7 +524,10 @@ class Http2Stream(RequestStream, ClientConnection):
         """Limit the time of a request in progress that `guards` would refuse."""
         state = self.exchange.state
         if self._pipe is None:  # Tunnels are judged separately.
-            guards.review_request(self._connection.admission(state), state, self.abort)
+            admission = self._connection.admission(state)
+            guards.review_request(admission, state, self.abort)
+            if self.exchange.is_in_room:
+                follow_route(self.exchange, guards.pools_for(admission))
 
     def end_tunnel(self) -> None:
         """Reset the stream if it is a tunnel."""

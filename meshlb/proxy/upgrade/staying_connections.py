@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -96,23 +96,28 @@ class DelegatedGuards(Guards):
 
     Attributes:
         questions: the admissions that have to be judged.
-        verdicts: whether the connection, and whether the request, of an admission is let in.
+        verdicts: the result of `judge` for each admission.
     """
 
     def __init__(self, listener: StreamListener) -> None:
         super().__init__(listener.context, listener.tls)
         self.questions: set[Admission] = set()
-        self.verdicts: dict[Admission, Sequence[bool]] = {}
+        self.verdicts: dict[Admission, Sequence[Any]] = {}
 
     def admit_connection(self, admission: Admission) -> bool:
         """Return the new process's verdict on the connection; True until there is one."""
-        return self._verdict(admission)[0]
+        return bool(self._verdict(admission)[0])
 
     def admit_request(self, admission: Admission, refuse_later: Callable[[], None]) -> bool:
         """Return the new process's verdict on the request; True until there is one."""
-        return self._verdict(admission)[1]
+        return bool(self._verdict(admission)[1])
 
-    def _verdict(self, admission: Admission) -> Sequence[bool]:
+    def pools_for(self, admission: Admission) -> Sequence[str]:
+        """Return the pools that the new process has named; releases up to 0.6.1 name none."""
+        verdict = self._verdict(admission)
+        return list(verdict[2]) if len(verdict) > 2 else ()
+
+    def _verdict(self, admission: Admission) -> Sequence[Any]:
         verdict = self.verdicts.get(admission)
         if verdict is None:
             self.questions.add(admission)
@@ -121,7 +126,7 @@ class DelegatedGuards(Guards):
 
 def judge(
     plane: DataPlane, listener: str, admission: Admission, revoke: Callable[[], None]
-) -> tuple[bool, bool]:
+) -> tuple[bool, bool, Sequence[str]]:
     """Return the verdict of `plane` for `DelegatedGuards`; a removed listener refuses nobody.
 
     `revoke` is called if the client's password later turns out to be wrong.
@@ -129,8 +134,9 @@ def judge(
     for each in plane.stream_listeners:
         if each.name == listener:
             guards = each.guards
-            return guards.admit_connection(admission), guards.admit_request(admission, revoke)
-    return True, True
+            admits = guards.admit_connection(admission), guards.admit_request(admission, revoke)
+            return *admits, guards.pools_for(admission)
+    return True, True, ()
 
 
 class StayingConnections:
@@ -247,7 +253,7 @@ class StayingConnections:
             self._guards[name].questions.remove(admission)
         return taken
 
-    def note_verdict(self, listener: str, admission: Admission, verdict: Sequence[bool]) -> None:
+    def note_verdict(self, listener: str, admission: Admission, verdict: Sequence[Any]) -> None:
         """Store the answer to a question; `review` acts on it."""
         guards = self._guards[listener]
         guards.verdicts[admission] = verdict

@@ -168,7 +168,9 @@ class Connector:
         self.announces = bool(
             settings.proxy_protocol or any(each.proxy_protocol for each in settings.backends)
         )
-        self.endpoints = EndpointChooser(pool, context.table, context.table_now, context.find_place)
+        self.endpoints = EndpointChooser(
+            pool, context.table, context.table_now, context.find_place, chooser.gate
+        )
         self.learns = chooser.learns or chooser.knows_handed_out
         self.reads_locations = bool(chooser.location_rules)
         self.names_hosts = settings.tls is not None and settings.tls.use_request_host

@@ -20,6 +20,7 @@ from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision, pinned_at
 from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Pin, Proposal, endpoint_key
@@ -57,7 +58,7 @@ def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[E
 class EndpointChooser:
     """Finds the endpoint of a session, for the backends of one pool."""
 
-    __slots__ = ("_find_place", "_first_seen", "_pool", "_table", "_table_now")
+    __slots__ = ("_find_place", "_first_seen", "_gate", "_pool", "_table", "_table_now")
 
     def __init__(
         self,
@@ -65,6 +66,7 @@ class EndpointChooser:
         table: StickTable,
         table_now: Callable[[], float],
         find_place: FindPlace = first_place,
+        gate: RoomGate | None = None,
     ) -> None:
         """Look pins up in `table`, whose clock is `table_now`.
 
@@ -72,6 +74,7 @@ class EndpointChooser:
         """
         self._find_place = find_place
         self._first_seen = FirstSeen()
+        self._gate = gate or RoomGate()
         self._pool = pool
         self._table = table
         self._table_now = table_now
@@ -96,6 +99,8 @@ class EndpointChooser:
         now = self._table_now()
         pin = self._table.look_up(endpoint_key(key), now)
         if pin is not None:
+            if rule.is_shared and self._gate.must_ask(endpoint_key(key), pin, now):
+                return None
             found = _pinned(backend, pin, here)
             if found is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(endpoint_key(key), pin, rule.ttl_s)
@@ -152,7 +157,9 @@ class EndpointChooser:
             return chosen
         pin = self._table.look_up(endpoint_key(key), self._table_now())
         if pin is not None and (found := _pinned(backend, pin, here, failed)) is not None:
-            return found  # Another process has just made or moved the pin.
+            if not decision.is_shared:
+                return found  # Another process has just made or moved the pin.
+            chosen, pin = found, None  # The claim only waits for the old server; see `room_gate`.
         if pin is not None and not _knows(backend, pin) and self._is_news(pin):
             return _stand_in(decision, chosen)
         try:
@@ -160,6 +167,8 @@ class EndpointChooser:
         except NoQuorumError:
             # Even without agreement, the other nodes choose the same one by hashing.
             return _stand_in(decision, chosen)
+        if decision.is_shared:
+            self._gate.confirm(endpoint_key(key), agreed)
         return _pinned(backend, agreed, here, failed) or _stand_in(decision, chosen)
 
     def _is_news(self, pin: Pin) -> bool:

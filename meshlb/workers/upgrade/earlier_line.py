@@ -18,7 +18,8 @@ From the earlier process:
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_questions`
     sessions   keys                   [key, ttl_s] … of pins that are in use
-    rooms      is_first, rows         a `RoomReport`; missing up to 0.5.1
+    rooms      is_first, rows,        a `RoomReport`; missing up to 0.5.1,
+               writing                and without `writing` up to 0.6.1
     judge      admissions             [listener, packed `Admission`] …
     answer     number, is_busy        to `long` or `leave`
     bug        part, error, frames, times    see `logs.bugs`; missing up to 0.6.0
@@ -27,7 +28,8 @@ From the current process:
 
     review     answers_questions      access rules may have changed; first on each line
     pins       answers                to `questions`, if the first `review` has promised them
-    verdicts   verdicts               [connection admitted, request admitted] for each of `judge`
+    verdicts   verdicts               [connection admitted, request admitted, its pools (absent up
+                                      to 0.6.1)] for each of `judge`
     dismiss    logins                 those of `holding` that may send no further request
     long       number, hosts, for_s   has a request at these addresses taken so long?
     leave      number, hosts, within_s    end the connections at these addresses

@@ -247,7 +247,7 @@ class EarlierProcess:
             self._holding = holding
             self._line.put("holding", **holding)
         for report in self._plane.tunnels.rooms.take_reports():
-            self._line.put("rooms", is_first=report.is_first, rows=report.rows)
+            self._line.put("rooms", **report._asdict())
 
     def _report_counters(self) -> None:
         with Contained(PART):
@@ -334,10 +334,12 @@ class EarlierProcess:
         name = None if backend is None else backend.name
         self._plane.reset_connections(CutOffServer(place.pool, name, place.address, ips))
 
-    def _note_verdicts(self, verdicts: Sequence[Sequence[bool]]) -> None:
+    def _note_verdicts(self, verdicts: Sequence[Sequence[Any]]) -> None:
         for (listener, admission), verdict in zip(self._asked.popleft(), verdicts, strict=True):
             self._lingering.note_verdict(listener, admission, verdict)
-            self._has_refusals = self._has_refusals or not all(verdict)
+            self._has_refusals = self._has_refusals or not all(verdict[:2])
+        if self._plane.tunnels.rooms.places:  # Their routes may lead to other pools now.
+            self._has_refusals = True
         self._ask()
 
     async def _leave(self, number: int, hosts: Sequence[str], within_s: float) -> None:

@@ -24,6 +24,7 @@ REFUSED = {
     "shared: each client has its own": pool('{ by = "cookie", shared = true }'),
     "put this rule first": pool('{ by = "cookie" }, ' + ROOM),
     "max_age: would move": pool('{ by = "url-path", shared = true, max_age = "1d" }'),
+    "save_time: has no effect": pool('{ by = "url-path", save_time = "1s" }'),
     "name: not used": pool('{ by = "url-path", name = "a" }'),
     "regex: only for": pool('{ by = "source-ip", regex = "a" }'),
     "may take too long": pool('{ by = "url-path", regex = "a.{900}b" }'),

@@ -130,3 +130,37 @@ async def test_a_call_with_a_large_message_is_not_taken_for_a_stream(
         close_all_rooms(rig)
         assert len(rig.plane.tunnels.rooms.places) == (not is_stream)
         await backend.close()
+
+
+async def until_rooms_are_closed(rig) -> None:
+    await eventually(lambda: bool(rig.plane.tunnels.rooms.places))
+    while rig.plane.tunnels.rooms.places:
+        close_all_rooms(rig)
+        await trio.sleep(0.05)
+
+
+@pytest.mark.parametrize(("target", "location"), [(b"/p?a", b"/p?a"), (b"//b/", b"/.//b/")])
+async def test_a_long_poll_is_redirected_to_its_own_url(tmp_path, target, location):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        client, backend = await rig.asked(b"GET %b HTTP/1.1\r\nHost: shop\r\n\r\n" % target)
+        await until_rooms_are_closed(rig)
+        answer = (await client.remains()).lower()
+        assert answer.startswith(b"http/1.1 307 ")
+        assert b"\r\nlocation: %b\r\n" % location in answer
+        await backend.gone()
+
+
+async def test_a_write_gets_its_time_and_no_invitation_to_repeat(tmp_path):
+    post = b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: 0\r\n\r\n"
+    sticky = BY_HOST.replace("shared", 'finish_time = "200ms", shared')
+    async with scripted(tmp_path, sticky=sticky) as rig:
+        client, backend = await rig.asked(post)
+        await eventually(lambda: bool(rig.plane.tunnels.rooms.writes))
+        close_all_rooms(rig)
+        await backend.answer(client)
+        assert not rig.plane.tunnels.rooms.writes
+        await client.say(post)
+        await until_rooms_are_closed(rig)
+        answer = (await client.remains()).lower()
+        assert answer.startswith(b"http/1.1 504 ")
+        assert b"retry-after" not in answer

@@ -7,6 +7,7 @@ import pytest
 
 from meshlb.config.schema import BackendSettings
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.errors import SharedKeyError
@@ -63,6 +64,18 @@ async def test_nodes_that_cannot_hear_each_other_or_pin_nothing_choose_alike(ref
     found = await one.places()
     assert found == await other.places()
     assert set(found) == {A, B, C}
+
+
+async def test_a_room_claims_its_moved_address_once_before_it_follows() -> None:
+    one = Node(DictTable(), A, B)
+    other = Node(one.table, A, B)
+    other.chooser = EndpointChooser(APP, one.table, one.table.now, gate=RoomGate(3.0))
+    moved_to = await one.place(1, await one.place(1))
+    decision = other.decision(1)
+    decision.rule = KeyRule(by=KeySource.HEADER, name="X-S", ttl_s=3600.0, is_shared=True)
+    assert other.chooser.find_now(decision) is None
+    assert (await other.chooser.find(decision, ())).ip == moved_to
+    assert other.chooser.find_now(decision).ip == moved_to
 
 
 async def test_only_sessions_of_a_machine_that_is_gone_move() -> None:
