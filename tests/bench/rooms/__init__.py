@@ -1,4 +1,4 @@
-"""Do the clients that share a key stay at one backend, whatever happens?
+"""Do the clients that share a key stay at one backend, and keep their edits?
 
 For each event, 30 new rooms get two WebSockets each, through different nodes. Further clients join
 during the event and after it, and a client whose connection ends comes back at once. A room is
@@ -11,8 +11,13 @@ connection at the end. Each column has three nodes:
     HAProxy+    that table, a consistent hash, `url_dec,lower`, and `shutdown-sessions`
     nginx       a consistent hash
 
-The bench fails if meshlb splits a room or leaves a client out. It needs root. On a busy machine the
-sender of 60 messages a second pauses, and that row may pass by luck.
+Each client edits twice a second. A server acknowledges an edit at once, and saves the whole
+document to a common store within two seconds. The second table counts the rooms whose saved
+document lacks an acknowledged edit in the end. A crash loses unsaved edits behind any proxy.
+
+The bench fails if meshlb splits a room, leaves a client out, or loses an edit in a planned event,
+which is one that an operator causes. It needs root. On a busy machine the sender of 60 messages a
+second pauses, and that row may pass by luck.
 """
 
 import asyncio
@@ -28,7 +33,7 @@ from rich.table import Table
 
 from tests.bench.frame import chosen, rows_named
 from tests.bench.rooms.clients import ROOMS
-from tests.bench.rooms.events import EVENTS, LACKING
+from tests.bench.rooms.events import EVENTS, LACKING, PLANNED
 from tests.bench.rooms.sites import BestHaproxy, Haproxy, Meshlb, Nginx, Site
 from tests.peers.harness.backends import require
 from tests.peers.harness.network import Network
@@ -51,26 +56,34 @@ def bench(
         pass
     with ProcessPoolExecutor(len(sites)) as pool:
         runs = {name: pool.submit(column, sites[name], root / name, events) for name in sites}
-    splits, spreads = ({name: run.result()[part] for name, run in runs.items()} for part in (0, 1))
+    splits, losses, spreads = (
+        {name: run.result()[part] for name, run in runs.items()} for part in range(3)
+    )
     show(f"rooms split, of {ROOMS}", splits)
+    show(f"rooms that lost edits, of {ROOMS}", losses)
     show("rooms at s1/s2/s3/s4", spreads)
-    for name, cells in splits.items():
-        wrong = [cell != "0" for cell in cells.values() if cell != LACKING]
-        print(f"{name}: {sum(wrong)} of {len(wrong)} events split rooms")
-    if any(cell != "0" for cell in splits.get("meshlb", {}).values()):
+    has_failed = False
+    for name in sites:
+        tried = {event for event in events if splits[name][event] != LACKING.split}
+        split = [splits[name][event] != "0" for event in tried]
+        lost = [losses[name][event] != "0" for event in tried & PLANNED]
+        print(f"{name}: {sum(split)} of {len(split)} events split rooms")
+        print(f"{name}: {sum(lost)} of {len(lost)} planned events lost edits")
+        has_failed |= name == "meshlb" and any(split + lost)
+    if has_failed:
         raise SystemExit(1)
 
 
-def column(make_site: MakeSite, folder: Path, events: Sequence[str]) -> tuple[Cells, Cells]:
-    """Return the result of each event at one site, and how its rooms were spread."""
-    cells = dict.fromkeys(events, "failed")
+def column(make_site: MakeSite, folder: Path, events: Sequence[str]) -> tuple[Cells, Cells, Cells]:
+    """Return the splits and the losses of each event at one site, and how its rooms were spread."""
+    splits, losses = dict.fromkeys(events, "failed"), dict.fromkeys(events, "failed")
 
     async def run(site: Site) -> None:
         await site.start()
         for name in events:
             await site.wait_in_service()
             await asyncio.sleep(0.2)
-            cells[name] = await EVENTS[name](site)
+            splits[name], losses[name] = await EVENTS[name](site)
 
     folder.mkdir()
     with Network() as network, closing(make_site(folder, network)) as site:
@@ -80,7 +93,7 @@ def column(make_site: MakeSite, folder: Path, events: Sequence[str]) -> tuple[Ce
         except (AssertionError, OSError):
             traceback.print_exc()
             print(site.nodes[0].output()[-2_000:], flush=True)
-    return cells, site.spreads
+    return splits, losses, site.spreads
 
 
 def show(title: str, columns: Mapping[str, Cells]) -> None:

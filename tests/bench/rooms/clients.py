@@ -1,4 +1,4 @@
-"""Servers that name themselves to each WebSocket, and rooms of clients that notice a split."""
+"""Servers that name themselves to each WebSocket, and rooms that notice splits and lost edits."""
 
 import asyncio
 import random
@@ -9,9 +9,12 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from itertools import count
 from socket import IPPROTO_TCP, TCP_NODELAY, create_server
+from typing import NamedTuple
+from urllib.parse import unquote
 
 from websockets.utils import accept_key
 
+from tests.bench.rooms.documents import SAVE_S, Documents, Store
 from tests.peers.harness.network import Host
 
 ROOMS = 30
@@ -25,14 +28,27 @@ PORTS = {"app": 8000, "small": 8001, "short": 8002, "paths": 8003}
 KEY = "A" * 22 + "=="
 UPGRADE = "Upgrade: websocket\r\nConnection: Upgrade\r\n"
 CLOSE = b"\x88\x80\0\0\0\0"
+EDIT, ACKNOWLEDGEMENT = b"\x82\x88\0\0\0\0", b"\x82\x08"
+"""The heads of the frames that carry an edit's random bytes to the server and back."""
+
+EDIT_BYTES = 8
+EDIT_INTERVAL_S = 0.5
+
+
+class Outcome(NamedTuple):
+    """An event's cells in the tables of split rooms and of rooms that lost edits."""
+
+    split: str
+    lost: str
 
 
 class RoomServer:
     """A backend. In a room whose name has `busy`, s1 sends 60 messages a second."""
 
-    def __init__(self, name: str, host: Host) -> None:
+    def __init__(self, name: str, host: Host, store: Store) -> None:
         self.name, self.host, self.address = name, host, f"{host.address}:{BACKEND_PORT}"
         self.health = 200
+        self.documents = Documents(store)
         self.connections: set[asyncio.StreamWriter] = set()
 
     async def listen(self) -> None:
@@ -50,11 +66,20 @@ class RoomServer:
                 writer.write(f"HTTP/1.1 101 Switching\r\n{UPGRADE}{fields}\r\n\r\n".encode())
                 if "busy" in head and self.name == "s1":
                     self._tick(writer)
-                await reader.read(1)
+                room = re.findall(r"/(?:ws\?room=)?([^? ]+)", head)[0]
+                await self._take_edits(unquote(room).lower(), reader, writer)
             else:
                 fields = "Content-Length: 0\r\nConnection: close"
                 writer.write(f"HTTP/1.1 {self.health} Health\r\n{fields}\r\n\r\n".encode())
         self.connections.discard(writer)
+
+    async def _take_edits(
+        self, room: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        with self.documents.opened(room):
+            while await reader.readexactly(len(EDIT)) == EDIT:
+                self.documents.edit(room, edit := await reader.readexactly(EDIT_BYTES))
+                writer.write(ACKNOWLEDGEMENT + edit)
 
     def _tick(self, writer: asyncio.StreamWriter) -> None:
         if not writer.is_closing():
@@ -68,6 +93,8 @@ class Client:
     def __init__(self, alive: Sequence[Host], node: Host, pool: str, target: str) -> None:
         self.backend: str | None = None
         self.has_tried = asyncio.Event()
+        self.acknowledged: set[bytes] = set()
+        self._keeps_editing = pool != "short"  # An idle connection has to keep its pin too.
         self.task = asyncio.create_task(self._run(alive, node, PORTS[pool], target))
 
     async def _run(self, alive: Sequence[Host], node: Host, port: int, target: str) -> None:
@@ -87,9 +114,18 @@ class Client:
             if named := re.search(rb"(?i)x-backend: (\w+)", await reader.readuntil(b"\r\n\r\n")):
                 self.backend = named[1].decode()
                 self.has_tried.set()
+                self._edit(writer)
                 while (frame := await reader.readexactly(2))[0] != CLOSE[0]:
-                    await reader.readexactly(frame[1])
+                    payload = await reader.readexactly(frame[1])
+                    if frame == ACKNOWLEDGEMENT:
+                        self.acknowledged.add(payload)
                 writer.write(CLOSE)
+
+    def _edit(self, writer: asyncio.StreamWriter) -> None:
+        if not writer.is_closing():
+            writer.write(EDIT + random.randbytes(EDIT_BYTES))
+            if self._keeps_editing:
+                asyncio.get_running_loop().call_later(EDIT_INTERVAL_S, self._edit, writer)
 
 
 class Rooms:
@@ -97,8 +133,8 @@ class Rooms:
 
     _numbers = count()
 
-    def __init__(self, alive: Sequence[Host], pool: str = "app", word: str = "room") -> None:
-        self._alive, self._pool, self._turn = alive, pool, 0
+    def __init__(self, alive: Sequence[Host], store: Store, pool: str, word: str) -> None:
+        self._alive, self._store, self._pool, self._turn = alive, store, pool, 0
         self._split: set[str] = set()
         self.clients = {f"{word}-{next(self._numbers)}:a": list[Client]() for _ in range(ROOMS)}
         self._watcher = asyncio.create_task(self._watch())
@@ -141,8 +177,8 @@ class Rooms:
             while clients:
                 clients.pop().task.cancel()
 
-    async def verdict(self, *, all_fit: bool = True) -> str:
-        """Wait until it is clear which rooms are split, leave, and return the table's cell."""
+    async def verdict(self, *, all_fit: bool = True) -> Outcome:
+        """Wait until it is clear which rooms are split, leave, and look into the store."""
 
         def out() -> int:
             return all_fit * sum(each.backend is None for each in self._everybody())
@@ -155,8 +191,14 @@ class Rooms:
             await asyncio.sleep(0.1)
         split, left = len(self._split), len(self._split & self._split_now())
         cell = str(split) + (left < split) * f" ({left} left)" + bool(out()) * f", {out()} out"
+        editors = {room: [*clients] for room, clients in self.clients.items()}
         self.leave()
-        return cell
+        await asyncio.sleep(SAVE_S + 0.5)
+        lost = sum(
+            any(each.acknowledged.difference(self._store.get(room, ())) for each in clients)
+            for room, clients in editors.items()
+        )
+        return Outcome(cell, str(lost))
 
     def _everybody(self) -> list[Client]:
         return [each for clients in self.clients.values() for each in clients]

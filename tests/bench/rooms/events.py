@@ -1,87 +1,91 @@
-"""The events that may split a room. Each returns its cell of the table."""
+"""The events that may split a room or lose its edits."""
 
 from asyncio import create_task, gather, sleep, wait
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from tests.bench.rooms.clients import MOMENT_S, Rooms
+from tests.bench.rooms.clients import MOMENT_S, Outcome
 from tests.bench.rooms.sites import FOUR, SHORT_TTL_S, THREE, Site
 
-LACKING = "–"
-"""The cell of an operation that a proxy does not have."""
+LACKING = Outcome("–", "–")
+"""The outcome of an operation that a proxy does not have."""
 
 
-async def first_joins(site: Site) -> str:
-    rooms = Rooms(site.alive)
+async def first_joins(site: Site) -> Outcome:
+    rooms = site.rooms()
     await rooms.join(2)
     return await rooms.verdict()
 
 
-async def backend_added(site: Site) -> str:
+async def backend_added(site: Site) -> Outcome:
     """Also record the spread, in a pool in which no rooms of earlier events count."""
 
     def record(title: str, spread: Counter[str | None]) -> None:
         site.spreads[title] = "/".join(str(spread[name]) for name in FOUR)
 
-    rooms = await Rooms(site.alive).open()
-    first = await Rooms(site.alive, "short").open()
+    rooms = await site.rooms().open()
+    first = await site.rooms("short").open()
     await site.serve(FOUR)
     await sleep(1)
     await rooms.join()
-    later = await Rooms(site.alive, "short").open()
+    later = await site.rooms("short").open()
     record("30 rooms, a fourth backend, 30 more", first.spread() + later.spread())
     first.leave()
     later.leave()
-    cell, _ = await gather(rooms.verdict(), sleep(2 * SHORT_TTL_S))
+    outcome, _ = await gather(rooms.verdict(), sleep(2 * SHORT_TTL_S))
     await first.join()
     record("the first 30, reopened after their ttl", first.spread())
     first.leave()
     await site.serve(THREE)
-    return cell
+    return outcome
 
 
-async def backends_changed(pool: str, names: tuple[str, ...], pause_s: float, site: Site) -> str:
-    rooms = await Rooms(site.alive, pool).open()
+async def backends_changed(
+    pool: str, names: tuple[str, ...], pause_s: float, site: Site
+) -> Outcome:
+    rooms = await site.rooms(pool).open()
     await site.serve(names)
     await sleep(pause_s)
     await rooms.join()
-    cell = await rooms.verdict()
+    outcome = await rooms.verdict()
     await site.serve(THREE)
-    return cell
+    return outcome
 
 
-async def ordered(verb: str, site: Site, word: str = "room") -> str:
+async def ordered(verb: str, site: Site, word: str = "room") -> Outcome:
     if verb not in site.ORDERS:
         return LACKING
-    rooms = await Rooms(site.alive, word=word).open()
+    rooms = await site.rooms(word=word).open()
     order = create_task(site.order(verb))
     await wait([order], timeout=4)
     await rooms.join()
     await order
     await rooms.join()
-    cell = await rooms.verdict()
+    outcome = await rooms.verdict()
     await site.order("ready")
-    return cell
+    return outcome
 
 
-async def unpinned(site: Site) -> str:
+async def unpinned(site: Site) -> Outcome:
     if "unpin" not in site.ORDERS:
         return LACKING
-    rooms = await Rooms(site.alive).open()
+    rooms = await site.rooms().open()
     for room in rooms.clients:
         await site.order("unpin", room)
     await rooms.join()
     return await rooms.verdict()
 
 
-async def backend_fails(site: Site, *, refuses: bool = False, resets: bool = False) -> str:
-    rooms, backend = await Rooms(site.alive).open(), site.backends["s1"]
+async def backend_fails(site: Site, *, refuses: bool = False, resets: bool = False) -> Outcome:
+    rooms, backend = await site.rooms().open(), site.backends["s1"]
     backend.health = 503
     if refuses:
         backend.listener.close()
-    for writer in [*backend.connections] if resets else ():
-        writer.transport.abort()
+    if resets:
+        backend.documents.cancel_saves()
+        for writer in [*backend.connections]:
+            writer.transport.abort()
     await sleep(4)
     await gather(rooms.join(patience_s=0.5), sleep(1))
     backend.health = 200
@@ -92,27 +96,27 @@ async def backend_fails(site: Site, *, refuses: bool = False, resets: bool = Fal
     return await rooms.verdict()
 
 
-async def full(site: Site) -> str:
-    rooms = await Rooms(site.alive, "small").open()
+async def full(site: Site) -> Outcome:
+    rooms = await site.rooms("small").open()
     await rooms.join()
     return await rooms.verdict(all_fit=False)
 
 
-async def spelled(spell: Callable[[str], str], site: Site) -> str:
-    rooms = await Rooms(site.alive).open()
+async def spelled(spell: Callable[[str], str], site: Site) -> Outcome:
+    rooms = await site.rooms().open()
     await rooms.join(spell=spell)
     return await rooms.verdict()
 
 
-async def upgraded(site: Site) -> str:
-    rooms = await Rooms(site.alive).open()
+async def upgraded(site: Site) -> Outcome:
+    rooms = await site.rooms().open()
     await gather(site.upgrade(), rooms.join())
     await rooms.join()
     return await rooms.verdict()
 
 
-async def unreachable(site: Site) -> str:
-    rooms, node = await Rooms(site.alive).open(), site.alive[0]
+async def unreachable(site: Site) -> Outcome:
+    rooms, node = await site.rooms().open(), site.alive[0]
     site.network.cut_one_way([node], [site.backends["s1"].host])
     await sleep(1)
     await gather(rooms.join(node=node, patience_s=4), sleep(5))
@@ -122,8 +126,8 @@ async def unreachable(site: Site) -> str:
     return await rooms.verdict()
 
 
-async def partition(site: Site, *, are_old: bool) -> str:
-    rooms = await Rooms(site.alive).open() if are_old else Rooms(site.alive)
+async def partition(site: Site, *, are_old: bool) -> Outcome:
+    rooms = await site.rooms().open() if are_old else site.rooms()
     site.network.cut(site.alive[:1], site.alive[1:])
     await sleep(4)
     for node in site.alive[:2]:
@@ -135,14 +139,14 @@ async def partition(site: Site, *, are_old: bool) -> str:
     return await rooms.verdict()
 
 
-async def node_killed(site: Site) -> str:
-    rooms = await Rooms(site.alive).open()
+async def node_killed(site: Site) -> Outcome:
+    rooms = await site.rooms().open()
     site.kill_last_node()
     await rooms.join()
     return await rooms.verdict()
 
 
-EVENTS: dict[str, Callable[[Site], Awaitable[str]]] = {
+EVENTS: dict[str, Callable[[Site], Awaitable[Outcome]]] = {
     "first joins at two nodes at once": first_joins,
     "backend added": backend_added,
     "backend added, room in the path": partial(backends_changed, "paths", FOUR, 1),
@@ -165,3 +169,7 @@ EVENTS: dict[str, Callable[[Site], Awaitable[str]]] = {
     "partition, rooms that begin in it": partial(partition, are_old=False),
     "node killed": node_killed,
 }
+
+_OPERATIONS = ("backend added", "backend removed", "drain", "maintenance", "unpin", "upgrade")
+PLANNED = {name for name in EVENTS if name.startswith(_OPERATIONS)}
+"""The events that an operator causes."""

@@ -13,7 +13,8 @@ from itertools import product
 from pathlib import Path
 from typing import ClassVar
 
-from tests.bench.rooms.clients import PORTS, Client, RoomServer
+from tests.bench.rooms.clients import PORTS, Client, Rooms, RoomServer
+from tests.bench.rooms.documents import Store
 from tests.bench.usage import family
 from tests.peers.harness.backends import NGINX_CONFIG, tool
 from tests.peers.harness.child import Child, end_successors
@@ -41,7 +42,8 @@ class Site(ABC):
     def __init__(self, folder: Path, network: Network) -> None:
         self.folder, self.network = folder, network
         self.alive = [network.host() for _ in range(3)]
-        self.backends = {name: RoomServer(name, network.host()) for name in FOUR}
+        self.store: Store = {}
+        self.backends = {name: RoomServer(name, network.host(), self.store) for name in FOUR}
         self.listed: Sequence[str] = THREE
         self.spreads: dict[str, str] = {}
 
@@ -52,6 +54,9 @@ class Site(ABC):
     @abstractmethod
     async def order(self, verb: str, room: str = "") -> None:
         """Carry out one of the `ORDERS` for all nodes."""
+
+    def rooms(self, pool: str = "app", word: str = "room") -> Rooms:
+        return Rooms(self.alive, self.store, pool, word)
 
     async def start(self) -> None:
         for backend in self.backends.values():
