@@ -7,6 +7,7 @@ holds back the answers to the room's claims; `core.affinity.room_gate` makes eve
 Spec: protocol/spec/pins.md, "Shared keys".
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
@@ -43,7 +44,7 @@ class RoomWaits:
         self._plane, self._table = plane, plane.table
         self._left: dict[SessionKey, dict[BackendName, Departure]] = {}
         self._held: dict[SessionKey, _HeldClaims] = {}
-        self._watched_since = 0.0
+        self._watched_since = math.inf
         self._has_work = trio.Event()
 
     def note_move(self, key: SessionKey, old: Pin, new: Pin) -> None:

@@ -214,7 +214,7 @@ class Guards:
             tunnel.cut()
         elif isinstance(admission, Admission) and is_shared_label(tunnel.terms.rule):
             pools = self.pools_for(admission)
-            own = admission.target if admission.head else tunnel.terms.backend.pool
+            own = (admission.head and admission.target) or tunnel.terms.backend.whole.pool
             if pools and own not in pools:
                 tunnel.reroute()
 

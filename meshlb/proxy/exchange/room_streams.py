@@ -12,6 +12,7 @@ redirected to its own URL. Any other unanswered request is a *write*: it may be 
 from collections.abc import Collection
 from typing import Final, Protocol
 
+from meshlb.core.pins.room import TRIAL_S
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
 from meshlb.net.containment import Abortable
@@ -73,7 +74,9 @@ def _join(exchange: RoomExchange) -> None:
         leave_room(exchange)
         return
     exchange.is_in_room = True
-    rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, rule.ttl_s))
+    # The node renews the pins of rooms, but one request must not make a trial pin last.
+    ttl_s = rule.ttl_s if is_stream or exchange.state.pinned_to else min(rule.ttl_s, TRIAL_S)
+    rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, ttl_s))
     if upstream.answering:
         rooms.end_write(exchange)
     elif request.method not in _READS:
