@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from http.client import HTTPConnection
@@ -107,10 +108,14 @@ def test_every_node_waits_for_the_save_after_maintenance_and_a_move_in_a_split(s
         assert [each.lines for each in editors] == [2, 2]
 
         order(one, "split", "blue=0", "green=1", "--move")
+        began_at = time.monotonic()
         mover = threads.submit(site.open, two)
         assert all(each.is_closed() for each in editors)
         editors = site.open(one), mover.result()
         assert {(each.port, each.lines) for each in editors} == {(site.ports[2], 3)}
+    without_wait_s, timed = time.monotonic() - began_at - 2, "meshlb_http_first_byte_seconds"
+    wait_until(lambda: two.metric(f"{timed}_count", pool="green"), "the response is counted")
+    assert two.metric(f"{timed}_sum", pool="green") < without_wait_s
 
 
 def test_a_reload_takes_a_room_to_another_pool_and_address_after_its_save(

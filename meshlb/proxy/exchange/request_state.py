@@ -550,9 +550,13 @@ class RequestState:
 
     def outcome(self) -> VisitOutcome:
         """Return how the request has been served so far."""
+        asked_at = self.asked_at
+        if self.waits is not None and self.decision is not None and self.decision.is_shared:
+            # A rollout must not blame a room's new backend for the wait for its old one.
+            asked_at = min(asked_at + self.waits.took_s[Wait.PIN], self.answered_at)
         fields = (
             self.status,
-            self.asked_at,
+            asked_at,
             self.answered_at,
             self._context.reactor.now,
             self.received_bytes,

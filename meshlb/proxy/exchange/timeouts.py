@@ -20,6 +20,7 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_CONNECTION,
     AWAITING_DOWNLOAD,
     AWAITING_LOGIN,
+    AWAITING_PIN,
     AWAITING_UPLOAD,
     DECIDING,
 )
@@ -195,6 +196,8 @@ def _kept_waiting_s(exchange: TimedExchange, now: float) -> float:
     """Return how long the client has got nothing; 0 if it is itself slow, or expects pauses."""
     state, upstream, connection = exchange.state, exchange.upstream, exchange.connection
     if upstream is None or state.request is None:
+        if state.phase is AWAITING_PIN and any(pool.has_rooms for pool in state.route.pools):
+            return 0.0  # The wait after a move is intended.
         return now - state.asked_at if state.phase in DECIDING else 0.0
     if connection.backlog or (connection.owes_body() and not upstream.backlog):
         return 0.0
