@@ -3,6 +3,7 @@
 import pytest
 
 from meshlb.cli.rollout.placement import HEIRS_MAX, LOAD_MAX, Heir, destinations
+from meshlb.core.upstream.balancing import weights_that_fit
 
 
 @pytest.mark.parametrize("size", [3, 10, 80])
@@ -23,3 +24,12 @@ def test_sessions_go_to_backends_that_are_done_and_overload_none(size: int) -> N
 def test_a_small_backend_gets_only_a_part_of_a_large_ones_sessions() -> None:
     onto = destinations(1_000, {"small": Heir(1, 0), "large": Heir(9, 1_000)}, ["small"])
     assert onto == {"small": 200 * LOAD_MAX, "large": 1_000 - 200 * LOAD_MAX}
+
+
+def test_rooms_avoid_backends_that_lack_space_for_their_part() -> None:
+    even = {"a": 1, "b": 1}
+    assert weights_that_fit(even, {"a": 5, "b": 20}, 10) == even
+    assert weights_that_fit(even, {"a": 1, "b": 20}, 10) == {"b": 20}
+    assert weights_that_fit(even, {"a": 3, "b": 7}, 10) == {"a": 3, "b": 7}
+    assert weights_that_fit(even, {"a": 0, "b": -1}, 10) == even
+    assert weights_that_fit({"a": 1}, {"a": 0, "b": 9}, 0) == {"b": 9}

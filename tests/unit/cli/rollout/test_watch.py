@@ -123,3 +123,48 @@ def outcome_of(monkeypatch, ever: Tally, before: Tally, new: Tally, old: Tally) 
     except RolloutStopError as error:
         said = error.outcome
     return said
+
+
+REFUSED = Tally(20, doubtful=20)
+
+
+@pytest.mark.parametrize(
+    ("moved_to", "first", "later", "expected"),
+    [
+        ("s1", REFUSED, WELL, "good"),
+        ("s1", Tally(20, denied=20), WELL, "good"),
+        ("s1", REFUSED, REFUSED, "failed"),
+        ("s1", REFUSED, Tally(20, doubtful=3), "failed"),
+        ("s1", REFUSED, Tally(), "failed"),
+        ("s1", Tally(10, failed=10, doubtful=10), WELL, "failed"),
+        ("", REFUSED, WELL, "failed"),
+        ("s2", REFUSED, WELL, "good"),
+        ("s2", REFUSED, REFUSED, "stopped"),
+    ],
+)
+def test_moved_clients_may_be_refused_only_briefly(monkeypatch, moved_to, first, later, expected):
+    pauses: list[float] = []
+    monkeypatch.setattr(time, "sleep", pauses.append)
+    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    totals, moved_at = dict.fromkeys(("s1", "s2"), summed([WELL] * 1_000)), None
+
+    def results(pool):
+        rates = dict.fromkeys(totals, WELL)
+        if moved_at is not None:
+            rates[moved_to or "s1"] = first if sum(pauses) < moved_at + 3 else later
+        totals.update({name: summed((totals[name], rates[name])) for name in totals})
+        return {"a": dict(totals)}, ""
+
+    cluster = SimpleNamespace(results=results, backends=lambda _: {})
+    narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
+    watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=5)
+    watch.note_past(["app"])
+    watch.begin_step(has_moved=moved_to == "s2")
+    if moved_to == "s1":
+        watch.note_move()
+    places, moved_at = {"new": [("app", "s1")], "old": [("app", "s2")]}, sum(pauses)
+    try:
+        said = watch.judge("s1", Meter(cluster, ["app"]), **places, tend=lambda _: False).result
+    except RolloutStopError as error:
+        said = error.outcome
+    assert said == expected
