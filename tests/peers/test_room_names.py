@@ -1,6 +1,7 @@
 """A room is its name, at real nodes: after a response has created it, and next to release 0.6.0."""
 
 import asyncio
+import subprocess
 from contextlib import ExitStack
 
 import httpx
@@ -9,8 +10,8 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from tests.peers.harness import backends
-from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
-from tests.peers.harness.commands import meshlb, outputs
+from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, wait_until
+from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
@@ -78,7 +79,8 @@ def test_names_merge_with_the_last_upgrade_and_keep_their_backends(
     assert also_astray.backend == astray.backend
     asyncio.run(upgraded(new))
     backup = [str(tmp_path / "backup"), "--key-file", str(tmp_path / "key")]
-    outputs(["backup", *backup, "--admin", f"http://127.0.0.1:{old.admin_port}"], folder=release)
+    admin = "--admin", f"http://127.0.0.1:{old.admin_port}"
+    subprocess.run([PYTHON, "-m", "meshlb", "backup", *backup, *admin], cwd=release, check=True)
     assert_open(also_astray)
 
     switch(old, REPOSITORY)
@@ -135,7 +137,7 @@ def test_created_rooms_are_found_below_a_prefix_and_in_a_pool_with_the_same_sess
     )
     homes = {f"a{n}": home(node, f"/new?at=/p/a{n}") for n in NAMES}
     homes |= {f"b{n}": home(node, f"/p/?at=/b{n}") for n in NAMES}
-    assert len(node.pins()) == len(homes)
+    assert len(node.ask("/v1/pins")[1]["pins"]) == len(homes)
     for target in ("/p/", "/?pad="):
         assert {name: home(node, target + name) for name in reversed(homes)} == homes
 

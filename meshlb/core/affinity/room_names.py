@@ -39,9 +39,9 @@ class RoomNames:
                 ignores_case=any(each.ignores_case for each in forms),
                 joins_plus=any(each.joins_plus for each in forms),
             )
-        self._replaced: NameForm | None = before and (
-            before._replaced if before._merged == self._merged else before._merged
-        )
+        self._replaced: NameForm | None = None
+        if before is not None:
+            self._replaced = before._replaced if before._merged == self._merged else before._merged
         self._forms = tuple(dict.fromkeys(filter(None, (self._replaced, self._merged, *forms))))
 
     def applied_to(self, rule: KeyRule, *, merges: bool) -> KeyRule:
