@@ -93,4 +93,7 @@ def measure(site: Site, rooms: int, row: str, event: Event) -> bool:
     if row == "exports":
         line += f"; {site.stale_exports} had stale exports"
     print(f"{site.application}, {row}: {line}", flush=True)
+    if not report["edits"] or (event.moves and not pauses):
+        print("this row shows nothing, because no room was edited or moved; try more --rooms")
+        return False
     return event.may_lose or not (report["lost"] or site.stale_exports)

@@ -120,11 +120,12 @@ class Event(NamedTuple):
     run: Callable[[Site], None]
     only_for: str = ""
     may_lose: bool = False
+    moves: bool = True
 
 
 EVENTS = {
-    "reopened after the ttl": Event(reopened, "Etherpad"),
-    "exports": Event(exported, "Etherpad"),
+    "reopened after the ttl": Event(reopened, "Etherpad", moves=False),
+    "exports": Event(exported, "Etherpad", moves=False),
     "drain --move": Event(drained),
     "maintenance": Event(in_maintenance),
     "backend removed": Event(removed),
