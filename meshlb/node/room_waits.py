@@ -27,6 +27,10 @@ from meshlb.upstream.backend import Backend, is_endpoint
 
 REVIEW_EVERY_S: Final = 0.1
 
+HELD_MAX: Final = 32_768
+"""The most claims that wait, including those whose clients have left; a further one gets 503.
+It is half of a worker's `CLAIMS_WAITING_MAX`, so that other sessions can still begin."""
+
 
 class _HeldClaims(NamedTuple):
     """The claims of one room, with the proposal and the outcome of the first."""
@@ -44,6 +48,7 @@ class RoomWaits:
         self._plane, self._table = plane, plane.table
         self._left: dict[SessionKey, dict[BackendName, Departure]] = {}
         self._held: dict[SessionKey, _HeldClaims] = {}
+        self._held_count = 0
         self._watched_since = math.inf
         self._has_work = trio.Event()
 
@@ -86,12 +91,15 @@ class RoomWaits:
         return pin
 
     def _answer(self, proposal: Proposal, on_done: OnClaimed, pin: Pin | NoQuorumError) -> None:
-        if isinstance(pin, Pin) and self._departures(proposal, pin):
+        if not (isinstance(pin, Pin) and self._departures(proposal, pin)):
+            on_done(pin)
+        elif self._held_count >= HELD_MAX:
+            on_done(NoQuorumError("too many requests wait for rooms that have moved"))
+        else:
+            self._held_count += 1
             held = self._held.setdefault(proposal.key, _HeldClaims(proposal, pin, []))
             held.callbacks.append(on_done)
             self._has_work.set()
-        else:
-            on_done(pin)
 
     def _departures(self, proposal: Proposal, pin: Pin) -> list[Departure]:
         """Return the waits that keep a room from opening at the backend of `pin`."""
@@ -123,6 +131,7 @@ class RoomWaits:
         for key, held in list(self._held.items()):
             pin = self._renewed_pin(held.proposal) or held.pin  # It may have moved again.
             if not (departures := self._departures(held.proposal, pin)):
+                self._held_count -= len(held.callbacks)
                 call_each("rooms", self._held.pop(key).callbacks, pin)
             for each in departures:
                 if each.unprobed is not None:

@@ -222,7 +222,7 @@ class Guards:
         """Return the names of the pools that the client would be sent to now."""
         settings = self._context.settings
         if admission.head:
-            if settings.protocol == "forward" or (found := self._request_of(admission)) is None:
+            if settings.protocol != "http" or (found := self._request_of(admission)) is None:
                 return ()
             request, client = found
             routes = self._context.routes

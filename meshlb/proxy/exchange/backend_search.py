@@ -153,8 +153,12 @@ class BackendSearch:
 
     def claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
-        decision = self._state.decision
-        if not self._exchange.closed and decision is not None:
+        state, decision = self._state, self._state.decision
+        if self._exchange.closed or decision is None:
+            return
+        if decision.is_shared and not state.find_route(self._request).leads_to(state.route.pool):
+            self._exchange.start_over(self._request)
+        else:
             find_connection(self._exchange, decision, self._request)
 
     def abort(self) -> None:

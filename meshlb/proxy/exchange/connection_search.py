@@ -43,6 +43,8 @@ class ConnectingExchange(RunningExchange, Protocol):
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
 
+    def start_over(self, request: RequestHead) -> None: ...
+
     async def may_connect(self) -> bool: ...
 
     def await_response(self, upstream: Upstream, request: RequestHead) -> None: ...
@@ -140,9 +142,9 @@ class ConnectionSearch:
         if self._context.reactor.now >= self._ends_at():
             turn.capacity.wake_next()
             self._refuse_as_late(Reason.QUEUE_TIMEOUT)
-        elif decision.is_shared and self._has_moved(decision):
+        elif decision.is_shared and self._has_moved(decision, request):
             turn.capacity.wake_next()
-            self._exchange.await_pin(request)
+            self._exchange.start_over(request)
         elif turn.result is ROOM:
             self._connect(decision, request, turn)
         elif turn.result is ELSEWHERE:
@@ -156,8 +158,10 @@ class ConnectionSearch:
         else:
             self._exchange.fail_unserved(turn.capacity.refusal(has_waited=True), request)
 
-    def _has_moved(self, decision: Decision[Backend]) -> bool:
-        """Return whether the pin of `decision` has been replaced by one to another backend."""
+    def _has_moved(self, decision: Decision[Backend], request: RequestHead) -> bool:
+        """Return whether a reload has replaced the pool, or the pin names another backend."""
+        if not self._state.find_route(request).leads_to(self._state.route.pool):
+            return True
         if decision.key is None or decision.pin is None:
             return False
         pin = self._context.table.look_up(decision.key, self._context.table_now)

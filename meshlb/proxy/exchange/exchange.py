@@ -197,6 +197,10 @@ class Exchange(ResponseReceiver):
             search = BackendSearch(self, request, client)
             search.choose_backend(route.pools[0], has_inquired=has_inquired)
 
+    def start_over(self, request: RequestHead) -> None:
+        """Admit and route a request again, because its room may have moved while it waited."""
+        RequestAdmission(self, receiver=self).change_route(self.state.find_route(request), request)
+
     def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:
         """Return the request's cached session. On a miss, note the key for caching it later."""
         decisions = self.context.cache.decisions
@@ -222,7 +226,7 @@ class Exchange(ResponseReceiver):
         route, pool = state.find_route(request), state.route.pool
         search = BackendSearch(self, request, state.client_of(request).address)
         if not route.leads_to(pool):
-            RequestAdmission(self, receiver=self).change_route(route, request)
+            self.start_over(request)
         elif route.split is not None and search.leaves_pool(route.split, error):
             if route.filters.admit == state.route.filters.admit:
                 state.route, state.decision, self._decisions = route, None, None

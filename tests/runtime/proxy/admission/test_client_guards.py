@@ -472,7 +472,7 @@ async def test_clients_of_an_earlier_process_are_judged_by_the_guards_of_their_l
     admission = Admission(b"127.0.0.1", is_announced, False, None, get(path), "app")
     async with scripted(tmp_path, listener=guards) as rig:
         *admits, pools = judge(rig.plane, listener, admission, pytest.fail)
-        assert (tuple(admits), list(pools)) == (verdict, ["app"] * (path == "/open"))
+        assert (tuple(admits), list(pools)) == (verdict, ["app"] * (path == b"/open"))
 
 
 async def test_a_websocket_of_a_release_that_does_not_record_upgrade_is_known_as_one(tmp_path):
