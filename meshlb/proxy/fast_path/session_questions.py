@@ -18,6 +18,7 @@ from meshlb.core.protocols.http.soap import is_plain_xml, open_envelope
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.decisions import KnownSession
 from meshlb.proxy.exchange.claims_in_c import AfterClaim, AwaitedClaim
+from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.plans.facts import pack_elements, unpack_elements
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.routing.route import Route
@@ -223,7 +224,10 @@ def claim_for_response(
         return False
     said = NOTHING_SAID if envelope is None else envelope.found
     if chooser.location_rules:
-        said = {**said, **chooser.location_in(parse().status, lines, request.target)}
+        response = parse()
+        if (prefix := route.filters.find(Prefix)) is not None:
+            response = prefix.edit_switch(request, response, session.backend.address)
+        said = {**said, **chooser.location_in(response.status, response.forward, request.target)}
     if after is None:
         return not chooser.learn(lines, session.backend, context.table_now, said)
     claim = AwaitedClaim(context.reactor, fd, after, lambda: received)
