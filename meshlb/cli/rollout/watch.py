@@ -90,6 +90,10 @@ class MoveExcuse:
         if now >= self.until:
             self.later.append(period)
 
+    def unexcused(self, periods: list[Tally], at: float) -> list[Tally]:
+        """Return `periods`, or only the `later` ones if an excuse had ended by the time `at`."""
+        return [*self.later] if -math.inf < self.until <= at else periods
+
 
 class ReleaseWatch:
     """Judges the steps of one rollout."""
@@ -193,6 +197,7 @@ class ReleaseWatch:
             self._at_new.add(ours[-1], now)
             self._at_old.add(theirs[-1], now)
             deadline = max(deadline, self._at_new.until + self.timeout_s)
+            theirs = self._at_old.unexcused(theirs, now - self.observe_s)
             self._baseline = self._baseline_of(earlier, theirs)
             is_due = now >= began_at + self.observe_s
             result, found = self._compare_moved(ours, handicap, is_over=now >= deadline)
@@ -266,14 +271,11 @@ class ReleaseWatch:
 
         Return False while that may be due to the clients that have moved there.
         """
-        is_early = now < self._at_old.until + self.observe_s
-        if not is_early and self._at_old.until > -math.inf:
-            theirs = self._at_old.later
         # WebSockets that end now were opened before this step, so their share means nothing.
         theirs = [each._replace(dropped=0) for each in theirs]
         past = compare(theirs, [self._past], self.limits.for_past())
         if past.is_worse and self._past.clients and not self._was_failing:
-            if is_early:
+            if self._at_old.until > now - self.observe_s:
                 return False
             raise RolloutStopError(
                 "stopped",

@@ -143,6 +143,15 @@ REFUSED = Tally(20, doubtful=20)
     ],
 )
 def test_moved_clients_may_be_refused_only_briefly(monkeypatch, moved_to, first, later, expected):
+    assert outcome_after_move(monkeypatch, moved_to, first, later) == expected
+
+
+def test_excused_refusals_of_the_old_release_do_not_hide_those_of_the_new_one(monkeypatch):
+    new = Tally(100, doubtful=15)
+    assert outcome_after_move(monkeypatch, "s2", Tally(900, doubtful=900), WELL, new) == "failed"
+
+
+def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
     pauses: list[float] = []
     monkeypatch.setattr(time, "sleep", pauses.append)
     monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
@@ -151,6 +160,7 @@ def test_moved_clients_may_be_refused_only_briefly(monkeypatch, moved_to, first,
     def results(pool):
         rates = dict.fromkeys(totals, WELL)
         if moved_at is not None:
+            rates["s1"] = new
             rates[moved_to or "s1"] = first if sum(pauses) < moved_at + 3 else later
         totals.update({name: summed((totals[name], rates[name])) for name in totals})
         return {"a": dict(totals)}, ""
@@ -167,4 +177,4 @@ def test_moved_clients_may_be_refused_only_briefly(monkeypatch, moved_to, first,
         said = watch.judge("s1", Meter(cluster, ["app"]), **places, tend=lambda _: False).result
     except RolloutStopError as error:
         said = error.outcome
-    assert said == expected
+    return said
