@@ -152,6 +152,7 @@ class Serving:
             task_status.started()
             await may_listen.wait()
             await self._workers.ready.wait()
+            self._order(MergeNames(self._merges_names))  # See `begin_unmerged`.
             gate.set()
             await self.plane.accepting.wait()
             self._workers.open()
@@ -365,6 +366,10 @@ class Serving:
             self._order(MergeNames(merges))
             self.rooms.review_all()
             self._merges_names = merges
+
+    def begin_unmerged(self) -> None:
+        """Merge names only when clients are accepted, so that the wait of rooms begins then."""
+        self._order(MergeNames(merges=False))
 
     def date_cookies(self, ahead_s: float) -> None:
         """Date cookies by a clock that is `ahead_s` seconds ahead of table time."""

@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 from contextlib import ExitStack
+from dataclasses import replace
 
 import httpx
 import pytest
@@ -36,7 +37,8 @@ def join():
 
         def join(node: Node, target: str):
             url = f"ws://127.0.0.1:{node.port}{target}"
-            client = stack.enter_context(connect(url, open_timeout=PATIENCE_S, proxy=None))
+            client = connect(url, open_timeout=PATIENCE_S, ping_interval=None, proxy=None)
+            stack.enter_context(client)
             client.backend = client.recv(PATIENCE_S).split()[0]
             return client
 
@@ -63,9 +65,10 @@ def test_names_merge_with_the_last_upgrade_and_keep_their_backends(
     tmp_path, start_backends, home, join
 ):
     servers = start_backends("echo", 3)
-    plan = Plan(backends=servers, sticky=[QUERY, PATH], secret=new_secret(), workers=1)
+    plan = Plan(backends=servers, sticky=[QUERY, PATH], secret=new_secret())
     mesh, release = Mesh(tmp_path, plan, size=2), compiled(RELEASES["0.6.0"])
     old, new = mesh.nodes
+    new.write_config(replace(plan, workers=1), mesh.nodes)
     old.cwd = tmp_path / "site"
     old.cwd.mkdir()
     (old.cwd / "meshlb").symlink_to(release / "meshlb")
@@ -90,7 +93,6 @@ def test_names_merge_with_the_last_upgrade_and_keep_their_backends(
     assert {each.backend for each in returned} == {editor.backend}
     assert new.ask("/v1/explain?pool=app&key=0")[1]["backend"] == homes[0]
     assert {n: home(new, f"/?pad={n}") for n in reversed(NAMES)} == homes
-    asyncio.run(upgraded(new))
     for each in (editor, *returned):
         assert_open(each)
 
@@ -143,7 +145,8 @@ def test_created_rooms_are_found_below_a_prefix_and_in_a_pool_with_the_same_sess
 
 
 def test_neither_a_drain_nor_a_rollout_moves_rooms_to_a_full_backend(start_node, home, join):
-    node = start_node(echo=3, sticky=[QUERY], balance="rendezvous", pool="max_connections = 3")
+    rule = QUERY.replace(" }", ', save_time = "0s" }')
+    node = start_node(echo=3, sticky=[rule], balance="rendezvous", pool="max_connections = 3")
     (full,) = {join(node, "/?pad=meeting").backend for _ in range(3)}
     first, second = {home(node, f"/?pad={n}") for n in range(40)}
     rollout = "rollout", "--pool", "app", "--deploy", "true", "--min-requests", "0"

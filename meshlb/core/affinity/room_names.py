@@ -2,7 +2,7 @@
 
 Suppose that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each has a rule, and both
 need the same pin. So the names of all shared rules are *merged*: they are hashed as those of the
-first one. A pool with one such rule therefore has the same keys as in every earlier release.
+first one. A pool with one such rule therefore keeps its keys.
 
 Releases up to 0.6.1 have separate keys for each rule, so nothing is merged next to them. When that
 changes, so does `KeyRule.label`, which closes the connections that have the other key. The room

@@ -313,6 +313,7 @@ class Successor:
         sockets.facts["names"] = self.program.has_launcher
         sockets.facts["earlier"] = self.knows_earlier
         sockets.facts["flows"] = len(flows)
+        sockets.facts["room_names"] = True
         try:
             with trio.fail_after(READY_S_MAX):
                 await self._service.send(sockets)
@@ -411,6 +412,8 @@ class NodeHandoff:
         self._watched: Parcel | None = None
         self._will_be_named = False
         """Whether the previous process will tell systemd of this one."""
+        self._could_merge_names = True
+        """False after a release up to 0.6.1; see `core.affinity.room_names`."""
 
     @classmethod
     def expected(cls) -> "NodeHandoff | None":
@@ -447,6 +450,7 @@ class NodeHandoff:
         await self._service.send(Parcel("hello", hello))
         sockets = await self._service.expect("sockets")
         self._will_be_named = sockets.facts.get("names", False)
+        self._could_merge_names = sockets.facts.get("room_names", False)
         if sockets.facts.get("earlier"):
             self.earlier_lines = (await self._service.expect("earlier")).sockets
             self._watched = await self._service.expect("watched")
@@ -462,6 +466,8 @@ class NodeHandoff:
             serving.earlier.adopt(line)
         flows, self._flows = self._flows, []
         adopt_flows(serving.plane, flows)
+        if not self._could_merge_names:
+            serving.begin_unmerged()
 
     async def take(
         self,

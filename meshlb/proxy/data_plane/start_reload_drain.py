@@ -740,7 +740,7 @@ class DataPlane:
         for pool in self.pools.values():
             rules = pool.rules
             pool.merge_names(merges=merges)
-            if pool.rules != rules and self.accepting.is_set():
+            if pool.rules != rules and (merges or self.accepting.is_set()):
                 pool.chooser.gate.close(self.table.now())
         for listener in self.stream_listeners:
             listener.context.cache.clear()

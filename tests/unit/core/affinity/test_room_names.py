@@ -88,12 +88,18 @@ def test_the_first_rule_and_those_without_names_of_rooms_stay_as_they_are():
     assert names.applied_to(PATH, merges=True).label != PATH.label
 
 
-def test_a_room_keeps_its_backend_when_reloads_remove_the_first_rule():
-    pool = Pool(Table(), QUERY, PATH)
-    pool.pin("/p/a")
-    for _ in range(2):
-        pool = Pool(pool.table, PATH, before=pool.names)
-        assert pool.route("/p/a").proposal.backend == "s3"
+def test_a_room_keeps_its_backend_when_a_reload_adds_removes_or_reorders_rules():
+    orders = (it for n in (1, 2, 3) for it in permutations((QUERY, PATH, CASELESS), n))
+    for old, new in permutations([each for each in orders if PATH in each], 2):
+        pool = Pool(Table(), *old)
+        pool.pin("/p/A+b")
+        was = pool.route("/p/A+b")
+        for _ in range(2):
+            pool = Pool(pool.table, *new, before=pool.names)
+            found = pool.route("/p/A+b")
+            assert (found.pin or found.proposal).backend == "s3"
+            # Another label closes the connections that have the old key.
+            assert found.key == was.key or found.rule.label != was.rule.label
 
 
 def test_an_earlier_pin_keeps_a_room_in_its_pool_of_a_split_even_against_a_redirect():
