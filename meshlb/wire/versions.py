@@ -72,6 +72,10 @@ class Feature(enum.IntFlag):
     """This member answers a RecordsPull whose ballots are packed."""
     ROOM_NAMES = 536870912
     """This member can give equal names under a pool's shared rules one key."""
+    SITES = 4294967296
+    """This member takes part when a site keeps its floating addresses without a majority."""
+    TIES = 8589934592
+    """This member stands aside if it cannot reach members that the others still reach."""
 
 
 TERM_SHIFT: Final = 48
@@ -103,6 +107,8 @@ ALL_FEATURES: Final = (
     | Feature.ROOMS
     | Feature.PACKED_BALLOTS
     | Feature.ROOM_NAMES
+    | Feature.SITES
+    | Feature.TIES
 )
 NO_FEATURES: Final = Feature(0)
 
