@@ -81,6 +81,12 @@ PATIENCE_S: Final = 0.02
 LOOK_PATIENCE_S: Final = 0.1
 """How long a read waits for the few voters that it has asked before it asks the others as well."""
 
+FAR_S: Final = 0.002
+"""After a read that took longer than this, another one asks all voters, to find nearer ones."""
+
+LOOKS_ALL_EVERY_S: Final = 1.0
+"""The least time between two such reads, since all voters may be far away or busy."""
+
 PREPARES_ALL_S: Final = 1.0
 """How long Prepares for new keys go to all voters, once the usually quickest ones were late."""
 
@@ -267,6 +273,8 @@ class Proposer:
         """The members that decide on the next list of voters when the voters cannot."""
         self.near: list[NodeName] = []
         """The other voters that can be reached; a read asks the first ones."""
+        self._was_look_slow = False
+        self._looked_at_all_at = -math.inf
         self._quickest: Iterable[NodeName] = ()
         """The voters that accepted the latest value, in the order of their answers."""
         self._accepted_after_s = 0.0
@@ -462,7 +470,7 @@ class Proposer:
         if phase is LOOK and attempt.key not in REGISTERS and not self._asks_all:
             is_slow = self._name in self._member.unfit  # Its own answer may wait for its disk.
             few = attempt.quorum.needed - (is_asked and not is_slow)
-            attempt.asked = self.near[:few] if few <= len(self.near) else ()
+            attempt.asked = self._nearest(few, now)
         elif phase is PREPARE and is_asked and attempt.known is NOTHING:
             attempt.asked = self._promisers(attempt, now)
             patience_s = min(patience_s, PATIENCE_S + 2 * self._accepted_after_s)
@@ -473,6 +481,20 @@ class Proposer:
                 self._member.send(name, message, at_once=True)
         if is_asked and (phase is not ACCEPT or attempt.quorum.needed == 1):
             self._vote_too(attempt, message, now)
+
+    def _nearest(self, few: int, now: float) -> Sequence[NodeName]:
+        """Return the `few` voters that a read asks first; none to ask all."""
+        if self._was_look_slow and now >= self._looked_at_all_at + LOOKS_ALL_EVERY_S:
+            self._looked_at_all_at = now
+            return ()
+        return self.near[:few] if few <= len(self.near) else ()
+
+    def _rank_voters(self, attempt: _Attempt, now: float) -> None:
+        """Learn from the first majority that has answered a Look which voters are the nearest."""
+        self._was_look_slow = bool(attempt.asked) and now - attempt.asked_at > FAR_S
+        if not attempt.asked:
+            sick = self._member.unfit.union(self._member.abstainers)
+            self.near.sort(key=lambda name: name in sick or name not in attempt.answers)
 
     def _promisers(self, attempt: _Attempt, now: float) -> Sequence[NodeName]:
         """Return the other voters whose promises are enough for a new key; none to ask all."""
@@ -556,6 +578,8 @@ class Proposer:
         done = _done(attempt) if attempt.is_refused else [*attempt.answers.values()]
         if len(done) >= quorum.needed:
             if attempt.phase is LOOK:
+                if len(done) == quorum.needed:
+                    self._rank_voters(attempt, now)
                 self._looked(attempt, done, now)
             elif attempt.phase is PREPARE:
                 self._prepared(attempt, done, now)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.consensus.proposer import LOOK_PATIENCE_S
+from meshlb.core.consensus.proposer import LOOK_PATIENCE_S, LOOKS_ALL_EVERY_S
 from meshlb.model import NodeName
 from meshlb.wire.values import LeaseAsk, Look, Prepare, ValuesMessage
 from tests.sim.values.lease_scenes import a_cluster_with_a_lease
@@ -100,3 +100,39 @@ def test_a_member_whose_disk_fails_drops_its_leases() -> None:
     cluster.hosts[0].disk.is_full = True
     cluster.put(0, b"other", b"v")
     assert not cluster.has_lease(0, b"k")
+
+
+@pytest.mark.parametrize(
+    ("distances_s", "nearest"),
+    [
+        ((0.05, 0), {"n2"}),
+        ((0.005, 0), {"n2"}),
+        ((0.3, 0.15), {"n2"}),
+        ((0.09, 0.09, 0.05, 0), {"n3", "n4"}),
+    ],
+)
+def test_a_member_that_only_reads_finds_the_nearest_voters(
+    distances_s: tuple[float, ...], nearest: set[str]
+) -> None:
+    cluster = Cluster(len(distances_s) + 1, "strict")
+    assert cluster.put(1, b"k", b"v") is True
+    cluster.run(0.5)
+    cluster.world.distances_s = {f"n{n}": each for n, each in enumerate(distances_s, 1)}
+    asked = targets_of(Look, cluster)
+    for number in range(6):
+        asked.clear()
+        assert cluster.get(0, b"k") == b"v"
+        assert number < 2 or set(asked[: len(nearest)]) == nearest
+
+
+def test_reads_follow_a_change_of_the_distances() -> None:
+    cluster = Cluster(3, "strict")
+    assert cluster.put(1, b"k", b"v") is True
+    asked = targets_of(Look, cluster)
+    for far, near in (("n1", "n2"), ("n2", "n1"), ("n1", "n2")):
+        cluster.world.distances_s = {far: 0.05}
+        cluster.run(LOOKS_ALL_EVERY_S)
+        for _ in range(3):
+            asked.clear()
+            assert cluster.get(0, b"k") == b"v"
+        assert asked == [near]

@@ -245,6 +245,8 @@ class Hosts(World):
         super().__init__()
         self.rng = rng
         self.delay_s = 0.001
+        self.distances_s: dict[str, float] = {}
+        """The further delay of all messages to a member."""
         self.flush_s = 0.0
         """How long a disk takes at the longest; a slow one takes much longer."""
         self.is_flushed_late = False
@@ -324,6 +326,7 @@ class Hosts(World):
         delay_s = self.delay_s * (0.5 + rng.random())
         if rng.random() < 0.02 or source.name in self.slow or target.name in self.slow:
             delay_s *= 40 * rng.random()
+        delay_s += self.distances_s.get(target.name, 0.0)
         arrives = max(self.now + delay_s, stream.arrives.get(target.name, 0.0))
         stream.arrives[target.name] = arrives
         self.at(arrives, self._arrive, stream, source, target, message)
