@@ -274,10 +274,11 @@ return_backend_stream(const Exchange *exchange)
     if (!stream->id)
         return 0;
     PyObject *begun = PyObject_CallFunction(
-        BegunStream_OBJECT, "klllOOnOOOn", (unsigned long)stream->id, stream->send_window,
-        stream->receive_window, stream->unacknowledged_bytes, boolean(backend->unsent.is_over),
-        boolean(backend->unsent.is_chunked), (Py_ssize_t)backend->unsent.left_bytes,
-        boolean(exchange->is_head), boolean(backend->wants_trailers), or_none(backend->last_piece),
+        BegunStream_OBJECT, "kllllOOnOOOn", (unsigned long)stream->id, stream->send_window,
+        stream->receive_window, stream->window_bytes, stream->unacknowledged_bytes,
+        boolean(backend->unsent.is_over), boolean(backend->unsent.is_chunked),
+        (Py_ssize_t)backend->unsent.left_bytes, boolean(exchange->is_head),
+        boolean(backend->wants_trailers), or_none(backend->last_piece),
         (Py_ssize_t)backend->last_content_bytes);
     return succeeded(call_method(exchange->upstream, "take_back", "(N)", begun));
 }

@@ -63,7 +63,19 @@ STREAMS_MAX: Final = 100
 """The most exchanges on one connection, if the backend allows that; more open another one."""
 
 WINDOW_BYTES: Final = 256 << 10
-"""How much of one response a backend may send before the client has taken it."""
+"""How much of one response a backend may send before the client has taken it, at first."""
+
+WINDOW_BYTES_MAX: Final = 2 << 20
+"""The limit to which that window grows while the client keeps up, if the backend is far away."""
+
+STREAM_BYTES_PER_S: Final = 32 << 20
+"""A window grows only as far as this speed needs at the connection's round trip.
+
+A client that stops reading holds a whole window in memory, so those of near backends stay small.
+"""
+
+SPARE_WINDOW_BYTES: Final = 8 << 20
+"""The most bytes by which the windows of one connection may grow together."""
 
 UNACKED_MS_MAX: Final = 30_000
 """A connection ends when the backend's machine has acknowledged nothing for this long.
@@ -106,6 +118,7 @@ class BegunStream(NamedTuple):
     stream_id: int
     send_window: int
     receive_window: int
+    window_bytes: int
     unacknowledged_bytes: int
     has_sent_end: bool
     is_chunked: bool
@@ -342,7 +355,10 @@ class StreamChannel(StreamState):
         self.stream_id = begun.stream_id
         self._shared.session.take_back(self)
         self.send_window, self.receive_window = begun.send_window, begun.receive_window
-        self.unacknowledged_bytes = begun.unacknowledged_bytes
+        self.window_bytes, self.unacknowledged_bytes = (
+            begun.window_bytes,
+            begun.unacknowledged_bytes,
+        )
         self.has_sent_end = begun.has_sent_end
         self._left_bytes = begun.left_bytes
         if begun.is_chunked:
@@ -638,6 +654,7 @@ class SharedConnection(ReactorStream):
 
     __slots__ = (
         "_due",
+        "_opened_at",
         "_will_write",
         "backend",
         "fault",
@@ -673,7 +690,9 @@ class SharedConnection(ReactorStream):
             list_bytes_max=RESPONSE_HEAD_BYTES_MAX,
             streams_max=STREAMS_MAX,
             window_bytes=WINDOW_BYTES,
+            spare_window_bytes=SPARE_WINDOW_BYTES,
         )
+        self._opened_at = trio.current_time()
         self.ready = trio.Event()
         self.fault = ""
         self.outcome = Reason.BACKEND_CLOSED
@@ -814,6 +833,7 @@ class SharedConnection(ReactorStream):
         """Process received bytes that concern none of the streams on the fast path."""
         self.progress_at = self._reactor.now
         session = self.session
+        awaits_ack = not session.has_settings_ack
         try:
             session.receive_data(chunk)
         except SessionError as error:
@@ -822,6 +842,9 @@ class SharedConnection(ReactorStream):
             self.send(session.data_to_send())
             self._fail("it speaks HTTP/1.1" if speaks_http1 else f"HTTP/2: {error}")
             return
+        if awaits_ack and session.has_settings_ack:
+            round_trip_s = self.progress_at - self._opened_at
+            session.let_windows_grow(min(int(STREAM_BYTES_PER_S * round_trip_s), WINDOW_BYTES_MAX))
         if session.has_settings and session.streams_max:
             self.ready.set()
         if session.has_received_goaway:

@@ -180,6 +180,7 @@ class Http2Session:
             minus those that were answered.
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
         has_settings: whether the peer has shown that it speaks HTTP/2.
+        has_settings_ack: whether the peer has acknowledged the settings of this side.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
         is_closing: whether the owner ends the connection once it is idle, and lends no streams.
         lent_streams: the number of open streams that other code carries, such as the fast path.
@@ -220,6 +221,7 @@ class Http2Session:
         "has_received_goaway",
         "has_sent_goaway",
         "has_settings",
+        "has_settings_ack",
         "is_closing",
         "lent_streams",
         "resets",
@@ -296,7 +298,7 @@ class Http2Session:
         self._block_frames = 0
         self._block_of = 0
         self._first_send_window = self._send_window = self._widest_send_window = FIRST_WINDOW
-        self.has_settings = False
+        self.has_settings = self.has_settings_ack = False
         self._last_data = None
         """The stream, start and end of the latest DATA frame in `_out`."""
         self._latest = 0
@@ -458,6 +460,10 @@ class Http2Session:
             self._grow(stream.stream_id, by)
             stream.unacknowledged_bytes = 0
         self._give_back(size_bytes)
+
+    def let_windows_grow(self, window_bytes_max: int) -> None:
+        """Set the limit to which the window of a stream may grow from now on."""
+        self._window_bytes_max = window_bytes_max
 
     def _widen(self, stream: StreamState) -> int:
         """Widen the window of a stream whose data is used as it arrives, and return by how much.
@@ -777,6 +783,7 @@ class Http2Session:
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
         self.useless_frames += 1
         if flags & ACK:
+            self.has_settings_ack = True
             return
         for name, value in SETTING.iter_unpack(payload):
             if name == INITIAL_WINDOW_SIZE:

@@ -117,12 +117,13 @@ take_idle_place(PyObject *backend, PyObject *key)
 }
 
 int
-release_place(FastPath *self, PyObject *backend, PyObject *place)
+release_place(FastPath *self, PyObject *backend, PyObject *place, const Stream *stream)
 {
     PyObject *shared = GET(place, shared, place);
     Http2Session *session = session_of(shared);
     PyObject *places = occupancy_of(shared)->places;
     session->lent_streams--;
+    session->_spare_window_bytes += stream->window_bytes - session->_window_bytes;
     if (PySet_GET_SIZE(places) > 1)
         return PySet_Discard(places, place) < 0 ? -1
                                                 : PyList_Append(occupancy_of(shared)->spare, place);

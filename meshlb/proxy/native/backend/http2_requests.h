@@ -28,9 +28,9 @@ has_http2_connections(PyObject *backend)
     return PyDict_GET_SIZE(GET(backend, reserved, backend)) || find_idle_place(backend) != NULL;
 }
 
-/* Does as `reuse._release_place` for the `place` of an exchange that has ended; -1 with an
- * exception. */
-int release_place(FastPath *self, PyObject *backend, PyObject *place);
+/* Does as `reuse._release_place` for the `place` of an exchange whose `stream` has ended; -1 with
+ * an exception. */
+int release_place(FastPath *self, PyObject *backend, PyObject *place, const Stream *stream);
 
 /* Returns how much content the backend of `exchange` would accept now. */
 long upload_room(const Exchange *exchange);

@@ -162,14 +162,14 @@ end_exchange(FastPath *self, Exchange *exchange, PyObject *counts)
              *upstream = Py_NewRef(exchange->upstream);
     PyObject *backend = Py_NewRef(PyTuple_GET_ITEM(exchange->session, BACKEND));
     const Response response = exchange->response;
-    int is_place = exchange->backend.stream.id != 0;
+    const Stream stream = exchange->backend.stream;
     int failed = count_outcome(exchange, counts) < 0 ||
                  count_exchange(self, exchange, counts) < 0 || offer_sample(exchange, counts) < 0 ||
                  log_exchange(self, exchange) < 0;
     note_progress(self, connection);
     release_exchange(self, exchange);
-    failed = failed || (is_place ? release_place(self, backend, upstream)
-                                 : release(self, connection, upstream, &response)) < 0;
+    failed = failed || (stream.id ? release_place(self, backend, upstream, &stream)
+                                  : release(self, connection, upstream, &response)) < 0;
     int result = failed ? leave_backend_after_error(self, backend)
                         : leave_backend(self, backend, response.status);
     Py_DECREF(backend);

@@ -21,7 +21,14 @@ from meshlb.core.protocols.http2.frames import FRAME_HEAD_BYTES
 from meshlb.native import is_compiled
 from meshlb.net.tls.channel import openssl_of_python
 from meshlb.proxy.exchange.retries import REPEATED_BYTES_MAX
-from meshlb.upstream.connections.http2 import WINDOW_BYTES, Http2Upstream, SharedConnection
+from meshlb.upstream.connections.http2 import (
+    SPARE_WINDOW_BYTES,
+    STREAM_BYTES_PER_S,
+    WINDOW_BYTES,
+    WINDOW_BYTES_MAX,
+    Http2Upstream,
+    SharedConnection,
+)
 from tests.runtime.proxy.fast_path.test_fast_http2 import UNUSUAL
 from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
@@ -401,6 +408,53 @@ async def test_a_refused_request_is_sent_again_only_up_to_the_limit(tmp_path: Pa
         else:
             backend = await accepted(site.rig)
             assert await backend.body((await backend.request())[0]) == b"x" * size
+
+
+async def widest_window(site: Site, asked: int, stream: int) -> int:
+    """Send 3 MiB that the client takes at once; return the most that the backend could send."""
+    answer, widest = site.client.answers[asked], 0
+    site.client.h2.increment_flow_control_window(1 << 24, asked)
+    await site.client.flush()
+    await site.say(stream, OK, ends=False)
+    for sent in range(1 << 15, 3 << 20, 1 << 15):
+        await site.say(stream, bytes(1 << 14), bytes(1 << 14), ends=False)
+        await site.client.until(lambda sent=sent: len(answer.body) == sent)
+        await site.round_trip()
+        widest = max(widest, site.backend.frames.local_flow_control_window(stream))
+    return widest
+
+
+@pytest.mark.parametrize("end", ["on the fast path", "in Python", "by a reset"])
+async def test_the_window_of_a_far_backend_grows_and_returns_to_the_reserve(
+    tmp_path: Path, end: str
+):
+    async def far_backend() -> Http2End:
+        backend = await accepted(rig)  # Its settings come at once, as with TLS 1.2.
+        await trio.sleep(0.1)
+        return backend
+
+    async with before_http2(tmp_path, sticky=BY_COOKIE) as rig:
+        site = await visit(rig, far_backend)
+        asked, stream = await site.ask()
+        assert await widest_window(site, asked, stream) == WINDOW_BYTES_MAX
+        assert site.in_flight
+        if end == "in Python":
+            site.backend.frames.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 50})
+        if end == "by a reset":
+            site.backend.frames.reset_stream(stream)
+            await site.backend.flush()
+        else:
+            await site.say(stream, DONE)
+        await site.client.answer(asked)
+        assert site.shared.session._spare_window_bytes == SPARE_WINDOW_BYTES
+
+
+async def test_the_window_of_a_backend_grows_no_further_than_its_round_trip_needs(tmp_path: Path):
+    async with before_http2(tmp_path, sticky=BY_COOKIE) as rig:
+        began_at = trio.current_time()
+        site = await visit(rig, lambda: accepted(rig))
+        needed_bytes = STREAM_BYTES_PER_S * (trio.current_time() - began_at)
+        assert await widest_window(site, *await site.ask()) <= max(WINDOW_BYTES, needed_bytes)
 
 
 async def test_messages_flow_both_ways_at_once_and_reopen_the_windows(site: Site):
