@@ -183,9 +183,9 @@ demo: $(RUNTIME_STAMP) ## run three nodes and three backends, with a live view
 bench: $(STAMP) ## compare CPU per request with HAProxy and nginx; BENCH=websocket for tunnels
 	$(BIN)/python -m tests.bench $(BENCH) $(BENCH_ARGS)
 
-sim: $(STAMP) ## simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep; ROLL=up: mixed releases; WITNESS=1: add a witness; START=1: faults during start-up; SICK=1: a slow or half-broken member
+sim: $(STAMP) ## simulate whole nodes in virtual time: SEED=7 NODES=5 STEPS=200, or SEEDS=20000 for a sweep; ROLL=up: mixed releases; WITNESS=1: add a witness; START=1: faults during start-up; SICK=1: a slow or half-broken member; PARTIAL=1: only the link between two sites fails
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
-		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness)
+		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
 
 beside: $(STAMP) ## compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500; ONLY=access or routing
 	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500) $(if $(ONLY),--only $(ONLY))

@@ -18,7 +18,7 @@ configuration-tables configuration-tried connections findings fitness orders out
 override-refused overrides-in-use probe program publications reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic
-tunnels waiting wall-clock webhook zone
+tunnels unreached waiting wall-clock webhook zone
 """
 
 ADMIN_ROUTES = """

@@ -37,6 +37,7 @@ from meshlb.core.fitness.lines import Way
 from meshlb.core.fitness.reports import FITNESS
 from meshlb.core.membership import events as swim
 from meshlb.core.membership.membership import Membership
+from meshlb.core.membership.ties import UNREACHED, TieReport
 from meshlb.counters import MeshCounters
 from meshlb.logs.bugs import report_bug
 from meshlb.model import Address, BootId, NodeName
@@ -199,6 +200,7 @@ class Dispatcher:
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
         self.fitness.watch(self._follow_fitness)
+        self.broadcasts.handle(UNREACHED, self._receive_tie_report)
         self._keys.begin(self._keys_changed, lambda: self.send_to_all(self._keys.state))
 
     def lagged(self, lag_s: float) -> None:
@@ -219,7 +221,7 @@ class Dispatcher:
         )
 
     def upkeep(self) -> None:
-        """Check the sync state, keys, seeds and fitness; called a few times a second."""
+        """Check the sync state, keys, seeds, ties and fitness; called a few times a second."""
         now = self._now()
         if self._upkept_at == -math.inf:  # Opening the stores may have taken seconds.
             self._syncing.postpone(now - self._made_at)
@@ -230,6 +232,7 @@ class Dispatcher:
             self._review_theft()
         self._renewal.step(self.links, now)
         self._check_sync()
+        self._review_ties()
         try:
             self.fitness.tick()
         except Exception:
@@ -267,6 +270,15 @@ class Dispatcher:
         """Ask the others to agree on pins without this node, or with it again."""
         if has_resigned != self._membership.me.has_resigned and not self._is_witness:
             self._perform(self._membership.set_resigned(self._now(), has_resigned=has_resigned))
+
+    @fatal("the member loop")
+    def _review_ties(self) -> None:
+        if effects := self._membership.review_ties(self.fitness.cut_peers(), self._now()):
+            self._perform(effects)
+        self.fitness.tie = self._membership.ties.tie
+
+    def _receive_tie_report(self, sender: NodeName, report: TieReport) -> None:
+        self._perform(self._membership.receive_tie_report(sender, report, self._now()))
 
     def _receive(self, event: swim.Event) -> None:
         try:
@@ -365,6 +377,9 @@ class Dispatcher:
         self._join_attempts.tried(link.dialled, link.peer.address)
         self._syncing.admitted(link.dialled, link.peer.address)
         self._port.introduce(link.name, link.peer.boot_id)
+        if link.name in self._membership.ownership.other_side:  # This heals a partition.
+            self._synced_peers.given_up(link.name)
+            self._pins.returned(link.name)
         # This comes before the membership is notified: a marker from an old stream must not be
         # counted in the view that may follow.
         if self._exchange_pins(link.name):

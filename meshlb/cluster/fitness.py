@@ -35,6 +35,7 @@ from meshlb.core.fitness.load import LoadMeter
 from meshlb.core.fitness.reports import FITNESS, Load, Report, WireReport, bounded
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.membership import Membership
+from meshlb.core.membership.ties import NO_TIE
 from meshlb.model import Address, NodeName
 from meshlb.net.containment import call_each
 from meshlb.wire.messages import POSTED, Ack, Broadcast, Message, Payload, Ping, TopicName
@@ -85,6 +86,7 @@ class Fitness:
         zone_of: returns the zone of a member, or None while that is not known.
         only_reports: returns whether the operator wants this node to keep all its duties.
         moves: how often this process has given up each duty, or has taken it back.
+        tie: the two sides of a failed link, between which the membership chooses.
     """
 
     def __init__(
@@ -100,6 +102,7 @@ class Fitness:
         self._offers: dict[Duty, Callable[[], bool]] = {MEMBER_DUTIES: lambda: membership.me.synced}
         self._watchers: list[Callable[[], object]] = []
         self._given_up: dict[NodeName, Duty] = {}
+        self.tie = NO_TIE
         self.moves = dict.fromkeys(Duty, 0)
         self._round_at = self._review_at = self._tested_at = self._inherited_at = -math.inf
         self._inherited, self._lag_s, self._is_resting = NO_REPORT, 0.0, False
@@ -168,6 +171,8 @@ class Fitness:
         own = self._own_report(now, self._inherited.offered if is_joining else NO_DUTY)
         reports = {name: self._exchange.reports.get(name, NO_REPORT) for name in self._live}
         reports[self._name] = own
+        if self.tie.losers:
+            self._disregard_tie(reports)
         judge.review(
             self._live, reports, now, may_decide=not is_joining, only_reports=self.only_reports()
         )
@@ -178,6 +183,19 @@ class Fitness:
             self._exchange.bypass(self._live, self._lines.tests, now)
         if judge.given_up != self.given_up(self._name):
             self._follow_reports()
+
+    def _disregard_tie(self, reports: dict[NodeName, Report]) -> None:
+        """Blame neither side of a tie for the failed link, and leave no duty to the losers."""
+        ends, cuts = self.tie.winners | self.tie.losers, (Check.LINE_CUT, Check.NO_STREAM)
+        for name in ends & reports.keys():
+            report = reports[name]
+            others = (it for it in report.readings if it.check not in cuts or it.member not in ends)
+            has_lost = name in self.tie.losers and self._name not in self.tie.losers
+            offered = NO_DUTY if has_lost else report.offered
+            reports[name] = report._replace(offered=offered, readings=tuple(others))
+        reasons = tuple(each for each in self._judge.reasons if each.check not in cuts)
+        if self._name in ends and reasons != self._judge.reasons:
+            self._judge.restore(Report(reasons=reasons), self._judge.timers())
 
     def _own_report(self, now: float, offered: Duty) -> Report:
         for duty, is_able in self._offers.items():
@@ -251,6 +269,10 @@ class Fitness:
                 transport.datagram(member.address, (ping, PADDING) if way is Way.LARGE else (ping,))
         if now >= self._review_at:
             self.review()
+
+    def cut_peers(self) -> list[NodeName]:
+        """Return the live members that answer no ping of this node."""
+        return [name for name, test in self._lines.tests.items() if test.fault is Check.LINE_CUT]
 
     def lagged(self, lag_s: float) -> None:
         """Note that a timer of this process was late by `lag_s`."""

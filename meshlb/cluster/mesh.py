@@ -615,6 +615,7 @@ def _membership(
         size_before=size_before,
         met=met,
         versions=WITNESS if cluster.is_witness else OURS,
+        is_strict=cluster.is_strict,
     )
 
 

@@ -443,6 +443,7 @@ class Node:
         self._sensors = ServingSensors(self.mesh, self.serving, self.addresses, pinged)
 
     def _new_readiness(self) -> Readiness:
+        self.mesh.membership.ties.count_pools = lambda: self.readiness.count_pools()
         return Readiness(
             self.mesh, self.serving, self.addresses, self.voting, self.parts.kubernetes, self.absent
         )

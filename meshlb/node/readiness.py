@@ -63,10 +63,18 @@ class Readiness:
             return f"an operator has drained the node; {remedy}"
         return self.lacks()
 
+    def count_pools(self) -> int:
+        """Return the number of pools that have a healthy backend; 0 if this node is drained."""
+        pools = () if self.addresses.is_away else self.serving.plane.pools.values()
+        return sum(any(b.healthy and b.is_sticky for b in each.backends.values()) for each in pools)
+
     def explain(self) -> str:
         """Return `why_not_ready` for operators, or its cause if the node waits for Kubernetes."""
         return (reason := self.why_not_ready()) and (self.kubernetes.lacks or reason)
 
     def why_unfit(self) -> str:
         """Return why clients should use other nodes although this one is ready."""
+        membership = self.mesh.membership
+        if membership.me.stands_aside and membership.ownership.other_side:
+            return "the node stands aside after a network link has failed; see `meshlb status`"
         return self.absent.why_unreachable() or why_unfit(self.mesh)

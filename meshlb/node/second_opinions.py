@@ -262,7 +262,7 @@ class SecondOpinions:
         """Return whether a member is out of contact, and may be serving behind a partition."""
         mesh, lately = self._mesh, trio.current_time() - MISSED_S_MAX
         since = {member.name: member.since for member in mesh.members()}
-        return any(
+        return bool(mesh.membership.ownership.other_side) or any(
             name not in mesh.ended and since.get(name, self._began_at) > lately
             for name in unreachable_nodes(mesh)
         )

@@ -5,6 +5,7 @@ python -m tests.sim --seeds 20000 [--first 0]              a sweep, with progres
 python -m tests.sim --roll up|down [...]                   hosts go over to the other release
 python -m tests.sim --witness [...]                        with a host that votes alone
 python -m tests.sim --sick [...]                           with a slow or half-broken host
+python -m tests.sim --partial [--roll up|down] [...]       only the link between two sites fails
 python -m tests.sim --start [...]                          trouble around the start of hosts
 python -m tests.sim --mutation NAME [--seeds 100]          the same with a broken core
 """
@@ -16,6 +17,7 @@ from tests.sim.command import arguments, execute
 from tests.sim.mesh.mutations import MUTATIONS
 from tests.sim.mesh.plan import Plan, draw_plan
 from tests.sim.mesh.quiet import quiet
+from tests.sim.mesh.sites import partial_plan
 from tests.sim.mesh.trial import Result, run_plan
 from tests.sim.mesh.variants import rolling_plan, sick_plan, starting_plan, witnessed_plan
 
@@ -26,6 +28,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, help="instead of what the seed says")
     parser.add_argument("--steps", type=int, help="requests, instead of what the seed says")
     parser.add_argument("--roll", choices=("up", "down"))
+    parser.add_argument("--partial", action="store_true")
     parser.add_argument("--sick", action="store_true")
     parser.add_argument("--start", action="store_true")
     parser.add_argument("--witness", action="store_true")
@@ -35,6 +38,8 @@ def main() -> None:
 
     def plan_of(seed: int) -> Plan:
         plan = draw_plan(seed, nodes=given.nodes, steps=given.steps)
+        if given.partial:
+            return partial_plan(plan, given.roll)
         plan = starting_plan(plan) if given.start else plan
         plan = witnessed_plan(plan) if given.witness else plan
         plan = sick_plan(plan) if given.sick else plan

@@ -169,6 +169,12 @@ def why_minority(membership: Membership) -> str:
         return ""
     if not (membership.me.synced or membership.me.is_witness):
         return "this node is not in sync yet"
+    if membership.me.stands_aside and membership.has_majority:
+        winners = _some(sorted(membership.ownership.other_side)) or "other members"
+        return (
+            f"it stands aside because its network link to {winners} has failed, and returns once"
+            " that link has been stable for a while"
+        )
     members = membership.members()
     live = {member.name for member in members if member.is_live}
     if voters := membership.voters:

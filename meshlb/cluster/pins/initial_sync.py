@@ -133,7 +133,7 @@ def judge(now: SyncSituation) -> SyncDecision:
         for member in live
         if member.name not in now.linked
         and member.state is MemberState.ALIVE
-        and not member.has_resigned
+        and not (member.has_resigned or member.stands_aside)
     ]
     if unlinked and now.age_s < LINKS_S_MAX:
         return _link(unlinked[0])
@@ -181,7 +181,7 @@ def _link(member: Member) -> SyncDecision:
 
 
 def _pull(candidates: list[Member]) -> SyncDecision:
-    first = min(candidates, key=lambda member: member.has_resigned)
+    first = min(candidates, key=lambda member: (member.stands_aside, member.has_resigned))
     return SyncDecision(f"pulling the stick table from {first.name}", first, waits_for=first)
 
 

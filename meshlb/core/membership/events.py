@@ -116,12 +116,23 @@ class ViewChanged:
     common."""
     unawaited: NodeName | None = None
     """The owner that has resigned, if there are only two. It stays, as an agreed pin needs both."""
+    other_side: frozenset[NodeName] = frozenset()
+    """The members on the other side of a broken tie, which own no slots in this view."""
 
     @classmethod
     def to(
-        cls, members: Collection[Member], *, quorate: bool, voters: Collection[NodeName] = ()
+        cls,
+        members: Collection[Member],
+        *,
+        quorate: bool,
+        voters: Collection[NodeName] = (),
+        stands_aside: bool = False,
     ) -> "ViewChanged":
-        """Return the effect that reports these members."""
+        """Return the effect that reports these members; `stands_aside` is about this node."""
+        other_side = frozenset(
+            m.name for m in members if m.stands_aside != stands_aside and m.is_live and m.synced
+        )
+        members = [m for m in members if m.name not in other_side]
         synced = sorted((m for m in members if m.is_live and m.synced), key=lambda m: m.name)
         has_terms = any(m.term for m in synced) and all(
             Feature.RESIGNING in m.versions.features for m in synced
@@ -138,7 +149,8 @@ class ViewChanged:
                 digest.update(b"\0" + term.to_bytes(2, "big"))
         owners = tuple(m.name for m in synced if m.name != excused)
         unawaited = sick[0] if len(synced) == 2 and len(sick) == 1 else None
-        return cls(owners, int.from_bytes(digest.digest(), "big"), quorate, excused, unawaited)
+        view_id = int.from_bytes(digest.digest(), "big")
+        return cls(owners, view_id, quorate, excused, unawaited, other_side)
 
 
 def _is_spare(name: NodeName, members: Collection[Member], voters: Collection[NodeName]) -> bool:

@@ -187,6 +187,8 @@ class MemberProber:
         self.rotation = ProbeRotation(rng)
         self.rests_until = math.inf
         """When the pings that replace the probes have to be answered; infinity without a rest."""
+        self.relay_to: Callable[[NodeName], NodeName | None] = lambda target: None
+        """Returns a member that is known to reach a target which this node does not reach."""
 
     def rest(self, now: float, *, pinged_at: float) -> None:
         """Probe less if all is calm: all members have answered, and get a ping at `pinged_at`."""
@@ -274,6 +276,8 @@ class MemberProber:
         if target is None:
             return
         able = [m for m in self._view.others(MemberState.ALIVE) if m.name != target.name]
+        relay = self.relay_to(target.name)
+        able = [m for m in able if m.name == relay] or able
         for helper in self._rng.sample(able, min(HELPERS_MAX, len(able))):
             probe.helpers[helper.name] = False
             request = PingRequest(probe.seq, target.name, target.address)

@@ -71,6 +71,8 @@ class Majority:
         self.is_held = False
         self.awaited: list[NodeName] = []
         self._latest = 0
+        self._outdated_until = -math.inf
+        """When the answers to requests from before `disregard_answers` end at the latest."""
 
     @property
     def needed(self) -> int:
@@ -104,11 +106,16 @@ class Majority:
             self._until[self._me] = math.inf
         else:
             self._until.pop(self._me, None)
-        self._ask(now)
+        self.ask(now)
 
     def confirmed(self, now: float) -> set[NodeName]:
         """Return the voters whose answers are still valid, including this node if it is one."""
-        return {name for name, until in self._until.items() if until > now}
+        after = max(now, self._outdated_until)
+        return {name for name, until in self._until.items() if until > after}
+
+    def disregard_answers(self) -> None:
+        """Leave the answers to all requests so far out of `confirmed`."""
+        self._outdated_until = max(self._questions.values(), default=-math.inf) + self._lease_s
 
     def silent(self, now: float) -> set[NodeName]:
         """Return the voters that owe an answer, which is the first sign of a partition."""
@@ -153,11 +160,12 @@ class Majority:
     def handle_timer(self, now: float) -> None:
         """Send the next request if it is time, and check whether enough answers are still valid."""
         if now >= self.ask_at:
-            self._ask(now)
+            self.ask(now)
         else:
             self._update(now)
 
-    def _ask(self, now: float) -> None:
+    def ask(self, now: float) -> None:
+        """Send a request to all other voters."""
         self.awaited = others = sorted(self._proven - {self._me})
         self.ask_at = next_tick(now, self._lease_s / RENEWALS) if others else math.inf
         if others:

@@ -33,6 +33,9 @@ A higher one is a fault of its sender, and a node that refuted it would soon run
 _WITNESS: Final = int(Feature.WITNESS)
 """A plain int, because it is tested for each frame with pins, and `enum` flags are slow."""
 
+_ASIDE: Final = 1 << TERM_SHIFT - 1
+"""The bit of the features in a MemberUpdate that carries `Member.stands_aside`."""
+
 
 @dataclass(frozen=True, slots=True)
 class Member:
@@ -50,14 +53,18 @@ class Member:
     """The versions that the member speaks, which stay the same for a whole boot."""
     term: int = 0
     """How often the member has given up its slots or taken them back in this boot."""
+    stands_aside: bool = False
+    """Whether the member has lost a tie, and leaves the majority to others; see `ties`."""
 
     @classmethod
     def from_update(cls, update: MemberUpdate, now: float) -> "Member":
         """Return the member that `update` describes."""
         life = (update.name, update.address, update.boot_id, update.incarnation, update.state)
+        if stands_aside := bool(update.features & _ASIDE):
+            update = replace(update, features=update.features ^ _ASIDE)
         versions = Versions.from_update(update)
         term = update.features >> TERM_SHIFT
-        return cls(*life, update.synced, update.reporter, since=now, versions=versions, term=term)
+        return cls(*life, update.synced, update.reporter, now, versions, term, stands_aside)
 
     @property
     def is_live(self) -> bool:
@@ -78,7 +85,8 @@ class Member:
         """Return the report on this member for others; it keeps the name of the first reporter."""
         life = (self.name, self.address, self.boot_id, self.incarnation, self.state)
         spoken = self.versions
-        versions = (spoken.lowest, spoken.highest, int(spoken.features) | self.term << TERM_SHIFT)
+        features = int(spoken.features) | self.stands_aside * _ASIDE | self.term << TERM_SHIFT
+        versions = (spoken.lowest, spoken.highest, features)
         return MemberUpdate(*life, self.synced, self.reporter, *versions)
 
 

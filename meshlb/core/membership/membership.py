@@ -13,6 +13,7 @@ is declared dead unless it refutes in time. `ViewChanged` then gives B's session
   under gossip: it carries whatever no packet has carried.
 * `Majority` is a lease from the members that have a vote. Until there are any, `Founding` counts
   the members that a new cluster is to have.
+* `TieBreaker` takes this node out of the majority if a side that it cannot reach has one too.
 
 Spec: protocol/spec/membership.md.
 """
@@ -53,6 +54,7 @@ from meshlb.core.membership.members import (
     View,
     is_contested,
 )
+from meshlb.core.membership.ties import TieBreaker, TieReport
 from meshlb.core.membership.timings import Timings
 from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.wire.messages import Ack, MemberUpdate, Message, Nack, Ping, PingRequest, PushPull
@@ -82,6 +84,7 @@ class Membership:
         size: how many members found the cluster; 0 if no operator has set it.
         size_before: how many members the cluster had when this node was last in the majority,
             under 0.1.0 without voters.
+        is_strict: whether `mode = "strict"`.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class Membership:
         size_before: int = 0,
         met: Mapping[NodeName, float] = MappingProxyType({}),
         versions: Versions = OURS,
+        is_strict: bool = False,
     ) -> None:
         alive = MemberState.ALIVE
         life = (name, address, boot_id, incarnation, alive)
@@ -120,6 +124,8 @@ class Membership:
         self._suspicions = Suspicions(timings, self._view.live_count)
         self._relay = PingRelay(self._outbox, timings)
         self._prober = MemberProber(self._outbox, self._health, timings, rng, now)
+        self.ties = TieBreaker(self._outbox, timings, is_strict=is_strict)
+        self._prober.relay_to = lambda target: self.ties.relays.get(target)
         self._contacts = Contacts(seeds, timings, rng)
         self._push_pull_at = now + self._push_pull_wait_s()
         self._has_left = False
@@ -175,10 +181,10 @@ class Membership:
 
     @property
     def is_whole(self) -> bool:
-        """Whether no member is dead, and all voters are live."""
+        """Whether no member is dead or stands aside, and all voters are live."""
         live = {member.name for member in self._view.all() if member.is_live}
-        dead = self._view.others(MemberState.DEAD)
-        return not (dead or self.unmet) and self._majority.voters <= live
+        away = self._view.others(MemberState.DEAD) or self.ownership.other_side
+        return not (away or self.unmet) and self._majority.voters <= live
 
     @property
     def count(self) -> int:
@@ -289,7 +295,26 @@ class Membership:
     def set_synced(self, now: float) -> list[Effect]:
         """Announce that this node has the whole table and may own slots."""
         if not (self._has_left or self.me.synced):
-            self._announce_me(replace(self.me.update(), synced=True), now)
+            me = replace(self.me, synced=True, stands_aside=self.ties.joins_losers())
+            self._announce_me(me.update(), now)
+        return self._outbox.drain()
+
+    def review_ties(self, cut: Collection[NodeName], now: float) -> list[Effect]:
+        """Stand aside or return if that is due; see `TieBreaker.review`."""
+        if self._has_left:
+            return []
+        stands_aside = self.ties.review(cut, now, has_majority=self.has_majority)
+        if stands_aside != self.me.stands_aside:
+            me = replace(self.me, stands_aside=stands_aside, term=(self.me.term + 2) % TERMS)
+            # If the other side returns at the same time, a voter says so ahead of its answer.
+            self._majority.disregard_answers()
+            self._announce_me(me.update(), now)
+            self._majority.ask(now)
+        return self._outbox.drain()
+
+    def receive_tie_report(self, sender: NodeName, report: TieReport, now: float) -> list[Effect]:
+        """Handle a report that its author or a relay has sent."""
+        self.ties.receive(sender, report, now)
         return self._outbox.drain()
 
     def set_resigned(self, now: float, *, has_resigned: bool) -> list[Effect]:
@@ -568,6 +593,8 @@ class Membership:
         Pins that a majority has agreed on may be on the disks of members that are not synced yet; a
         witness has none.
         """
+        if self.me.stands_aside:
+            return False
         present = {
             member.name
             for member in self._view.all()
@@ -605,7 +632,9 @@ class Membership:
     def _review(self, now: float) -> None:
         """Report the owners and the quorum to the node if they have changed."""
         quorate = self._is_quorate(now, was_quorate=self.ownership.quorate)
-        ownership = ViewChanged.to(self._view.all(), quorate=quorate, voters=self.voters)
+        ownership = ViewChanged.to(
+            self._view.all(), quorate=quorate, voters=self.voters, stands_aside=self.me.stands_aside
+        )
         if ownership != self.ownership:
             self.ownership = ownership
             self._outbox.emit(ownership)

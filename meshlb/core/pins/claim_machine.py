@@ -82,6 +82,9 @@ class ClaimMachine:
         self._is_leaving = False
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
+        self._losers: frozenset[NodeName] = frozenset()
+        """The members that stand aside. A winner that reaches one passes on the pins of both sides.
+        """
         self._stalled_at = math.inf
         """With two owners: when the sick one counts as stalled, unless it sends something."""
 
@@ -225,6 +228,7 @@ class ClaimMachine:
         elif type(message) is Delta:
             self._backup.log_received(sender, message.pins, now)
             is_late = self._is_leaving or sender in self._departed or sender == self._node.excused
+            is_late = is_late or not self._losers.isdisjoint(self._caught_up)
             self._merge(message.pins, now, is_late=is_late)
         elif isinstance(message, PullChunk | BucketPins):
             self._merge(message.pins, now)
@@ -280,6 +284,7 @@ class ClaimMachine:
         self._departed |= self._caught_up & node.slots.owners
         self._departed.difference_update(change.owners)
         node.slots = SlotMap(self._owning(change.owners))
+        self._losers = change.other_side if change.quorate else frozenset()
         node.view_id = change.view_id
         node.quorate = change.quorate
         self._end_stall(node.unawaited)

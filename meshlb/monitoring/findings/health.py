@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from meshlb.config.certificates.dates import utc_now
 from meshlb.core.fitness.checks import MEMBER_DUTIES, Diagnosis, Duty
+from meshlb.core.membership.ties import NO_TIE
 from meshlb.model import BackendState, PoolName
 from meshlb.monitoring.facts.outage_watch import OutageWatch, recent_changes
 from meshlb.monitoring.findings.finding import Finding
@@ -37,6 +38,7 @@ class Health:
         if not self._incidents.has_open("backends_down", "redundancy"):
             ailing = status.backends_down  # The others would only continue incidents.
         now, today, outages = time.time(), utc_now(), self._watch.outages()
+        membership = self._member.mesh.membership
         evidence = Evidence(
             status=status,
             members=list(members),
@@ -67,6 +69,7 @@ class Health:
             awaited_voters=voting.shared.machine.awaited_voters if voting else (),
             unusable_stores=[str(each) for each in self._member.directory.unusable],
             diagnoses=[self._as_applied(each) for each in self._member.mesh.fitness.diagnoses()],
+            tie=membership.ties.tie if membership.ownership.other_side else NO_TIE,
         )
         found = findings_of(evidence, self._sources, self._results)
         silent = {it.name for it in evidence.members if it.state in ("suspect", "dead")}

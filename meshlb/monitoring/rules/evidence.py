@@ -5,6 +5,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshlb.core.fitness.checks import Diagnosis
+from meshlb.core.membership.ties import NO_TIE, Tie
 from meshlb.core.monitoring.outages import Outage, TrafficScope
 from meshlb.monitoring.findings.finding import Finding
 from meshlb.views import MemberView, StatusView
@@ -92,6 +93,8 @@ class Evidence(NamedTuple):
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()
     """The absent voters that have writes which the node has missed."""
+    tie: Tie = NO_TIE
+    """The two sides of a failed network link, once one of them stands aside."""
 
     @property
     def is_joining(self) -> bool:

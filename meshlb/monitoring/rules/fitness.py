@@ -157,7 +157,7 @@ TAKEN_OVER: Final = {
 
 def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Finding]:
     """Add each diagnosis to `others`: as the cause of a related finding, or as a new finding."""
-    found = list(others)
+    found = [*others, _of_tie(evidence)] if evidence.tie.losers else list(others)
     for alike in _by_part(_paired(evidence.diagnoses)):
         worst, finding = alike[0], _finding(alike)
         is_own = worst.members == (evidence.status.node,)
@@ -178,6 +178,22 @@ def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Fin
             is_news = is_news and not explained
         found.append(finding._replace(after_s=after_s if is_news else ONLY_IF_OPEN))
     return found
+
+
+def _of_tie(evidence: Evidence) -> Finding:
+    """Return the finding that names the failed link, by the zones at its ends if they differ."""
+    tie, symptom = evidence.tie, SYMPTOMS[Check.LINE_CUT]
+    ends = [some(sorted(side)) for side in tie]
+    zones = [{each.zone for each in evidence.members if each.name in side} for side in tie]
+    if zones[0] != zones[1] and all(len(each) == 1 and all(each) for each in zones):
+        ends = [f"{zone} ({names})" for (zone,), names in zip(zones, ends, strict=True)]
+    return SICK(
+        severity=symptom.severity,
+        members=" ".join(sorted(tie.winners | tie.losers)),
+        part=symptom.part,
+        symptom=symptom.text.format(ends=" and ".join(sorted(ends))),
+        explanation=f"the majority goes on without {ends[1]}; {symptom.remedy}",
+    )
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:

@@ -35,6 +35,7 @@ OUTBOX_S_MAX = 0.1
 """What a node says leaves it within this."""
 
 DEATH_S_MAX = 10.0
+DEATH_WAN_S_MAX = 30.0
 """A crash is known to all who are well after this."""
 
 SETTLED_S = 2.0
@@ -373,8 +374,9 @@ class Judge:
     def _look_for_the_dead(self) -> None:
         """Invariant 2: a crash is known in time."""
         now = self.mesh.world.now
+        limit_s = DEATH_WAN_S_MAX if self.mesh.plan.profile == "wan" else DEATH_S_MAX
         for host in self.mesh.hosts.values():
-            if host.down_since is None or now - host.down_since < DEATH_S_MAX:
+            if host.down_since is None or now - host.down_since < limit_s:
                 continue
             for process in self.mesh.processes():
                 members = {member.name: member for member in process.membership.members()}

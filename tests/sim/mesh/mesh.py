@@ -139,7 +139,10 @@ class SimMesh:
             versions=host.versions,
             secret=host.secret,
             unresolved=int(is_led_astray),
+            is_strict=self.plan.is_strict,
         )
+        if sites := self.plan.sites:
+            process.membership.ties.count_pools = lambda: int(name not in sites.blind)
         host.process, host.has_left = process, False
         if host.absences:
             host.absences[-1] = (host.ended_at, self.world.now)

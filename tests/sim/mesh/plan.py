@@ -107,6 +107,19 @@ PLAIN = Names()
 
 
 @dataclass(frozen=True)
+class Sites:
+    """Two sites whose link fails, and what is expected of them."""
+
+    sides: tuple[tuple[NodeName, ...], ...]
+    blind: tuple[NodeName, ...] = ()
+    """The hosts that reach no backend."""
+    is_lively: bool = True
+    """Whether the other faults are so few that one site has to serve at the end."""
+    changes_max: int | None = None
+    """How often a process may stand aside or return."""
+
+
+@dataclass(frozen=True)
 class Plan:
     """One run."""
 
@@ -132,6 +145,8 @@ class Plan:
     """Where the names lead by which hosts join."""
     about: str = ""
     """What it tries, where it is drawn for one thing."""
+    is_strict: bool = False
+    sites: Sites | None = None
 
 
 def draw_plan(seed: int, *, nodes: int | None = None, steps: int | None = None) -> Plan:

@@ -94,8 +94,9 @@ class Process:
         versions: Versions = OURS,
         secret: str = "",
         unresolved: int = 0,
+        is_strict: bool = False,
     ) -> None:
-        self.world = world
+        self.world, self._is_strict = world, is_strict
         self.secret = secret
         self.versions = versions
         self.name = name
@@ -152,6 +153,7 @@ class Process:
             loop=self.loop,
             now=self.table_now,
             ahead_s=self._table_ahead_s,
+            is_strict=self._is_strict,
         )
         self.pins.catching_up.came_back(self.disk.contact, self.table_now())
         watched = self.pins.claims
@@ -171,6 +173,7 @@ class Process:
             has_unresolved=unresolved > 0,
             size_before=self.disk.count,
             versions=self.versions,
+            is_strict=self._is_strict,
         )
         self.membership.process = self
         self.dispatcher = Dispatcher(

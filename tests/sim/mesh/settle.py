@@ -102,7 +102,7 @@ def _living(process: Process, ttl_s: float) -> dict[SessionKey, Pin]:
 
 def check_end(mesh: SimMesh, judge: Judge) -> None:
     """Invariants 5, 8 and 13, when the mesh is at rest."""
-    process = mesh.processes()[0]
+    process = mesh.keepers()[0]
     for key, pins in judge.history.confirmed.items():
         for confirmed in pins.values():
             _check_kept(mesh, judge, process, key, confirmed)

@@ -15,6 +15,7 @@ from tests.sim.mesh.judge import Judge, Violation
 from tests.sim.mesh.mesh import SimMesh
 from tests.sim.mesh.plan import Fault, Plan, Step
 from tests.sim.mesh.settle import check_end, unrest
+from tests.sim.mesh.sites import SiteJudge
 from tests.sim.world import Storm, World
 
 REST_S_MAX = 30.0
@@ -68,6 +69,7 @@ class Trial:
         self.mesh = SimMesh(plan, self.world, self.judge)
         self.judge.watch(self.mesh)
         self.clients = Clients(plan, self.mesh, self.judge)
+        self.sites = SiteJudge(self.mesh, self.judge)
 
     @property
     def history(self) -> History:
@@ -99,6 +101,7 @@ class Trial:
         for fault in self.plan.faults:
             self.plan_fault(fault)
         self._run_until(self.plan.lasts_s)
+        self.sites.check_one_serves(self._run_until)
         self.mesh.heal()
         self.clients.recover_all()
         healed_at = self.world.now
@@ -122,11 +125,12 @@ class Trial:
         while self.world.now < until:
             self.world.run(min(until, self.world.now + CHECK_INTERVAL_S))
             self.judge.check()
+            self.sites.check()
 
     def _rest(self, since: float) -> None:
         """Wait until the mesh is at rest (invariant 10)."""
         while why := unrest(self.mesh, self.judge):
-            if self.world.now > since + REST_S_MAX:
+            if self.world.now > since + REST_S_MAX + self.sites.calm_s:
                 self.judge.fail(10, f"no rest {REST_S_MAX:.0f} s after the last fault: {why}")
             self._run_until(self.world.now + CHECK_INTERVAL_S)
 
