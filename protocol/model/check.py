@@ -140,6 +140,8 @@ RUNS: tuple[Run, ...] = (
         "AT_ONCE",
         is_small=True,
     ),
+    *_holds("sites", "", is_small=True),
+    *_breaks("sites", "NO_RIVALS", "NO_OWN_LEASE", "NO_PROBE", "WITNESS", is_small=True),
     *_holds("voters", "VOTERS=7", "LOSER=0 FIRST=1", is_small=True),
     *_breaks(
         "voters",

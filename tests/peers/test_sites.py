@@ -13,7 +13,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody
-from tests.peers.harness.sites import EAST, ELSEWHERE, WEST, Sites, TwoSites
+from tests.peers.harness.sites import EAST, ELSEWHERE, FLOATING, WEST, Sites, TwoSites
 
 DELAY_S = 0.015
 LOSS = 0.01
@@ -73,3 +73,34 @@ def test_a_site_is_lost_and_comes_back(sites: Sites, tmp_path: Path) -> None:
     with redis(3) as client:
         assert client.get("written") == "in the east"
     assert visit(3, [*eastern, *western]) == {**before, **moved}
+
+
+def test_a_site_that_is_cut_off_keeps_its_address_while_it_has_a_backend(
+    sites: Sites, tmp_path: Path
+) -> None:
+    company = TwoSites.begin(sites, tmp_path, floating=True)
+    east = company.mesh.nodes[:2]
+
+    def wait_for(site: int, result: str) -> None:
+        wait_until(lambda: company.visit(site) == result, f"{FLOATING[site]} is {result}")
+
+    def holds(node: Node) -> bool:
+        return node.status()["addresses"][FLOATING[EAST]]["holder"] == node.name
+
+    wait_for(EAST, "served")
+    wait_for(WEST, "served")
+    sites.cut(*map(sites.hosts_at, (EAST, WEST, ELSEWHERE)))
+    wait_until(lambda: not any(node.status()["quorate"] for node in east), "it is a minority")
+    wait_for(WEST, "served")
+    company.backends[WEST].kill()
+
+    spare, holder = sorted(east, key=holds)
+    holder.kill()
+    wait_until(lambda: holds(spare), "the other node of the site takes over")
+    wait_for(EAST, "served")
+    holder.start()
+    wait_until(lambda: holder.is_ready, "the first node has restarted")
+    spare.kill()
+    wait_until(lambda: holds(holder), "it still knows its site")
+    wait_for(EAST, "served")
+    wait_for(WEST, "dead")

@@ -25,6 +25,7 @@ from meshlb.core.addresses.holder import KERNEL_S, USE_S, VALID_S, Holder
 from meshlb.core.addresses.leases import AddressLeases, read_snapshot
 from meshlb.core.addresses.neighbourhood import Answer, Neighbourhood
 from meshlb.core.addresses.network_vote import SILENCE_S, VOTERS
+from meshlb.core.addresses.sites import NO_SITE, Site
 from meshlb.core.consensus.value import NO_VOTERS, VotersList
 from tests.sim.world import World
 
@@ -175,7 +176,7 @@ class Lan(World):
         now = self._clock(machine)
         able = [address for address in self.addresses if address not in machine.unable]
         facts = {"able": able, "alive": alive, "voters": machine.voters, "unfit": machine.unfit}
-        facts["slow"] = machine.slow
+        facts |= {"slow": machine.slow, "site": self._site(machine, now)}
         step = machine.holder.step(now, **facts)
         if moved := step.for_fitter or (step.surplus and (step.surplus,)):
             for address in (*moved, *step.given_up):
@@ -190,6 +191,13 @@ class Lan(World):
         for address in step.probed:
             self._probe(machine, address, step.question.number)
         self._survey(machine, now)
+
+    def _site(self, machine: Machine, now: float) -> Site:
+        return NO_SITE
+
+    def _lends_by(self, machine: Machine, sender: str) -> VotersList | None:
+        """Return the list under which a member answers a request; None if it does not."""
+        return machine.voters if machine.name in machine.voters.names else None
 
     def _survey(self, machine: Machine, now: float) -> None:
         is_calm = any(machine.holder.able(address, now) for address in self.addresses)
@@ -280,9 +288,9 @@ class Lan(World):
         now = self._clock(machine)
         if sender != machine.name:
             machine.holder.receive(sender, question, now)
-        if machine.name in machine.voters.names:
+        if voters := self._lends_by(machine, sender):
             granted = machine.lender.granted
-            leased = machine.lender.answer(question, machine.voters, now)
+            leased = machine.lender.answer(question, voters, now)
             if machine.lender.granted > granted:
                 machine.left = machine.lender.snapshot(now)
             self._send(

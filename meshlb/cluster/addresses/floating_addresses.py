@@ -4,7 +4,7 @@ A member keeps an address on its interface while a majority of the voters renew 
 only two voters is silent, the other probes the local network instead (`neighbour_probes`). Every
 member answers as a voter, even if its configuration names no addresses yet. An address that moves
 without a failure is released once its clients have gone, so that no request is lost.
-`meshlb.core.addresses` decides which member holds which address.
+`meshlb.core.addresses` decides which member holds which address, also at a site that is cut off.
 
 Spec: protocol/spec/addresses.md.
 """
@@ -24,6 +24,7 @@ import structlog
 import trio
 
 from meshlb.cluster.addresses.neighbour_probes import NeighbourProbes, ProbeReply, TakeoverWarnings
+from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import IpInterface
 from meshlb.core.addresses.holder import KERNEL_S, VALID_S, Acquired, Holder, Holding, Step
@@ -168,22 +169,22 @@ class FloatingAddresses:
         may_serve: Callable[[], bool],
         without_clients: Callable[[Collection[str]], AbstractAsyncContextManager[None]],
         will: AddressCleanup,
+        sites: SiteReports,
     ) -> None:
         """Answer the requests of others from now on; `run` starts to send its own.
 
         Args:
-            mesh: the mesh of this member.
             addresses: the floating addresses in the configuration.
             place: identifies this kernel and network namespace; see `core.addresses.leases`.
-            interfaces: the network interfaces of this machine.
             neighbours: sends ARP and NDP packets on these interfaces.
             lacks: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
             may_serve: returns whether this node serves clients that connect to it.
             without_clients: returns a context in which the given addresses have no clients.
             will: removes the addresses if this process is killed.
+            sites: knows which members are on the network of each address.
         """
-        self._mesh, self._interfaces = mesh, interfaces
+        self._mesh, self._interfaces, self._sites = mesh, interfaces, sites
         self._neighbours, self._warnings = neighbours, TakeoverWarnings()
         self._probes = NeighbourProbes(interfaces, neighbours, [str(each.ip) for each in addresses])
         self._looked_around_at = -LOOK_AROUND_EVERY_S
@@ -256,13 +257,21 @@ class FloatingAddresses:
         is_had = address in self._holder.holders(self._now())
         return "" if is_had else self._warnings.reasons.get(address, "")
 
+    def needs_majority(self) -> bool:
+        """Return whether this member has no address that its site could keep on its own."""
+        return not (self._sites.site.may_keep and frozenset() in self._sites.site.rivals.values())
+
     def is_held_unheard(self, address: str) -> bool:
         """Return whether the address must be held by a live member whose requests do not arrive.
 
-        That follows if this member could hold it and reaches a majority, yet gets no lease.
+        That follows if this member could hold it and reaches a majority, yet gets no lease. It is
+        also assumed if only such members are on the address's network.
         """
         alive = [m for m in self._mesh.members()[1:] if m.state is MemberState.ALIVE]
         unheard = self._holder.unheard((m.name for m in alive if not m.is_witness), self._now())
+        near = self._sites.sites.near(address).intersection(m.name for m in alive)
+        if near and near <= unheard and address not in self._places:
+            return True
         heard, voters = {self._mesh.name, *(m.name for m in alive)} - unheard, self._voters()
         is_enough = voters.may_lease and 2 * len(heard & {*voters.names}) > len(voters.names)
         return bool(unheard) and is_enough and address in self._able(may_serve=self._may_serve())
@@ -310,13 +319,16 @@ class FloatingAddresses:
         if self._holder.receive(sender, question, now):
             self._is_free.set()
         voters = self._voters()
-        if self._mesh.name in voters.names:
+        is_at_site = self._sites.site.rivals and sender in self._sites.sites.reports
+        if self._mesh.name in voters.names or is_at_site:
             leased = self._lease(question, voters, now)
             if leased:
                 self._mesh.best_effort.post(LEASED, LeaseReply(question.number, leased), to=sender)
 
     def _lease(self, question: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
         """Grant the leases that are possible; save each new one before it is used."""
+        if self._mesh.name not in voters.names:  # Only the members of its site count this lease.
+            voters = voters._replace(may_lease=True)
         leased = self._lender.answer(question, voters, now)
         if self._lender.granted > self._saved_grants:
             self._prepare_cleanup()
@@ -344,21 +356,23 @@ class FloatingAddresses:
                 await self._probes.look_around(index, self._other_voter(), now)
 
     def _is_calm(self) -> bool:
-        """Return whether `_look_around` is due: there are two voters, and a peer is reachable."""
+        """Return whether `_look_around` is due: the network may vote, and a peer is reachable."""
         now = self._now()
         return (
             now >= self._looked_around_at + LOOK_AROUND_EVERY_S
-            and len(self._voters().names) == VOTERS
+            and (len(self._voters().names) == VOTERS or bool(self._sites.site.rivals))
             and any(self._holder.able(address, now) for address in self._places)
         )
 
     def _other_voter(self) -> tuple[str, ...]:
-        """Return the addresses of the other voter's machine, floating ones included."""
-        names = self._voters().names
+        """Return the addresses of the other voter or the site's members, and floating ones."""
+        names: Collection[NodeName] = self._voters().names
+        if local := self._sites.site.rivals:
+            names = {name for address in local for name in self._sites.sites.near(address)}
         # A voter that has been gone for long is no longer a member.
         hosts = [str(m.address.host) for m in self._mesh.members()[1:] if m.name in names]
         self._others = tuple(hosts) or self._others
-        return *self._others, *(self.addresses.keys() - self._holder.history.keys())
+        return *self._others, *(self._places.keys() - self._holder.history.keys())
 
     async def _probe(self, addresses: Collection[str], index: int, number: int) -> None:
         """Ask the neighbours on an interface about addresses, as the other voter is silent."""
@@ -539,8 +553,10 @@ class FloatingAddresses:
         able, voters = self._able(may_serve=may_serve), self._voters()
         alive = [m.name for m in self._mesh.members() if m.state is MemberState.ALIVE]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
-        slow = self._mesh.fitness.strained()
-        step = self._holder.step(now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow)
+        slow, site = self._mesh.fitness.strained(), self._sites.review(voters.names, now)
+        step = self._holder.step(
+            now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
+        )
         for address in step.given_up:
             self._remove(address)
             if address in able:
@@ -555,7 +571,7 @@ class FloatingAddresses:
         self._prepare_cleanup()
         self._mesh.best_effort.post(ADDRESSES, step.question)
         self._announce_history()
-        if self._mesh.name in voters.names:
+        if self._mesh.name in voters.names or site.rivals:
             leased = self._lease(step.question, voters, now)
             self.receive_answer(self._mesh.name, LeaseReply(step.question.number, leased))
         return step
@@ -596,6 +612,10 @@ class FloatingAddresses:
             self._refused(f"cannot read the network interfaces: {error}")
             there, self._places = [], {}
         self.networks = networks_of([*self.addresses.values()], there)
+        own = [each.address.network for each in self.networks.values()]
+        self._sites.add_near(
+            [a for a, it in self.addresses.items() if any(it.ip in n for n in own)]
+        )
         found = {str(each.address.ip): each.interface for each in there}
         return {address: found[address] for address in self.addresses if address in found}
 

@@ -4,12 +4,12 @@ A majority of the voters has to lease an address to this member again and again.
 member renews the address at its interface, for a limited time after which the kernel removes it
 automatically. So a member that is killed, hangs or is cut off loses its addresses without having to
 run any code, and before the voters lease them to anybody else. If there are only two voters, the
-network is a third one (see `network_vote`).
+network is a third one (see `network_vote`). It also votes at a site that is cut off (see `sites`).
 
 A member *seeks* a free address that it wants to take, and is *able* to have one that it could
 serve. The caller runs `Holder.step` periodically, and passes the voters' replies to `answered`.
 
-Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13 and A16.
+Spec: protocol/spec/addresses.md, A1, A5, A6, A11 to A13, A16 and A21 to A23.
 """
 
 from collections import Counter
@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from meshlb.bounded import keep_newest
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest
 from meshlb.core.addresses.network_vote import NETWORK, VOTERS, NetworkVote
+from meshlb.core.addresses.sites import NO_SITE, Site
 from meshlb.core.addresses.spread import fittest, surplus, takers
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.membership.members import MEMBERS_MAX
@@ -94,7 +95,9 @@ class _Asked:
     probed: tuple[str, ...]
     """The addresses that were also probed by ARP or neighbour discovery."""
     answers: dict[str, set[NodeName]] = field(default_factory=dict)
-    """The voters that lease each address, and perhaps the network."""
+    """The members that lease each address, and perhaps the network."""
+    won: set[str] = field(default_factory=set)
+    """The addresses for which these answers have been enough."""
 
 
 class _Member(NamedTuple):
@@ -187,6 +190,9 @@ class Holder:
         """Since when each address has been free, while a fitter or slow member should take it."""
         self._stand_ins: dict[str, float] = {}
         """How many seconds this member keeps each orphaned address that it has taken."""
+        self._site = NO_SITE
+        self._lends_until = now + LEASE_S
+        """Until when another member may rely on a lease of this one."""
 
     def receive(self, sender: NodeName, said: LeaseRequest, now: float) -> bool:
         """Store another member's report; return whether that member gives an address back."""
@@ -242,6 +248,7 @@ class Holder:
         voters: VotersList,
         unfit: Collection[NodeName] = (),
         slow: Collection[NodeName] = (),
+        site: Site = NO_SITE,
     ) -> Step:
         """Decide which addresses this member has from now on, and request their leases.
 
@@ -251,7 +258,11 @@ class Holder:
             alive: the members that are not suspected to be dead.
             unfit: the members that have given up the duty to hold addresses, perhaps this one.
             slow: the members that keep their addresses, but may be too slow to get a lease.
+            site: the terms for local addresses.
         """
+        self._site = site
+        if voters.may_lease or self._me not in voters.names:
+            self._lends_until = now + ASK_S + LEASE_S
         for address, asked_at in [*self._leased_at.items()]:
             if now >= asked_at + LEASE_S:
                 self._lose(address, now)
@@ -269,7 +280,7 @@ class Holder:
         number, named = round(now * 1_000_000), frozenset((*self._leased_at, *self._sought))
         for earlier in self._asked.values():
             earlier.named &= named
-        probed = self._probed(now) if len(voters.names) == VOTERS else ()
+        probed = self._probed(voters, now)
         keep_newest(self._asked, number, _Asked(now, voters, named, probed), QUESTIONS_MAX)
         return Step(
             given_up,
@@ -318,12 +329,17 @@ class Holder:
         }
         return self._network.yielded_to_voter(named, now)
 
-    def _probed(self, now: float) -> tuple[str, ...]:
+    def _probed(self, voters: VotersList, now: float) -> tuple[str, ...]:
         """Return the addresses for which to ask the neighbours.
 
-        These exclude sought addresses that a member within reach could have: that member leases
-        them to this one, or needs them itself.
+        In a pair, these exclude sought addresses that a member within reach could have: that member
+        leases them to this one, or needs them itself.
         """
+        if len(voters.names) != VOTERS:
+            local = self._site.rivals if self._site.may_keep else {}
+            held = [address for address in self._leased_at if address in local]
+            named = [*held, *(address for address in self._sought if address in local)]
+            return self._network.to_ask(held, named if self._site.is_cut_off else (), now)
         sought = [address for address in self._sought if not self.able(address, now)]
         return self._network.to_ask(self._leased_at, sought, now)
 
@@ -372,7 +388,7 @@ class Holder:
             address
             for asked in [*self._asked.values()][-1:]
             for address, voters in asked.answers.items()
-            if voters and address not in asked.probed
+            if voters and (address not in asked.probed or self._lacks_rival(asked, address))
         }
         for address in self._sought:
             if address not in parts or address in self.history:
@@ -383,6 +399,9 @@ class Holder:
                 del self._parts[address]
                 self._leave(address)
 
+    def _lacks_rival(self, asked: _Asked, address: str) -> bool:
+        return not self._site.rivals.get(address, frozenset()) <= asked.answers[address]
+
     def _leave(self, address: str) -> None:
         self._rests[address] = 1 + self._draw(REST_ROUNDS_MAX)
 
@@ -391,7 +410,7 @@ class Holder:
     ) -> tuple[str, ...]:
         """Handle a voter's answer; return the addresses to give the interface for `VALID_S` now."""
         asked = self._asked.get(number)
-        if asked is None or voter not in asked.voters.names or now > asked.at + USE_S:
+        if asked is None or now > asked.at + USE_S:
             # Leases that come too late for this member would still keep others from an address.
             wanted = {a for member in self._recent(now).values() for a in member.said.sought}
             self._rests |= dict.fromkeys(wanted.intersection(leased), REST_ROUNDS_MAX)
@@ -406,7 +425,8 @@ class Holder:
         asked = self._asked.get(number)
         if asked is None or address not in asked.named or now > asked.at + USE_S:
             return ()
-        if address not in self._leased_at and self.able(address, now):
+        is_pair = len(asked.voters.names) == VOTERS
+        if is_pair and address not in self._leased_at and self.able(address, now):
             return ()
         is_here = self._is_here(address, now)
         was_here = address in self.had_last
@@ -444,6 +464,8 @@ class Holder:
         """
         if not self.may_use(number, now):
             return False
+        if address in self._site.rivals and self._network.is_agreed_since(address, now - KERNEL_S):
+            return False  # The majority is only late, and a switch may answer for this machine.
         if self._is_here(address, now):
             is_yielded = has_it and self._network.is_yielded(address, now, to_first=is_first)
             if is_yielded:
@@ -464,15 +486,15 @@ class Holder:
     def _leased(
         self, asked: _Asked, voter: NodeName, leased: Iterable[str], now: float
     ) -> tuple[str, ...]:
-        needed = len(asked.voters.names) // 2 + 1
         renewed = []
         for address in sorted(leased):  # The order of a set would differ from process to process.
             answers = asked.answers.setdefault(address, set())
-            is_enough = len(answers) >= needed
             answers.add(voter)
-            if len(answers - {NETWORK}) >= needed:
-                self._network.agreed(address, asked.at)
-            if len(answers) >= needed and not is_enough:
+            is_agreed = self._has_majority(asked, address)
+            if is_agreed:
+                self._network.agreed(address, asked.at, may_insist=address not in self._site.rivals)
+            if address not in asked.won and (is_agreed or self._has_network(asked, address, now)):
+                asked.won.add(address)
                 self._leased_at[address] = max(asked.at, self._leased_at.get(address, asked.at))
                 if address not in self.history:
                     self.had_last.add(address)
@@ -483,6 +505,29 @@ class Holder:
                         self._stand_ins[address] = min(for_s, STAND_IN_S_MAX)
                 renewed.append(address)
         return tuple(renewed)
+
+    def _has_majority(self, asked: _Asked, address: str) -> bool:
+        """Return whether most voters lease `address`, and no rival relies on this member for it."""
+        answers, names = asked.answers[address], asked.voters.names
+        is_new = address in self._site.rivals and address not in self._leased_at
+        if is_new and self._me not in answers and asked.at < self._lends_until:
+            return False
+        return 2 * len(answers.intersection(names)) > len(names)
+
+    def _has_network(self, asked: _Asked, address: str, now: float) -> bool:
+        """Return whether the network's vote makes up for the missing majority."""
+        answers, names = asked.answers[address], asked.voters.names
+        if NETWORK not in answers:
+            return False
+        if len(names) == VOTERS:
+            return not answers.isdisjoint(names)
+        if address not in self._site.rivals or self._lacks_rival(asked, address):
+            return False
+        return self._me in answers and all(
+            name in answers
+            for name, member in self._recent(now).items()
+            if address in (member.said.held if address in self._leased_at else member.said.able)
+        )
 
     def _why_free(self, address: str, now: float) -> str:
         latest = self._latest.pop(address, None)

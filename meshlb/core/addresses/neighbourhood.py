@@ -3,8 +3,8 @@
 Suppose this node probes for a floating address and gets no reply (a *silence*). The holder may be
 dead, or this node's own cable may be pulled. To tell which, it probes known neighbours at the same
 time: the other voter's machine, the gateway, and machines that it has heard before. Their replies
-show that the holder could have replied too. Only clusters of two voters need this; see
-`network_vote`.
+show that the holder could have replied too. Pairs need this (see `network_vote`), and so do
+`sites`, where the site's other members take the place of the other voter.
 
 Spec: protocol/spec/addresses.md, A14.
 """

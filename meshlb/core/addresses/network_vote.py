@@ -8,8 +8,9 @@ that B is not the one that is cut off (see `neighbourhood`; `is_silent` has the 
 
 During a partition both members may have the address, until the first answer after it: then the one
 without the clients releases it. This module decides when to probe, and which member releases.
+The members of a site that is cut off from the majority ask in the same way (see `sites`).
 
-Spec: protocol/spec/addresses.md, A11 to A13.
+Spec: protocol/spec/addresses.md, A11 to A13 and A23.
 """
 
 from collections import Counter
@@ -22,7 +23,7 @@ NETWORK: Final = NodeName("")
 """The name that stands for the neighbours among the voters; no member has it."""
 
 VOTERS: Final = 2
-"""The only number of voters with which the network votes as well.
+"""The only number of voters with which the network votes on every address.
 
 Any other number of voters can have a majority without a given member.
 """
@@ -94,12 +95,23 @@ class NetworkVote:
         self._named_since: dict[str, float] = {}
         """Since when the other voter has reported each of this member's addresses as its own."""
 
-    def agreed(self, address: str, asked_at: float) -> None:
-        """Record that a majority leases the address to this member."""
+    def agreed(self, address: str, asked_at: float, *, may_insist: bool = True) -> None:
+        """Record that a majority leases the address to this member.
+
+        Args:
+            may_insist: false if a majority can lease the address to another member without this
+                one. That member would not yield, so `has_clients` must stay false here.
+        """
         self._agreed_at[address] = max(asked_at, self._agreed_at.get(address, asked_at))
         self._proven[address] = self._unproven[address] = 0
+        if not may_insist:
+            del self._unproven[address]
         self._opposed_since.pop(address, None)
         self._unfounded.pop(address, None)
+
+    def is_agreed_since(self, address: str, since: float) -> bool:
+        """Return whether a majority has leased the address to this member after `since`."""
+        return self._agreed_at.get(address, since) > since
 
     def lost(self, address: str) -> None:
         """Forget an address that this member no longer has."""

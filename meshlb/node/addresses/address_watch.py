@@ -211,7 +211,9 @@ def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressW
             return reason
         if floating.is_away:
             return "an operator has drained the node"
-        return why_unfit(mesh, Duty.ADDRESS) if mesh.is_quorate else "this node is in a minority"
+        if not mesh.is_quorate and floating.needs_majority():
+            return "this node is in a minority"
+        return why_unfit(mesh, Duty.ADDRESS)
 
     return AddressWatch(
         floating,

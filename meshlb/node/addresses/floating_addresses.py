@@ -5,7 +5,8 @@ closes connections after their next response, and makes new ones wait for the ne
 """
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from ipaddress import ip_address
@@ -15,6 +16,7 @@ from typing import Final
 import trio
 
 from meshlb.cluster.addresses.floating_addresses import AddressCleanup, FloatingAddresses
+from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.schema import ClusterSettings
 from meshlb.core.consensus.value import VotersList
@@ -31,6 +33,7 @@ from meshlb.net.sockets.tcp import address_of
 from meshlb.net.sockets.tcp_connections import is_ending_at
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
+from meshlb.upstream.pool import Pool
 
 LAST_REQUESTS_S: Final = 0.5
 """How long each response closes its connection before an address moves, so that most clients
@@ -46,6 +49,9 @@ DELIVERY_S: Final = 0.5
 the address. The wait is limited because some clients have vanished and will never acknowledge."""
 
 DELIVERY_POLL_S: Final = 0.02
+
+NOTICED_S: Final = 5.0
+"""How much sooner a node may notice a partition at its backends than at the voters."""
 
 
 def floating_addresses(
@@ -63,6 +69,11 @@ def floating_addresses(
     `folder` holds the leases that an earlier process of this node granted as a voter. `patience_s`
     returns how long an address that moves on purpose may wait for long downloads and uploads.
     """
+    is_strict = cluster is not None and cluster.mode == "strict"
+
+    def refuses(cut_off_at: float) -> bool:
+        return is_strict or has_lost_pool(serving.plane.pools.values(), cut_off_at - NOTICED_S)
+
     return FloatingAddresses(
         mesh,
         () if cluster is None else cluster.addresses,
@@ -74,7 +85,16 @@ def floating_addresses(
         may_serve=lambda: serving.accepting,
         without_clients=lambda hosts: _without_clients(serving, redis, hosts, patience_s()),
         will=AddressCleanup(mesh, folder),
+        sites=SiteReports(mesh, folder, refuses, time.monotonic()),
     )
+
+
+def has_lost_pool(pools: Iterable[Pool], since: float) -> bool:
+    """Return whether all pools are down, or one has lost its last backend after `since`."""
+    groups = [[each for each in pool.backends.values() if each.is_sticky] for pool in pools]
+    down = [group for group in groups if not any(each.healthy for each in group)]
+    is_total = len(down) == len(groups)
+    return any(is_total or each.state_since > since for group in down for each in group)
 
 
 def client_ports(serving: Serving, redis: RedisService) -> set[int]:

@@ -10,6 +10,7 @@ import heapq
 import itertools
 import os
 import random
+import socket
 import struct
 import threading
 import time
@@ -23,7 +24,7 @@ from tests.descriptors import readable
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.mesh import Mesh, Plan, new_secret
+from tests.peers.harness.mesh import Mesh, Plan, new_secret, replace_in_file
 from tests.peers.harness.network import Host, Network
 
 _TUNSETIFF: Final = 0x400454CA
@@ -107,6 +108,8 @@ class Sites(Network):
 
 EAST, WEST, ELSEWHERE = range(3)
 ZONES = ("east", "east", "west", "west")
+FLOATING = ("10.78.0.100", "10.78.1.100")
+"""An address for each site, in a network that only the hosts there have."""
 
 
 class TwoSites(NamedTuple):
@@ -118,7 +121,9 @@ class TwoSites(NamedTuple):
     backends: list[Backend]
 
     @classmethod
-    def begin(cls, sites: Sites, folder: Path, **options: Any) -> "TwoSites":
+    def begin(
+        cls, sites: Sites, folder: Path, *, floating: bool = False, **options: Any
+    ) -> "TwoSites":
         """Start everything, and wait until all have a vote; `options` are those of the plan."""
         servers = [
             backends.nginx(f"near-{zone}", folder, sites.host_at(site))
@@ -128,8 +133,29 @@ class TwoSites(NamedTuple):
         own = {f"lb-{number}": f'zone = "{zone}"' for number, zone in enumerate(ZONES, 1)}
         own |= {f"near-{zone}": f'zone = "{zone}"\n' for zone in ("east", "west")}
         common = {"secret": new_secret(), "profile": "wan", "witness": "lb-5", "own": own}
+        common["addresses"] = [f"{address}/24" for address in FLOATING if floating]
         mesh = Mesh(folder, Plan(backends=servers, **common, **options), places=hosts)
+        if floating:
+            for site in (EAST, WEST):
+                for host in sites.hosts_at(site):
+                    host.ip(f"address add 10.78.{site}.{host.number}/24 dev eth0")
+            for node in mesh.nodes[: len(ZONES)]:
+                replace_in_file(node, (f'"{node.place.address}:{node.port}"', '"0.0.0.0:80"'))
         backends.start(servers)
         mesh.start()
         wait_until(lambda: len(mesh.nodes[0].status()["voters"]) == len(hosts), "all vote")
         return cls(mesh, hosts, servers)
+
+    def visit(self, site: int) -> str:
+        """Send a new visitor to a site's floating address; return "served", "failed" or "dead"."""
+        result, door = "dead", (FLOATING[site], 80)
+        with (
+            contextlib.suppress(OSError),
+            self.backends[site].place.entered(),
+            socket.create_connection(door, timeout=2.0) as client,
+        ):
+            result = "failed"
+            client.sendall(b"GET / HTTP/1.1\r\nHost: shop\r\nConnection: close\r\n\r\n")
+            if client.recv(4_096).startswith(b"HTTP/1.1 200"):
+                result = "served"
+        return result

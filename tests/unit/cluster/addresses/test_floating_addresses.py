@@ -17,13 +17,14 @@ from meshlb.cluster.addresses.floating_addresses import (
     TAKEN,
     FloatingAddresses,
 )
+from meshlb.cluster.addresses.site_reports import SITE, SiteReports
 from meshlb.core.addresses.holder import ASK_S, USE_S, VALID_S
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest, read_snapshot
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
 from meshlb.net.addresses.interfaces import InterfaceAddress, InterfaceError
 from meshlb.net.addresses.neighbours import NeighbourMachine
-from tests.fakes.mesh import FakeMesh
+from tests.fakes.voting_mesh import VotingMesh
 
 X = "10.0.0.101"
 ETH = 3
@@ -63,7 +64,7 @@ class Rig:
     """A member that is the only voter, or one of three."""
 
     def __init__(self, *voters, addresses=(f"{X}/24",), lacks="", there=("10.0.0.1/24",)):
-        self.done, self.serves, self.mesh = [], True, FakeMesh("a", "b", "c")
+        self.done, self.serves, self.mesh = [], True, VotingMesh("a", "b", "c")
         self.mesh.post = lambda topic, said, to=None: self.done.append((topic, said, to))
         self.interfaces = Interfaces(self.done, there)
         self.voters = VotersList(1, 7, voters or ("a",), may_lease=True)
@@ -78,7 +79,9 @@ class Rig:
             may_serve=lambda: self.serves,
             without_clients=self.without_clients,
             will=self,
+            sites=SiteReports(self.mesh, None, lambda since: False, 0.0),
         )
+        self.done.clear()
 
     other = None
 
@@ -530,6 +533,25 @@ async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_
     rig.serves = True
     rig.mesh.lose("b")
     assert not rig.floating.is_held_unheard(X)
+
+
+async def test_the_address_of_another_site_may_be_held_while_that_site_is_alive(autojump_clock):
+    rig = Rig("a", "b", "c", there=["10.1.0.1/24"])
+    rig.mesh.hear("b", SITE, msgpack.packb([[X], False, False]))
+    assert rig.floating.is_held_unheard(X)
+    rig.mesh.lose("b")
+    assert not rig.floating.is_held_unheard(X)
+
+
+async def test_a_member_without_a_vote_leases_to_its_site(autojump_clock, nursery):
+    rig = Rig("b", "c", "d")
+    rig.voters, rig.serves = rig.voters._replace(may_lease=False), False
+    rig.mesh.hear("b", SITE, msgpack.packb([[X], False, False]))
+    rig.mesh.hear("c", SITE, msgpack.packb([[], False, False]))
+    nursery.start_soon(rig.floating.run)
+    await trio.sleep(2 * LEASE_S)
+    rig.floating.receive_question("b", LeaseRequest(5, (1, 7), 2, (X,), (), (X,)))
+    assert rig.done[-1] == (LEASED, (5, (X,)), "b")
 
 
 @pytest.mark.plants_bug

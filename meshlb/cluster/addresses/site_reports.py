@@ -1,0 +1,99 @@
+"""Tells the other members which floating addresses lie in this machine's networks.
+
+If there are several sites, their reports are saved, so that a node which starts during a partition
+still knows who else could have its addresses. `meshlb.core.addresses.sites` draws the conclusions.
+
+Spec: protocol/spec/addresses.md, A20.
+"""
+
+from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from meshlb.cluster.mesh import Mesh
+from meshlb.core.addresses.network_vote import VOTERS
+from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport, Sites
+from meshlb.errors import StoreError
+from meshlb.model import NodeName
+from meshlb.store.files import NO_CLUSTER, ClusterFile
+from meshlb.wire.topics import PayloadCodec, Topic
+from meshlb.wire.versions import Feature
+
+SITE: Final = Topic("address-site", SiteReport, in_lockdown=True)
+
+SITES_FILE: Final = "address-sites"
+
+_SAVED: Final = PayloadCodec(dict[NodeName, SiteReport])
+
+_log = structlog.get_logger("meshlb.addresses")
+
+
+class SiteReports:
+    """Exchanges and saves the reports.
+
+    Attributes:
+        sites: where the other members are.
+        site: the result of the last `review`.
+    """
+
+    def __init__(
+        self, mesh: Mesh, folder: Path | None, refuses: Callable[[float], bool], now: float
+    ) -> None:
+        """Read the saved reports from `folder`.
+
+        Args:
+            refuses: returns whether this node must refuse visitors, if it has been cut off since
+                the given time.
+        """
+        self._mesh, self._refuses, self.site = mesh, refuses, NO_SITE
+        remedy = "no action is needed: the other members report again"
+        self._file = ClusterFile(
+            folder, SITES_FILE, NO_CLUSTER, pack=_SAVED.pack, unpack=_SAVED.unpack, remedy=remedy
+        )
+        self._saved: dict[NodeName, SiteReport] | None = None
+        try:
+            self._saved = self._file.load() or {}
+        except StoreError as error:
+            _log.warning("cannot read the saved sites of members", reason=str(error))
+        self.sites = Sites(self._saved or {}, now)
+        self._own = self._told = SiteReport((), mesh.members()[0].is_witness, is_cut_off=False)
+        mesh.broadcasts.handle(SITE, self.sites.receive)
+        mesh.best_effort.watch(opened=self._post)
+
+    def _post(self, peer: NodeName | None = None) -> None:
+        self._mesh.best_effort.post(SITE, self._own, to=peer)
+
+    def add_near(self, addresses: Collection[str]) -> None:
+        """Report these addresses from now on; a network that vanishes may be back at any time."""
+        self._own = self._own._replace(near=tuple(sorted({*addresses, *self._own.near})))
+
+    def review(self, voters: Collection[NodeName], now: float) -> Site:
+        """Report whether this member is cut off; return the terms for its local addresses."""
+        mesh = self._mesh
+        if len(voters) <= VOTERS:
+            self.site = NO_SITE
+            return self.site
+        answering = mesh.membership.proven_voters.intersection(voters).difference(mesh.silent)
+        self._own = self._own._replace(is_cut_off=2 * len(answering) <= len(voters))
+        if self._own.is_cut_off or self._own != self._told:
+            self._told = self._own
+            self._post()
+        others = {*voters, *(member.name for member in mesh.members())} - {mesh.name}
+        older = [m.name for m in mesh.members() if Feature.SITES not in m.versions.features]
+        self.site = self.sites.review(
+            self._own, now, others=others, live=mesh.others(), older=older
+        )
+        if self.site.rivals and self.site.is_cut_off and self._refuses(self.sites.majority_at):
+            self.site = self.site._replace(may_keep=False)
+        if self._own.near:
+            self._save(dict(self.sites.reports) if self.site.rivals else {})
+        return self.site
+
+    def _save(self, reports: dict[NodeName, SiteReport]) -> None:
+        if reports != self._saved:
+            self._saved, complaint = reports, "cannot save the sites of members"
+            save = partial(self._file.try_to_save, reports, _log.warning, complaint)
+            self._mesh.disk.submit(SITES_FILE, save)
