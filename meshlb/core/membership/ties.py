@@ -81,7 +81,7 @@ class TieBreaker:
         """The time in which members that can reach each other have a stream."""
         self._reports: dict[NodeName, tuple[TieReport, float]] = {}
         self._absences: dict[NodeName, _Absence] = {}
-        self._report_at = self._aside_at = -math.inf
+        self._report_at = self._aside_at = self._mended_at = -math.inf
         self._losing_since = self._majority_since = math.inf
         self._calm_s = CALM_S
         self.tie = NO_TIE
@@ -90,11 +90,17 @@ class TieBreaker:
 
     def receive(self, sender: NodeName, report: TieReport, now: float) -> None:
         """Keep a report, and pass it on to the members that its author cannot reach."""
-        self._reports[report.author] = report, now
+        self._keep(report, now)
         if sender == report.author:
             self._post(report, report.unreached)
         else:
             self.relays[report.author] = sender
+
+    def _keep(self, report: TieReport, now: float) -> None:
+        earlier, _ = self._reports.get(report.author, (report, now))
+        if self._reports.keys() & ({*earlier.unreached} - {*report.unreached}):
+            self._mended_at = now
+        self._reports[report.author] = report, now
 
     def _post(self, report: TieReport, peers: Collection[NodeName]) -> None:
         message = Broadcast(POSTED, UNREACHED.name, UNREACHED.pack(report))
@@ -127,7 +133,8 @@ class TieBreaker:
             return False
         if unreached and now >= self._report_at:
             report = TieReport(me.name, unreached, has_majority, self.count_pools())
-            self._reports[me.name], self._report_at = (report, now), now + REPORT_EVERY_S
+            self._report_at = now + REPORT_EVERY_S
+            self._keep(report, now)
             self._post(report, self._outbox.streams)
         self.tie = self._choose(keepers)
         is_losing = me.name in self.tie.losers
@@ -184,7 +191,7 @@ class TieBreaker:
 
     def _must_yield(self, keepers: dict[NodeName, Member], now: float) -> bool:
         """Return whether this loser has waited long enough for the link to some winner."""
-        if any(now - self._dial_s < each.until < now for each in self._absences.values()):
+        if now < self._mended_at + self._dial_s:
             return False  # The link may be back, and its streams return one by one.
         for name in self.tie.winners - self._outbox.streams.keys():
             wait_s = self._dial_s if keepers[name].stands_aside else SETTLE_S

@@ -1,6 +1,6 @@
 """Partial partitions: the link between two sites fails, while a third place reaches both.
 
-Owns: these plans, and invariants 17 (one majority), 18 (one site serves) and 19 (no flapping).
+Owns: these plans, and invariant 18: just one site agrees on pins, and that does not flap.
 """
 
 from collections import Counter
@@ -30,7 +30,7 @@ BROKEN_S = 28.0
 
 VISITORS = 8
 
-LAYOUTS = ((1, 1), (1, 1), (2, 1), (2, 2), (2, 2), (2, 2), (3, 2), (3, 3))
+LAYOUTS = (*[(1, 1)] * 6, *[(2, 1)] * 2, *[(2, 2)] * 6, (3, 2), (3, 3))
 
 COURSES = (
     "steady", "one site blind", "flapping", "middle restarts", "middle is away", "site is lost",
@@ -143,7 +143,7 @@ class SiteJudge:
         for one, other in combinations(majority, 2):
             views = one.membership.ownership, other.membership.ownership
             if other.name in views[0].other_side and one.name in views[1].other_side:
-                self._judge.fail(17, f"{one.name} and {other.name} each go on without the other")
+                self._judge.fail(18, f"{one.name} and {other.name} each go on without the other")
 
     def _check_changes(self, process: Process) -> None:
         me, sites = process.membership.me, self._sites
@@ -151,14 +151,14 @@ class SiteJudge:
             self._changes[me.boot_id] += 1
             limit = sites and self._mesh.world.now < self._mesh.healed_at and sites.changes_max
             if limit and self._changes[me.boot_id] > limit:
-                self._judge.fail(19, f"{me.name} has returned, although the link is not stable")
+                self._judge.fail(18, f"{me.name} has returned, although the link is not stable")
         is_mixed = me.stands_aside and any(
             each.is_live and Feature.TIES not in each.versions.features
             for each in process.membership.members()
         )
         self._mixed[me.boot_id] = self._mixed[me.boot_id] + 1 if is_mixed else 0
         if self._mixed[me.boot_id] > 2:
-            self._judge.fail(17, f"{me.name} stands aside next to an earlier release")
+            self._judge.fail(18, f"{me.name} stands aside next to an earlier release")
 
     def check_one_serves(self, run_until: Callable[[float], None]) -> None:
         """Send new visitors to all nodes. Just one site, which has backends, must agree on pins."""
@@ -175,7 +175,7 @@ class SiteJudge:
         if serving and may_resign and len(sites.sides[1]) == 1:
             return  # A single member claims through the node in the middle.
         if sum(map(any, counts.values())) > 1:
-            fail(17, f"both sites agree on pins: {agreed}")
+            fail(18, f"both sites agree on pins: {agreed}")
         if not serving or serving[0] == sites.blind:
             fail(18, f"no site with backends agrees on all {VISITORS} new pins: {agreed}")
         for each in nodes:

@@ -1,6 +1,7 @@
 from types import SimpleNamespace
 
 from meshlb.node.readiness import Readiness, why_closed
+from tests.fakes.mesh import FakeFitness
 
 
 def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
@@ -19,3 +20,13 @@ def test_a_node_is_ready_once_it_serves_and_lacks_nothing() -> None:
     assert why().startswith("an operator has drained the node; `meshlb ready --node` on lb-1")
     addresses.is_away = False
     assert why() == "waiting to become a voter"
+
+
+def test_the_loser_of_a_tie_is_unfit_only_while_a_winner_lives() -> None:
+    view = SimpleNamespace(other_side={"lb-1"})
+    membership = SimpleNamespace(me=SimpleNamespace(stands_aside=True), ownership=view)
+    mesh = SimpleNamespace(name="lb-2", membership=membership, fitness=FakeFitness())
+    why = Readiness(mesh, None, None, None, None, SimpleNamespace(why_unreachable=str)).why_unfit
+    assert why().startswith("the node stands aside")
+    view.other_side = set()
+    assert why() == ""

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from meshlb.core.fitness.checks import ALL_DUTIES, MEMBER_DUTIES, Check, Diagnosis, Duty
+from meshlb.core.membership.ties import Tie
 from meshlb.model import NodeName
 from meshlb.monitoring.findings.finding import ONLY_IF_OPEN, Finding
 from meshlb.monitoring.findings.incidents import Incidents
@@ -104,3 +105,12 @@ def test_a_recovery_continues_an_incident_but_begins_none() -> None:
     (waiting,) = incidents.update(at(ONE, over), now=99, uptime_s=99)
     assert waiting.id == sick.id
     assert "has recovered" in waiting.text
+
+
+@pytest.mark.parametrize(
+    ("zones", "loser"), [(("east", "west", "third"), "west (lb-2)"), (("", "", ""), "lb-2")]
+)
+def test_a_tie_names_the_link_and_the_losers(zones: tuple[str, ...], loser: str) -> None:
+    members = [each | {"zone": zone} for each, zone in zip(MEMBERS, zones, strict=True)]
+    (finding,) = at(ONE, members=members, tie=Tie(frozenset({ONE}), frozenset({TWO})))
+    assert f" and {loser} is cut: the majority goes on without {loser};" in finding.sentence
