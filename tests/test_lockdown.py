@@ -11,10 +11,10 @@ from meshlb.wire.messages import Broadcast
 from meshlb.wire.topics import Topic
 
 TOPICS_AND_INQUIRIES = """
-address-clients address-networks addresses addresses-leased addresses-taken admin-token admitted
-admitted-totals answers backend-close backend-found backend-report backend-sought backend-state
-backend-survey backends-serving certificates change client-addresses clock configuration
-configuration-tables configuration-tried connections findings fitness orders outcomes
+address-clients address-networks address-site addresses addresses-leased addresses-taken admin-token
+admitted admitted-totals answers backend-close backend-found backend-report backend-sought
+backend-state backend-survey backends-serving certificates change client-addresses clock
+configuration configuration-tables configuration-tried connections findings fitness orders outcomes
 override-refused overrides-in-use probe program publications reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic

@@ -257,9 +257,11 @@ class FloatingAddresses:
         is_had = address in self._holder.holders(self._now())
         return "" if is_had else self._warnings.reasons.get(address, "")
 
-    def needs_majority(self) -> bool:
-        """Return whether this member has no address that its site could keep on its own."""
-        return not (self._sites.site.may_keep and frozenset() in self._sites.site.rivals.values())
+    def holds_in_minority(self) -> bool:
+        """Return whether this member may hold an address although it is not in the majority."""
+        site = self._sites.site
+        is_on_its_own = site.may_keep and frozenset() in site.rivals.values()
+        return self._may_serve() and (is_on_its_own or self._mesh.membership.has_majority)
 
     def is_held_unheard(self, address: str) -> bool:
         """Return whether the address must be held by a live member whose requests do not arrive.

@@ -211,7 +211,7 @@ def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressW
             return reason
         if floating.is_away:
             return "an operator has drained the node"
-        if not mesh.is_quorate and floating.needs_majority():
+        if not (mesh.is_quorate or floating.holds_in_minority()):
             return "this node is in a minority"
         return why_unfit(mesh, Duty.ADDRESS)
 

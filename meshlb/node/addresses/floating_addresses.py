@@ -5,6 +5,7 @@ closes connections after their next response, and makes new ones wait for the ne
 """
 
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
@@ -74,6 +75,10 @@ def floating_addresses(
     def refuses(cut_off_at: float) -> bool:
         return is_strict or has_lost_pool(serving.plane.pools.values(), cut_off_at - NOTICED_S)
 
+    def may_serve() -> bool:
+        # A node that stands aside still gets its leases, through the witness.
+        return serving.accepting and not (mesh.membership.me.stands_aside and refuses(math.inf))
+
     return FloatingAddresses(
         mesh,
         () if cluster is None else cluster.addresses,
@@ -82,7 +87,7 @@ def floating_addresses(
         neighbours=Neighbours(),
         lacks=_lacks(),
         voters=voters,
-        may_serve=lambda: serving.accepting,
+        may_serve=may_serve,
         without_clients=lambda hosts: _without_clients(serving, redis, hosts, patience_s()),
         will=AddressCleanup(mesh, folder),
         sites=SiteReports(mesh, folder, refuses, time.monotonic()),
