@@ -440,7 +440,7 @@ class Node:
         pinged = self.parts.state.pinged
         ports = partial(client_ports, self.serving, self.redis)
         self.lost_clients = LostClients(self.mesh, self.addresses, ports)
-        self._sensors = ServingSensors(self.mesh, self.serving, self.addresses, pinged)
+        self._sensors = ServingSensors(self.mesh, self.serving, self.redis, self.addresses, pinged)
 
     def _new_readiness(self) -> Readiness:
         self.mesh.membership.ties.count_pools = lambda: self.readiness.count_pools()

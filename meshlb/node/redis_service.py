@@ -16,6 +16,7 @@ from meshlb.config import PubsubSettings
 from meshlb.core.consensus.value import SharedValues
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import PubsubCounters
+from meshlb.model import Address
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import address_of
 from meshlb.node.credentials import NodeSecrets
@@ -43,6 +44,7 @@ class RedisService:
     """
 
     _server: "RedisServer | None" = None
+    address: Address | None = None
     floating: Collection[str] = ()
 
     def __init__(
@@ -67,7 +69,7 @@ class RedisService:
         from meshlb.redis.clients.server import RedisServer
         from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 
-        self.ports, self._address = (port,), str(address_of(port))
+        self.ports, self.address = (port,), address_of(port)
         self._may_begin = trio.Event()
         self._hub = hub = Hub(mesh.best_effort.post)
         self.counters = hub.counters
@@ -232,5 +234,5 @@ class RedisService:
         if self._server is None:
             return None
         return PubsubView(
-            address=self._address, clients=self.clients, subscriptions=self.subscriptions
+            address=str(self.address), clients=self.clients, subscriptions=self.subscriptions
         )

@@ -88,7 +88,7 @@ class Check(enum.StrEnum):
     CLIENT_NETWORK_POOR = "client-network-poor"
     """Its packets on the clients' network are delayed or lost."""
     CLIENT_PORT = "client-port"
-    """It answers pings, but no longer at a listener's port; the subject is `port N in NETWORK`."""
+    """A listener's port or the Redis port no longer answers; the subject is `port N in NETWORK`."""
     GATEWAY = "gateway"
     """It has no default route, or none with a router; the subject is `IPv4` or `IPv6`."""
     DESCRIPTORS = "descriptors"
@@ -119,8 +119,8 @@ class CheckRule:
     needs_proof: bool = False
     """Whether another node counts as fitter only if it reports a pass for the same subject."""
     needs_demand: bool = False
-    """Whether `ENTRY_DUTIES` move only if the reading has an amount: the percentage of clients that
-    need the subject, which is 0 unless they are many."""
+    """Whether `ENTRY_DUTIES` move only if the reading has an amount: the percentage of new clients
+    that fail by it, which is 0 unless they are many."""
     is_shown_unproven: bool = False
     """Whether a failure is reported even if the check `needs_proof` and no node passes it."""
 
@@ -145,13 +145,13 @@ RULES: Final[Mapping[Check, CheckRule]] = {
     Check.DISK_SLOW: CheckRule(Duty.REDIS | Duty.AWAITED, may_be_load=True, needs_proof=True),
     # The ways to clients and backends.
     Check.POOL: replace(_LOST, over_s=0.0),
-    Check.BACKEND: CheckRule(NO_DUTY, over_s=0.0, needs_proof=True),
+    Check.BACKEND: replace(_LOST, over_s=0.0),
     Check.PARENT: replace(_LOST, after_s=5.0),
     Check.BACKEND_NETWORK: _LOST,
     Check.BACKEND_NETWORK_POOR: CheckRule(NO_DUTY, after_s=5.0, needs_proof=True),
     Check.RESOLVER: CheckRule(NO_DUTY, needs_proof=True),
     Check.CLIENT_LINK: CheckRule(ENTRY_DUTIES, after_s=1.0),
-    Check.CLIENT_NETWORK: CheckRule(ENTRY_DUTIES, needs_proof=True, is_shown_unproven=True),
+    Check.CLIENT_NETWORK: replace(_LOST, is_shown_unproven=True),
     Check.CLIENT_NETWORK_POOR: CheckRule(NO_DUTY, needs_proof=True, is_shown_unproven=True),
     Check.CLIENT_PORT: replace(_LOST, after_s=6.0, may_be_load=True),
     Check.GATEWAY: _LOST,

@@ -3,7 +3,7 @@
 The members ping each other at their own addresses there, whichever network the cluster uses. A
 *line* (the path between two members) is bad only if both ends say so: then it is not a dead
 machine, nor a firewall that drops pings. A node whose lines are all bad asks the gateway, or else
-other neighbours, which end is at fault. The members also probe each other's listeners, which a
+other neighbours, which end is at fault. The members also probe each other's TCP ports, which a
 firewall may have closed. If a port is closed in both directions, the gateway again shows at which
 end.
 
@@ -39,8 +39,8 @@ PARTNERS_MAX: Final = 4
 NEIGHBOURS_MAX: Final = 4
 """How many other machines are pinged on a network without a gateway."""
 
-PORTS_MAX: Final = 4
-"""How many of a member's ports are probed: the lowest ones."""
+PORTS_MAX: Final = 8
+"""How many of a member's ports are probed: the Redis port, and then the lowest ones."""
 
 PORTS_EVERY_S: Final = 2.0
 
@@ -79,6 +79,8 @@ class ClientNetwork:
         self._told: dict[str, NetworkEnd] = {}
         self._neighbours: dict[str, Sequence[str]] = {}
         """The further machines that are pinged, on networks whose lines are all bad."""
+        self.without_pings: dict[str, list[bool]] = {}
+        """The networks on which no pings pass, with whether each port of a member answers there."""
         self._reports = Reports[Mapping[str, NetworkEnd]](
             mesh, NETWORKS, self._receive, Until.GONE | Until.DISCONNECTED, greet=self._post
         )
@@ -139,8 +141,9 @@ class ClientNetwork:
         is_open = await is_port_open(place.host, place.port, timeout_s=PORTS_EVERY_S / 2)
         if is_open:
             self._pings.note_working(str(place))
-        is_line_bad = self._pings.state(place.host).is_bad
-        if is_open is not None and not is_line_bad and str(place) in self._pings.worked:
+        # A firewall that closes a port often drops pings too, so a silent line is no excuse.
+        is_line_poor = self._pings.state(place.host) in (PathState.LOSSY, PathState.SLOW)
+        if is_open is not None and not is_line_poor and str(place) in self._pings.worked:
             found[place] = is_open
 
     def _port_readings(self, network: str, ends: Iterable[NetworkEnd]) -> Iterator[Reading]:
@@ -157,7 +160,7 @@ class ClientNetwork:
     def update(self) -> list[str]:
         """Report this node's lines if they have changed; return the machines to ping."""
         told, wanted, before, self._neighbours = {}, [], self._neighbours, {}
-        me, pings = self._mesh.name, self._pings
+        me, pings, self.without_pings = self._mesh.name, self._pings, {}
         for network, own in self._own().items():
             if not own.is_connected:
                 continue
@@ -170,8 +173,16 @@ class ClientNetwork:
                 if (is_open := self._is_open.get(Address(end.ip, port))) is not None
             )
             hosts = str(own.address.ip), "0.0.0.0" if own.address.version == 4 else "::", "::"
-            ports = sorted({each.port for each in self._listeners() if each.host in hosts})
-            told[network] = NetworkEnd(hosts[0], bad, tuple(ports[:PORTS_MAX]), probed)
+            ports = [*dict.fromkeys(each.port for each in self._listeners() if each.host in hosts)]
+            # A node that does not reach its gateway either cannot tell that a port is closed.
+            gateways = self._floating.others_at(own, only_gateway=True) if bad else ()
+            is_sure = PathState.GOOD in map(pings.state, gateways)
+            sure = tuple(
+                (n, port, is_open)
+                for n, port, is_open in probed
+                if is_open or is_sure or n not in bad
+            )
+            told[network] = NetworkEnd(hosts[0], bad, tuple(ports[:PORTS_MAX]), sure)
             ips = [end.ip for end in ends.values()]
             is_cut_off = bad and all(
                 name in bad and me in end.bad_lines and (bad[name] or end.bad_lines[me])
@@ -181,6 +192,8 @@ class ClientNetwork:
                 found = [ip for ip in self._floating.others_at(own) if ip not in ips]
                 known = dict.fromkeys((*before.get(network, ()), *found))
                 self._neighbours[network] = [*known][:NEIGHBOURS_MAX]
+            if len(bad) == len(ends) and PathState.SILENT in map(pings.state, ips):
+                self.without_pings[network] = [is_open for _, _, is_open in probed]
             wanted += [*ips, *self._neighbours.get(network, ())]
         if told != self._told:
             self._told = told

@@ -24,31 +24,35 @@ class GatewaySensor:
     def __init__(self, me: NodeName, interfaces: Interfaces, pings: Pings) -> None:
         self._me, self._interfaces, self._pings = me, interfaces, pings
         self._faults: dict[str, str] = {}
+        self.silent: set[str] = set()
+        """The subjects whose router has stopped answering pings, but is still a neighbour."""
 
     def update(self, hosts: Iterable[str]) -> list[str]:
         """Look up the routes for answers from the addresses `hosts`; return the routers to ping."""
         routes: dict[str, DefaultRoute | None] = {}
-        self._faults = {}
+        self._faults, self.silent = {}, set()
         with suppress(OSError):  # The kernel cannot be asked, so nothing is known.
             for ip in map(ip_address, hosts):
                 if not ip.is_loopback and routes.get(subject := f"IPv{ip.version}") is None:
                     routes[subject] = self._interfaces.default_route(ip)
-            self._faults = {subject: self._fault(route) for subject, route in routes.items()}
+            self._faults = {subject: self._fault(subject, routes[subject]) for subject in routes}
         for subject, fault in self._faults.items():
             if not fault:
                 self._pings.note_working(subject)
         return [route.scoped_gateway for route in routes.values() if route and route.gateway]
 
-    def _fault(self, route: DefaultRoute | None) -> str:
+    def _fault(self, subject: str, route: DefaultRoute | None) -> str:
         if route is None:
             return "it has no default route"
         state = self._pings.state(route.scoped_gateway)
-        if route.scoped_gateway in self._pings.worked:
-            return f"{state} at {route.gateway}" if state.is_broken else ""
         is_silent = state is PathState.SILENT
         if is_silent and route.gateway not in self._interfaces.neighbours(route.interface):
             return f"no router answers at {route.gateway}"
-        return ""
+        if not (state.is_broken and route.scoped_gateway in self._pings.worked):
+            return ""
+        if is_silent:
+            self.silent.add(subject)
+        return f"{state} at {route.gateway}"
 
     def has_worked(self, subject: str) -> bool:
         """Return whether this node has ever had that gateway."""

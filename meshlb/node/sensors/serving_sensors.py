@@ -13,6 +13,8 @@ from meshlb.net import alarms, descriptors
 from meshlb.net.addresses.interfaces import Interfaces
 from meshlb.net.containment import keep_running
 from meshlb.net.sockets.tcp import is_ip
+from meshlb.node.redis_service import RedisService
+from meshlb.node.sensors.arrivals import ClientArrivals
 from meshlb.node.sensors.backend_network import BackendNetwork
 from meshlb.node.sensors.client_network import ClientNetwork
 from meshlb.node.sensors.demand import Demand
@@ -29,10 +31,15 @@ class ServingSensors:
     """The sensors of one membership; they report nothing before `run`."""
 
     def __init__(
-        self, mesh: Mesh, serving: Serving, floating: FloatingAddresses, pinged: Iterable[str]
+        self,
+        mesh: Mesh,
+        serving: Serving,
+        redis: RedisService,
+        floating: FloatingAddresses,
+        pinged: Iterable[str],
     ) -> None:
         """Continue with the machines that the previous process has `pinged` with success."""
-        self._mesh, self._serving, self._floating = mesh, serving, floating
+        self._mesh, self._serving, self._redis, self._floating = mesh, serving, redis, floating
         self.pings = Pings(pinged)
         self._pools = PoolSensor(mesh, lambda: serving.plane.pools, serving.plane.backend_watch)
         self._parents = ParentSensor(mesh, serving)
@@ -40,7 +47,8 @@ class ServingSensors:
         self._backends = BackendNetwork(mesh, serving, self.pings)
         self._interfaces = Interfaces()
         self._gateways = GatewaySensor(mesh.name, self._interfaces, self.pings)
-        self._demand = Demand(mesh.fitness, serving, self._gateways)
+        self._arrivals = ClientArrivals(serving, redis, self._gateways, self._clients)
+        self._demand = Demand(mesh.fitness, serving, self._gateways, self._arrivals)
 
     async def run(self) -> None:
         """Measure until cancelled."""
@@ -59,9 +67,9 @@ class ServingSensors:
         if not self._serving.accepting or plane.draining:
             return []
         names = {each.name for each in plane.settings.listeners if each.protocol != "udp"}
-        return [
-            at for name, at in plane.addresses.items() if name in names and self._has_room(name)
-        ]
+        places = [at for n, at in plane.addresses.items() if n in names and self._has_room(n)]
+        redis = [self._redis.address] if self._redis.address and self._redis.is_serving else []
+        return redis + sorted(places, key=lambda at: at.port)
 
     def _has_room(self, listener: str) -> bool:
         """Return whether a listener is below its limits; a full one would fail the probes."""
@@ -75,6 +83,7 @@ class ServingSensors:
             routers = self._gateways.update(self._client_hosts())
             wanted = {*self._clients.update(), *self._backends.update(), *routers, *doubted}
             self.pings.tick(wanted, doubted)
+            self._arrivals.update(self._mesh.fitness.own_troubles())
         self._demand.update()
         return ROUND_S
 

@@ -4,10 +4,10 @@ The figures, and the choice of the cable, are ours.
 """
 
 from dataclasses import dataclass
-from socket import IPPROTO_TCP, IPPROTO_UDP
+from socket import IPPROTO_ICMP, IPPROTO_TCP, IPPROTO_UDP
 
 from tests.peers.sick import events, faults
-from tests.peers.sick.site import WEB_PORT, Setup
+from tests.peers.sick.site import REDIS_PORT, WEB_PORT, Setup
 from tests.peers.site.machines import Cable
 
 GRAY = 'Huang et al., "Gray Failure", HotOS 2017'
@@ -84,6 +84,13 @@ ROWS = [
     Row(
         "clients-firewall",
         faults.dropping(CLIENTS, lambda it: it.is_tcp_to(WEB_PORT)),
+        FIREWALL,
+        address="moved",
+    ),
+    Row("clients-no-pings", faults.without(CLIENTS, IPPROTO_ICMP), FIREWALL, ROUTED),
+    Row(
+        "clients-no-redis",
+        faults.dropping(CLIENTS, lambda it: it.is_tcp_to(REDIS_PORT)),
         FIREWALL,
         address="moved",
     ),

@@ -66,5 +66,6 @@ async def test_a_gateway_needs_a_route_and_a_router(
                 wait_until(lambda: sensor.count_clients("IPv4", [80]) == (2, 1), "all are counted")
         other.ip("address flush dev eth0")
         await wait_for(f"pings are not answered at {router}")
+        assert sensor.silent
         machine.ip(f"route delete {everywhere}", f"route add blackhole {everywhere}")
         await wait_for("it has no default route")

@@ -57,7 +57,7 @@ def test_a_duty_returns_from_a_sick_holder_but_not_for_a_moment() -> None:
     assert (cluster.run(3), cluster.run(5)) == ("a", "")
 
 
-OUTAGES = "pool parent backend-network client-link client-network client-port gateway"
+OUTAGES = "pool backend parent backend-network client-link client-network client-port gateway"
 
 
 @pytest.mark.parametrize("check", Check)

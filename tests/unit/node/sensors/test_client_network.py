@@ -25,6 +25,7 @@ def sensor(report, *, other=GOOD, gateway=GOOD, worked=()) -> ClientNetwork:
         addresses=["10.0.0.9"], networks={LAN: own}, others_at=lambda _, **__: [GATEWAY]
     )
     pings = SimpleNamespace(state={OTHER: other, GATEWAY: gateway}.get, worked=worked)
+    pings.note_working = lambda _: None
     made = ClientNetwork(mesh, floating, pings, lambda: [Address("0.0.0.0", 80)])
     mesh.hear("b", NETWORKS, NETWORKS.pack(report))
     made.update()
@@ -78,6 +79,26 @@ async def test_the_gateway_shows_at_which_end_a_port_is_closed_in_both_direction
     assert any(each.is_failing for each in made.readings()) == is_sick
 
 
+@pytest.mark.parametrize(
+    ("is_open", "gateway", "is_reported"),
+    [(True, SILENT, True), (False, GOOD, True), (False, SILENT, False)],
+)
+async def test_ports_are_probed_where_no_pings_pass(
+    autojump_clock, nursery, monkeypatch, is_open, gateway, is_reported
+):
+    async def is_port_open(ip, port, *, timeout_s):
+        return is_open
+
+    monkeypatch.setattr("meshlb.node.sensors.client_network.is_port_open", is_port_open)
+    report = {LAN: NetworkEnd(OTHER, {"a": True}, (80,), ())}
+    made = sensor(report, other=SILENT, gateway=gateway, worked=[f"{OTHER}:80"])
+    nursery.start_soon(made.probe_ports)
+    await trio.sleep(3)
+    made.update()
+    assert made.without_pings == {LAN: [is_open]}
+    assert bool(made._told[LAN].probed) == is_reported
+
+
 async def test_a_listener_that_is_full_of_clients_is_not_probed():
     counters, place = ListenerCounters(), Address("0.0.0.0", 80)
     settings = SimpleNamespace(listeners=[SimpleNamespace(name="web", protocol="http")])
@@ -85,7 +106,8 @@ async def test_a_listener_that_is_full_of_clients_is_not_probed():
         draining=False, settings=settings, addresses={"web": place}, backend_watch=None
     )
     serving = SimpleNamespace(accepting=True, plane=plane, listener_counters=lambda _: [counters])
-    sensors = ServingSensors(FakeMesh("a"), serving, None, ())
-    assert sensors._listeners() == [place]
+    redis = SimpleNamespace(address=Address("0.0.0.0", 6379), is_serving=True)
+    sensors = ServingSensors(FakeMesh("a"), serving, redis, None, ())
+    assert sensors._listeners() == [redis.address, place]
     counters.full_by_limit = 1
-    assert sensors._listeners() == []
+    assert sensors._listeners() == [redis.address]

@@ -1,0 +1,116 @@
+"""When a failed probe of a port, the gateway or the clients' network leads clients away."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from meshlb.core.fitness.checks import Check, Diagnosis
+from meshlb.counters import ListenerCounters, ProxyCounters, WorkerCounters
+from meshlb.model import Address
+from meshlb.node.sensors.arrivals import HISTORY_ROUNDS, ROUNDS_MAX, ClientArrivals
+
+PORTS = {"web": 80, "stats": 81, "quic": 80}
+WEB, STATS, REDIS = (Diagnosis((), Check.CLIENT_PORT, f"port {n} in lan") for n in (80, 81, 6379))
+GATEWAY, NEVER_HAD = (Diagnosis((), Check.GATEWAY, subject) for subject in ("IPv4", "IPv6"))
+NETWORK = Diagnosis((), Check.CLIENT_NETWORK, "lan")
+
+
+class ListeningNode:
+    def __init__(self) -> None:
+        self.counters = {name: ListenerCounters() for name in PORTS}
+        self.lan, self.near_and_far = SimpleNamespace(without_pings={}), (0, 0)
+        self.redis = SimpleNamespace(accepted=0, address=Address("0.0.0.0", 6379))
+        self.gateways = SimpleNamespace(
+            has_worked="IPv4".__eq__, count_clients=lambda *_: self.near_and_far, silent=()
+        )
+        plane = SimpleNamespace(
+            listeners=(),
+            settings=SimpleNamespace(listeners=[SimpleNamespace(name="quic", protocol="udp")]),
+            addresses={name: Address("0.0.0.0", port) for name, port in PORTS.items()},
+        )
+        self.serving = SimpleNamespace(
+            plane=plane,
+            connections=dict,
+            counters=lambda: WorkerCounters(ProxyCounters(listeners=self.counters)),
+            listener_counters=lambda name: [self.counters[name]],
+        )
+        self.arrivals = ClientArrivals(self.serving, self.redis, self.gateways, self.lan)
+
+    def accept(self, *troubles: Diagnosis, rounds: int = ROUNDS_MAX, **per_round: int) -> int:
+        """Accept so many clients at each listener; return the weight of the troubles."""
+        for _ in range(rounds):
+            for name, count in per_round.items():
+                self.counters.get(name, self.redis).accepted += count
+            self.arrivals.update(troubles)
+        return sum(map(self.arrivals.percent_missing, troubles))
+
+
+@pytest.mark.parametrize(
+    ("trouble", "arriving", "percent"),
+    [
+        (WEB, {"web": 1}, 80),  # Only a monitor is left.
+        (WEB, {"web": 50}, 0),  # A flood crowds the probes out.
+        (WEB, {"stats": 5, "quic": 50}, 100),
+        (STATS, {"web": 5}, 0),
+        (REDIS, {"web": 5}, 0),
+        (GATEWAY, {"web": 1, "redis": 50}, 80),
+        (GATEWAY, {"web": 5}, 0),  # The clients are on the node's own network.
+        (NEVER_HAD, {}, 0),
+        (NETWORK, {"web": 5}, 100),  # Only small packets pass.
+    ],
+)
+async def test_a_port_or_gateway_matters_if_its_clients_stay_away(trouble, arriving, percent):
+    (node := ListeningNode()).accept(web=5)
+    assert node.accept(trouble, **arriving) == percent
+
+
+async def test_the_redis_port_matters_although_its_clients_rarely_connect():
+    (node := ListeningNode()).accept(redis=1, rounds=1)
+    assert node.accept(REDIS, web=500) == 100
+    assert node.accept(REDIS, WEB, web=500) == 0, "only the probes are filtered"
+
+
+async def test_neither_an_earlier_burst_nor_a_later_lull_is_blamed_on_the_fault():
+    (node := ListeningNode()).accept(web=5)
+    node.accept(web=500, rounds=2)
+    assert node.accept(WEB, web=5) == 0
+    node.accept(WEB, web=5, rounds=HISTORY_ROUNDS)
+    assert node.accept(WEB, web=1) == 0
+    assert node.accept(WEB) == 100
+
+
+@pytest.mark.parametrize(
+    ("ports", "flows", "percent"),
+    [([False, True], 0, 0), ([False], 5, 100), ([], 5, 0), ([], 0, 100)],
+)
+async def test_lost_pings_matter_only_if_nothing_else_passes(ports, flows, percent):
+    (node := ListeningNode()).lan.without_pings["lan"] = ports
+    assert node.accept(NETWORK, quic=flows) == percent
+
+
+@pytest.mark.parametrize(("silent", "percent"), [({"IPv4"}, 0), ((), 100)])
+async def test_a_node_that_drops_pings_only_needs_a_route_and_a_router(silent, percent):
+    (node := ListeningNode()).lan.without_pings["lan"] = [True]
+    node.gateways.silent = silent
+    assert node.accept(GATEWAY) == percent
+
+
+@pytest.mark.parametrize(
+    ("near", "far", "usual", "percent"),
+    [(20, 1, 0, 0), (20, 9, 0, 100), (2, 0, 0, 100), (200, 0, 1, 100)],
+)
+async def test_a_gateway_does_not_matter_to_quiet_clients_nearby(near, far, usual, percent):
+    (node := ListeningNode()).accept(web=usual)
+    node.near_and_far = near, far
+    assert node.accept(GATEWAY) == percent
+
+
+async def test_a_monitor_does_not_hide_that_a_node_has_started_without_a_gateway():
+    (node := ListeningNode()).accept(web=1, rounds=1)
+    assert node.accept(NEVER_HAD) == 100
+
+
+async def test_the_use_of_ports_is_known_after_an_upgrade():
+    (node := ListeningNode()).counters["web"].accepted = 40
+    node.serving.listener_counters = lambda _: []
+    assert [node.accept(STATS), node.accept(WEB)] == [0, 100]
