@@ -94,6 +94,7 @@ class SiteReports:
 
     def _save(self, reports: dict[NodeName, SiteReport]) -> None:
         if reports != self._saved:
-            self._saved, complaint = reports, "cannot save the sites of members"
+            self._saved = reports
+            complaint = "cannot save the sites of members"
             save = partial(self._file.try_to_save, reports, _log.warning, complaint)
             self._mesh.disk.submit(SITES_FILE, save)
