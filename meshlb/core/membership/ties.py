@@ -20,7 +20,7 @@ from meshlb.core.membership.gossip import Outbox
 from meshlb.core.membership.members import Member
 from meshlb.core.membership.timings import Timings
 from meshlb.model import MemberState, NodeName
-from meshlb.wire.messages import POSTED, Broadcast
+from meshlb.wire.messages import POSTED, Broadcast, MemberUpdate
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
@@ -91,10 +91,11 @@ class TieBreaker:
     def receive(self, sender: NodeName, report: TieReport, now: float) -> None:
         """Keep a report, and pass it on to the members that its author cannot reach."""
         self._keep(report, now)
-        if sender == report.author:
-            self._post(report, report.unreached)
-        else:
+        if sender != report.author:
             self.relays[report.author] = sender
+        elif author := self._view.get(sender):
+            # Gossip through a single member loses refutations, and the author would be given up.
+            self._post(report, report.unreached, author.update())
 
     def _keep(self, report: TieReport, now: float) -> None:
         earlier, _ = self._reports.get(report.author, (report, now))
@@ -102,10 +103,10 @@ class TieBreaker:
             self._mended_at = now
         self._reports[report.author] = report, now
 
-    def _post(self, report: TieReport, peers: Collection[NodeName]) -> None:
+    def _post(self, report: TieReport, peers: Collection[NodeName], *news: MemberUpdate) -> None:
         message = Broadcast(POSTED, UNREACHED.name, UNREACHED.pack(report))
         for peer in peers:
-            self._outbox.stream(peer, message)
+            self._outbox.stream(peer, *news, message)
 
     def joins_losers(self) -> bool:
         """Return whether this node, which gets in sync now, has started on the losing side."""

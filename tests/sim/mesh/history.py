@@ -30,6 +30,9 @@ LONG_S = 1.5
 AFTERMATH_S = 12.0
 """How long after a fault its effects may last: detection, silent streams, dialling again."""
 
+TIE_S = 20.0
+"""How long both sites may agree on pins after the link between them has failed."""
+
 CROSSING_S = 0.5
 """What goes on its way before a cut begins, or ends, may arrive or be missing so much later."""
 
@@ -235,7 +238,30 @@ class History:
                 return f"{holder} not with {judge}: {fault}"
             if fault.kind == "slow" and touches and fault.delay_s >= SLOW_S:
                 return f"{holder} not with {judge}: {fault}"
-        return self._met_apart(holder, judge, made_at, at) or self._woke(judge, made_at, at)
+        return (
+            self._met_apart(holder, judge, made_at, at)
+            or self._woke(judge, made_at, at)
+            or self._lost_tie(holder, judge, made_at, at)
+        )
+
+    def _lost_tie(self, holder: NodeName, judge: NodeName, made_at: float, at: float) -> str:
+        """The cut behind which `holder` made a pin, before its site lost the majority.
+
+        A witness passes on no pins (protocol/guarantees.md). Either the tie was not broken yet, or
+        a second fault has given the majority to the other site.
+        """
+        for cut in self.mesh.log if self.mesh.plan.sites else ():
+            is_between = cut.kind == "cut" and {(holder, judge), (judge, holder)} & set(cut.ways)
+            if not (is_between and cut.at <= made_at and at <= cut.until + AFTERMATH_S):
+                continue
+            if made_at <= cut.at + TIE_S:
+                return f"{holder} had yet to stand aside: {cut}"
+            for fault in self.mesh.log:
+                is_grave = fault.kind in ("crash", "leave", "pause", "blackout", "cut")
+                is_then = made_at - TIE_S <= fault.until and fault.at <= at
+                if is_grave and is_then and fault is not cut:
+                    return f"{holder} was behind {cut}, and then: {fault}"
+        return ""
 
     def _met_apart(self, holder: NodeName, judge: NodeName, made_at: float, at: float) -> str:
         """The cut behind which `holder` was restarted, and as it ended `judge` started.

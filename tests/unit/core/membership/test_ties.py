@@ -67,8 +67,8 @@ def test_a_site_that_cannot_serve_loses_even_after_it_has_won(east: dict[str, An
 def test_reports_and_probes_go_through_the_member_in_the_middle() -> None:
     west = West()
     report = TieReport("d", ("w", "a"), has_majority=True, pools=1)
-    (passed,) = sent_to(west.node.receive_tie_report("d", report, 0.0), "w")
-    assert UNREACHED.unpack(passed.payload) == report
+    update, passed = sent_to(west.node.receive_tie_report("d", report, 0.0), "w")
+    assert (update.name, UNREACHED.unpack(passed.payload)) == ("d", report)
     west.stands_aside_after(5)
     assert [name for name in "abdw" if PingRequest in map(type, sent_to(west.sent, name))] == ["w"]
 

@@ -7,11 +7,11 @@ import pytest
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.membership.members import Member
 from meshlb.core.pins.claimer import CLAIM_TIMEOUT_S
-from meshlb.core.pins.events import ClaimDone
+from meshlb.core.pins.events import ClaimDone, Stored
 from meshlb.core.pins.pin import Proposal, record_from_pin
 from meshlb.core.pins.slots import HANDOVER_S_MAX
 from meshlb.model import KeySource
-from meshlb.wire.messages import PullChunk, Rank, ReplicateAnswer, Verdict, ViewMarker
+from meshlb.wire.messages import Delta, PullChunk, Rank, ReplicateAnswer, Verdict, ViewMarker
 from meshlb.wire.versions import OURS, WITNESS, Feature
 from tests.fakes.claims import (
     ME,
@@ -157,3 +157,11 @@ def test_claims_stop_waiting_for_a_sick_node_whose_new_stream_stalls(holders, ne
     elif news == "view":
         stage.tell(ViewChanged((ME, B), 2, quorate=True, unawaited=B))
     assert waits(4) == bool(news)
+
+
+@pytest.mark.parametrize("reaches_loser", [False, True])
+def test_a_node_between_the_sides_of_a_tie_passes_pins_on(reaches_loser):
+    stage = Stage(peers=(B, C) if reaches_loser else (B,), owners=(ME, B))
+    stage.tell(ViewChanged((ME, B), 7, quorate=True, other_side=frozenset({C})))
+    record = record_from_pin(bytes(16), a_pin(), now=stage.now)
+    assert (Stored in map(type, stage.hear(B, Delta(1, 0, 1, (record,))))) == reaches_loser
