@@ -13,7 +13,10 @@ from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_token
 
+_SINCE_0_6_1: Final = ("pool.*.sticky.*.finish_time", "pool.*.sticky.*.save_time")
+
 _SINCE_0_5_1: Final = (
+    *_SINCE_0_6_1,
     "pool.*.health.drain_status",
     "pool.*.old_proxy.hash_of",
     "pool.*.old_proxy.server.*.address",
@@ -47,8 +50,8 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     ),
     "0.5.0": ("cluster.on_sickness", *_SINCE_0_5_1),
     "0.5.1": _SINCE_0_5_1,
-    "0.6.0": (),
-    "0.6.1": (),
+    "0.6.0": _SINCE_0_6_1,
+    "0.6.1": _SINCE_0_6_1,
 }
 
 

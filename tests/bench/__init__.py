@@ -18,7 +18,7 @@ run, unless another peer is named. `frame` says what a bench is.
   a client that stayed 1.0.
 - With floating addresses, no real client goes unserved for more than 15 s; without them, the drill
   names the dead address (`clients`).
-- No event splits a room, and 60 rooms are spread over four backends within 15 ± 2 (`rooms`).
+- No event splits a room, and no planned event loses an edit (`rooms`, `editors`).
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s
   (`overload`).
 - Ingress objects (`ingresses`): a start with 1,000 and 3,000 takes 3 and 6 s of CPU, and a new one
