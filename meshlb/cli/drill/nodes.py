@@ -233,22 +233,28 @@ class DrillNodes:
         With `or_cookie`, a load-balancer cookie that has no pin yet counts as one.
         """
         found: list[tuple[str, Explanation]] = []
+        unanswered = set(product(self.pools, keys))
 
         async def ask(node: DrillNode, pool: str, key: str) -> None:
-            with suppress(NodeRefusedError):
+            try:
                 async with node.turns:
                     if not node.answers:  # Or each session would wait for its own time-out.
                         return
                     answer = await node.ask("GET", "/v1/explain", pool=pool, key=key)
-                pin = decode(Explanation, answer)
-                if or_cookie or pin.rank != RANK_OF_COOKIES:
-                    found.append((pool, pin))
+            except NodeRefusedError as error:
+                if error.code:
+                    unanswered.discard((pool, key))
+                return
+            unanswered.discard((pool, key))
+            pin = decode(Explanation, answer)
+            if or_cookie or pin.rank != RANK_OF_COOKIES:
+                found.append((pool, pin))
 
         async with trio.open_nursery() as nursery:
             for node, pool, key in product(self._nodes, self.pools, keys):
                 if node.answers:
                     nursery.start_soon(ask, node, pool, key)
-        if not any(node.answers for node in self._nodes):
+        if unanswered and not found:
             return None
         # When a session leaves a pool of a split, its pin there names the new pool. Some nodes may
         # still report the old pin, so ignore all pins of that key.

@@ -41,6 +41,19 @@ async def test_pins_are_unknown_if_no_node_is_reachable() -> None:
     assert await DrillNodes([gone], ["app"], Outages(), TimelineRecorder(0.0)).pins("alice") is None
 
 
+async def test_a_node_that_returns_during_a_look_up_has_not_said_that_the_pin_is_gone(admin: str):
+    class Late(AdminClient):
+        def send(self, *arguments: Any, **params: Any) -> Any:
+            returning.answers = True
+            return super().send(*arguments, **params)
+
+    clients = [AdminClient(admin, token=None), Late(UNREACHABLE, token=None)]
+    nodes = DrillNodes(clients, ["app"], Outages(), TimelineRecorder(0.0))
+    returning = await nodes.first()
+    returning.answers = False
+    assert await nodes.pins("alice") is None
+
+
 async def test_sessions_do_not_queue_up_for_a_node_that_has_stopped_answering() -> None:
     asked = []
 
