@@ -814,6 +814,8 @@ class PoolView:
     slow_start_s: float | None = None
     sessions: SessionsView | None = None
     clients: ClientsView | None = None
+    has_rooms: bool = False
+    """Whether one of its sticky rules is `shared`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

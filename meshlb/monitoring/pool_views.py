@@ -125,6 +125,7 @@ class PoolViews:
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
                 unserved=unserved.sentence if unserved and pool.name not in covered else "",
+                has_rooms=pool.has_rooms,
                 cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is KeySource.COOKIE), None),
             )
 

@@ -138,9 +138,9 @@ class PoolSteering:
     def _within_limit(
         self, onto: dict[str, int], name: str, heirs: Collection[str]
     ) -> dict[str, int]:
-        """Return `onto`, or other weights if the connections of `name` would not fit there."""
+        """Return `onto`, or other weights if the rooms of `name` would not fit there."""
         pool = self.cluster.pool(self.pool)
-        if pool.max_connections is None:
+        if pool.max_connections is None or not pool.has_rooms:
             return onto
         loads = {each.name: each.connections + each.connections_elsewhere for each in pool.backends}
         free = {heir: pool.max_connections - loads.get(heir, 0) for heir in heirs}
