@@ -104,7 +104,11 @@ def test_every_node_waits_for_the_save_after_maintenance_and_a_move_in_a_split(s
     with ThreadPoolExecutor() as threads:
         mover = threads.submit(site.open, two)
         assert first.is_closed()
-        editors = site.open(one), mover.result()
+        joiner = threads.submit(site.open, one)
+        remainder = f"/v1/pools/blue/backends/s{first.port}/remainder"
+        wait_until(lambda: one.ask(remainder)[1]["empty"], "the old server may be stopped")
+        assert site.saved
+        editors = joiner.result(), mover.result()
         assert [each.lines for each in editors] == [2, 2]
 
         order(one, "split", "blue=0", "green=1", "--move")

@@ -86,11 +86,12 @@ class DrainCommands:
         returning_s = max((self._cookies_return_s(each, backend) for each in pools), default=0.0)
         if takes_sessions and not (pins or returning_s):
             returning_s = await self._expired_pins_return_s(pool, backend)
+        is_saving = pool.has_rooms and self._saving_s(backend.name)
         return RemainderView(
             pool=pool.name,
             backend=backend.name,
             order=self._order(pool, backend),
-            empty=not (missing or returning_s) and all(map(_is_empty, uses)),
+            empty=not (missing or returning_s or is_saving) and all(map(_is_empty, uses)),
             in_flight=sum(use.in_flight for use in uses),
             tunnels=sum(use.tunnels for use in uses),
             waiting=sum(use.waiting for use in uses),
