@@ -75,7 +75,11 @@ class BackendSearch:
                 self._state.log_failure(error)
                 self._exchange.refuse(503)
             return
-        if not self._exchange.closed:
+        if self._exchange.closed:
+            return
+        if pool.has_rooms and self._state.is_rerouted(self._request):
+            self._exchange.start_over(self._request)
+        else:
             self._use_version(pool)
 
     def _use_version(self, pool: Pool) -> None:
@@ -156,7 +160,7 @@ class BackendSearch:
         state, decision = self._state, self._state.decision
         if self._exchange.closed or decision is None:
             return
-        if decision.is_shared and not state.find_route(self._request).leads_to(state.route.pool):
+        if decision.is_shared and state.is_rerouted(self._request):
             self._exchange.start_over(self._request)
         else:
             find_connection(self._exchange, decision, self._request)

@@ -13,7 +13,7 @@ import trio
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.protocols.http.framing import NONE
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.errors import UpstreamError
+from meshlb.errors import SharedKeyError, UpstreamError
 from meshlb.outcomes import Reason
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.interface import RunningExchange
@@ -102,7 +102,9 @@ class ConnectionSearch:
     def begin(self, decision: Decision[Backend], request: RequestHead) -> None:
         """Wait for room at the backend if necessary, and then find a connection."""
         backend = decision.backend
-        if backend is None and decision.proposal is None:
+        if backend is None and decision.has_left_pool and decision.proposal is None:
+            self._exchange.fail_unserved(SharedKeyError("the room is in another pool"), request)
+        elif backend is None and decision.proposal is None:
             reason = decision.refusal or "no backend is available"
             outcome = Reason.NO_QUORUM if decision.refusal else Reason.NO_BACKEND
             self._exchange.fail_unserved(UpstreamError(503, reason, outcome=outcome), request)
@@ -159,13 +161,15 @@ class ConnectionSearch:
             self._exchange.fail_unserved(turn.capacity.refusal(has_waited=True), request)
 
     def _has_moved(self, decision: Decision[Backend], request: RequestHead) -> bool:
-        """Return whether a reload has replaced the pool, or the pin names another backend."""
-        if not self._state.find_route(request).leads_to(self._state.route.pool):
+        """Return whether a reload has changed the route, or the pin names another backend."""
+        if self._state.is_rerouted(request):
             return True
         if decision.key is None or decision.pin is None:
             return False
         pin = self._context.table.look_up(decision.key, self._context.table_now)
-        return pin is not None and pin.backend != decision.pin.backend
+        if pin is None or pin.epoch < decision.pin.epoch:  # The table may lag behind a claim.
+            return False
+        return pin.backend != decision.pin.backend
 
     def _connect(
         self, decision: Decision[Backend], request: RequestHead, turn: QueuedRequest | None
@@ -292,5 +296,8 @@ class ConnectionSearch:
             return
         if state.decision is not decision or self._exchange.closed:
             release(upstream, UNUSED, reusable=True)
+        elif decision.is_shared and self._has_moved(decision, request):
+            release(upstream, UNUSED, reusable=False)
+            self._exchange.start_over(request)
         else:
             self._exchange.await_response(upstream, request)

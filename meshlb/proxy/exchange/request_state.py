@@ -292,6 +292,11 @@ class RequestState:
         client = self.client_of(request)
         return routes.answering(request, client=client.address, secure=client.secure)
 
+    def is_rerouted(self, request: RequestHead) -> bool:
+        """Return whether a reload has changed the route of a waiting request, or its pools."""
+        route, old = self.find_route(request), self.route
+        return route.settings != old.settings or not all(map(route.leads_to, old.pools))
+
     def needed_envelope(self, request: RequestHead) -> Envelope | None:
         """Return a reader for the body's SOAP Header, if that may contain the session key."""
         for pool in self.find_route(request).pools:

@@ -4,19 +4,23 @@ from dataclasses import replace
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from meshlb.config.loader import load
 from meshlb.core.affinity.version_pins import version_name
 from meshlb.core.pins.pin import Proposal
+from meshlb.core.protocols.http.request import RequestParser
 from meshlb.errors import NoQuorumError
 from meshlb.model import KeySource
 from meshlb.node.room_waits import REVIEW_EVERY_S, RoomWaits
 from meshlb.tunnel.room_register import REROUTED
 from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.wire import Origin
+from tests.runtime.proxy.wire import Origin, Wire
 
 ROOMS = 'sticky = [{ by = "url-path", shared = true, save_time = "30s" }]'
+SPLIT = 'routes = [{ split = { app = 1, green = "backup" } }]'
 AT_S1 = Proposal(bytes(16), "app", "s1", KeySource.PATH, 600.0, None, is_shared=True)
 AT_S2 = replace(AT_S1, backend="s2")
 
@@ -37,7 +41,10 @@ async def test_a_room_waits_unless_its_old_server_has_crashed_or_gets_it_back(
     monkeypatch.setattr("meshlb.node.room_waits.HELD_MAX", 1)
     async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig, trio.open_nursery() as nursery:
         waits, answers = RoomWaits(rig.plane), []
+        rig.plane.pools["app"].chooser.gate.wait_s = NEVER_S
         nursery.start_soon(waits.run)
+        await wait_all_tasks_blocked()
+        await trio.sleep(0.002)  # A pin with an earlier stamp counts as moved before the start.
         moved = rig.table.pins[AT_S1.key] = rig.table.pin(AT_S2, 1)
         waits.note_move(AT_S1.key, rig.table.pin(AT_S1, 0), moved)
         waits.claim(rig.table.claim_soon, AT_S2, answers.append)
@@ -63,12 +70,65 @@ async def reload_with_green(rig, directory, listener: str, sticky: str = ROOMS) 
     await rig.plane.apply(load(path))
 
 
+def move_rooms(rig, backend: str) -> None:
+    for key, pin in list(rig.table.pins.items()):
+        rig.table.pins[key] = replace(pin, backend=backend, epoch=pin.epoch + 1)
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_a_waiting_request_needs_the_login_that_a_reload_adds(tmp_path, is_split):
+    async with scripted(tmp_path, sticky=ROOMS) as rig:
+        await reload_with_green(rig, tmp_path, SPLIT if is_split else 'routes = [{ pool = "app" }]')
+        await (await rig.asked())[1].answer(rig.clients[0])
+        move_rooms(rig, version_name("green") if is_split else "s1")
+        client = await held_request(rig)
+        (tmp_path / "users").write_text(f"ann:{{SHA}}{'A' * 27}=\n")
+        path, login = tmp_path / "rig.toml", 'routes = [{ users_file = "users",'
+        path.write_text(path.read_text().replace("routes = [{", login))
+        await rig.plane.apply(load(path))
+        if is_split:  # Another node has opened the room, so no second claim follows.
+            green = rig.plane.pools["green"].chooser.route(RequestParser().parse(get()), b"", 0)
+            rig.table.create_unclaimed(green.proposal)
+        rig.table.answers.set()
+        await client.hear(b"HTTP/1.1 401 ")
+
+
+async def held_request(rig) -> Wire:
+    """Return a client whose claim waits for `rig.table.answers`."""
+    rig.table.answers, rig.table.claims = trio.Event(), []
+    client = await rig.exchange(get())
+    await eventually(lambda: bool(rig.table.claims))
+    return client
+
+
+async def test_a_waiting_request_does_not_take_its_room_back_from_another_pool(tmp_path):
+    async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig:
+        await reload_with_green(rig, tmp_path, SPLIT)
+        await (await rig.asked())[1].answer(rig.clients[0])
+        move_rooms(rig, "s2")
+        client = await held_request(rig)
+        move_rooms(rig, version_name("green"))
+        rig.table.answers.set()
+        await (await rig.accept_request("g1")).answer(client)
+
+
+@pytest.mark.parametrize(("comes_back", "heir"), [(True, "s2"), (True, "g1"), (False, "g1")])
+async def test_a_request_follows_a_room_that_moves_while_it_connects(tmp_path, comes_back, heir):
+    async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig:
+        await reload_with_green(rig, tmp_path, SPLIT)
+        rig.origins["s1"].close()
+        client = await rig.exchange(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nedit")
+        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        move_rooms(rig, version_name("green") if heir == "g1" else heir)
+        if comes_back:
+            rig.origins["s1"].open()
+        await (await rig.accept_request(heir)).answer(client)
+
+
 @pytest.mark.parametrize("is_denied", [False, True])
 async def test_a_waiting_request_obeys_a_reload(tmp_path, is_denied):
     async with scripted(tmp_path, sticky=ROOMS) as rig:
-        rig.table.answers = trio.Event()
-        client = await rig.exchange(get())
-        await eventually(lambda: bool(rig.table.claims))
+        client = await held_request(rig)
         denying = 'pool = "app"\nroutes = [{ path = "/", refuse = 403 }]'
         await reload_with_green(rig, tmp_path, denying if is_denied else 'pool = "green"')
         rig.table.answers.set()
@@ -83,15 +143,14 @@ async def test_a_queued_request_follows_its_room_to_another_pool(tmp_path, by_re
     pool = 'max_connections = 1\nqueue_timeout = "1m"'
     async with scripted(tmp_path, sticky=ROOMS, pool=pool) as rig:
         if not by_reload:
-            await reload_with_green(rig, tmp_path, "routes = [{ split = { app = 1, green = 0 } }]")
+            await reload_with_green(rig, tmp_path, SPLIT)
         first, backend = await rig.asked()
         queued = await rig.exchange(get())
         await eventually(lambda: any(e.state.turn for c in rig.downstreams for e in c.exchanges))
         if by_reload:
             await reload_with_green(rig, tmp_path, 'pool = "green"')
         else:
-            for key, pin in list(rig.table.pins.items()):
-                rig.table.pins[key] = replace(pin, backend=version_name("green"), epoch=1)
+            move_rooms(rig, version_name("green"))
         await backend.answer(first)
         await (await rig.accept_request("g1")).answer(queued)
 
