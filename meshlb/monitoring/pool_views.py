@@ -61,21 +61,19 @@ class PoolViews:
 
     def all(self) -> tuple[PoolView, ...]:
         """Return all pools, in the order of the configuration."""
-        return self._views_of(self._serving.plane.pools.values())
+        return self._views_of(self._serving.plane.pools.values(), with_loads=True)
 
     def matching(self, match: str, limit: int | None) -> tuple[tuple[PoolView, ...], int]:
         """Return at most `limit` pools that contain `match`, and the total number of matches."""
         failing = failing_backends(self._verdict.current())
         matching = matching_pools(self._serving.plane.pools.values(), match, failing)
-        return self._views_of(first_pools(matching, limit, failing)), len(matching)
+        return self._views_of(first_pools(matching, limit, failing), with_loads=True), len(matching)
 
-    def _views_of(
-        self, pools: Collection[Pool], *, with_loads: bool = True
-    ) -> tuple[PoolView, ...]:
+    def _views_of(self, pools: Collection[Pool], *, with_loads: bool) -> tuple[PoolView, ...]:
         counts, covered = self._store.counts(), covered_pools(plane := self._serving.plane)
         loads = self.usage.everywhere() if with_loads else {}
         lately, waiting = self._traffic.answers.everywhere(), self._serving.waiting()
-        protocols = protocols_by_pool(self._serving.plane.settings.listeners)
+        protocols = protocols_by_pool(plane.settings.listeners)
         failing = failing_backends(self._verdict.current() if with_loads else ())
         of_pool = self._outages.clients.by("pool") if with_loads else {}
         of_backend = self._outages.clients.by("pool", "backend") if with_loads else {}

@@ -76,7 +76,11 @@ def move_rooms(rig, backend: str) -> None:
 
 
 @pytest.mark.parametrize("is_split", [False, True])
-async def test_a_waiting_request_needs_the_login_that_a_reload_adds(tmp_path, is_split):
+async def test_a_waiting_request_needs_the_login_that_a_reload_adds(
+    tmp_path, is_split, monkeypatch
+):
+    # Pools outlast a reload in Kubernetes, and a change of sites.
+    monkeypatch.setattr("meshlb.upstream.pool.Pool.is_like", lambda *_, **__: True)
     async with scripted(tmp_path, sticky=ROOMS) as rig:
         await reload_with_green(rig, tmp_path, SPLIT if is_split else 'routes = [{ pool = "app" }]')
         await (await rig.asked())[1].answer(rig.clients[0])
