@@ -1,14 +1,17 @@
-"""The order in which a rolling deployment takes the backends."""
+"""The order in which a rolling deployment takes the backends, and where their sessions go."""
 
 from types import SimpleNamespace
 
+import pytest
+
 from meshlb.cli.rollout.cluster import is_failing
 from meshlb.cli.rollout.rolling import RollingDeployment
+from meshlb.cli.rollout.steering import PoolSteering
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.rollout_record import RolloutProgress
 from meshlb.monitoring.findings.earlier_releases import with_facts
 from meshlb.upstream.health.panic import IN_PANIC
-from meshlb.views import BackendView
+from meshlb.views import BackendView, PoolView
 
 
 def test_backends_that_only_a_panic_keeps_up_come_before_the_healthy_one():
@@ -32,3 +35,13 @@ def test_a_reason_is_read_only_if_the_node_is_too_old_to_report_a_panic():
     backend = {"state": "up", "reason": IN_PANIC}
     assert is_failing(with_facts(decode(BackendView, backend)))
     assert not is_failing(with_facts(decode(BackendView, backend | {"in_panic": False})))
+
+
+@pytest.mark.parametrize(("has_rooms", "heir"), [(False, "full"), (True, "idle")])
+def test_only_rooms_avoid_an_updated_backend_that_is_at_max_connections(has_rooms, heir):
+    loads = {"old": 5, "full": 10, "idle": 0}
+    backends = [{"name": name, "connections": count} for name, count in loads.items()]
+    pool = decode(PoolView, {"max_connections": 10, "has_rooms": has_rooms, "backends": backends})
+    cluster = SimpleNamespace(pool=lambda name: pool, backends=lambda name: {})
+    steering = PoolSteering(cluster, "shop", None, None, drain_s=0, move_s=0, finish_s=0)
+    assert list(steering._within_limit({"full": 1}, "old", ("full", "idle"))) == [heir]
