@@ -120,6 +120,19 @@ class ListenSocket:
     owners: dict[str, ServerBlock] = field(default_factory=dict)
     losses: dict[int, list[Loss]] = field(default_factory=dict)
     """The rules that cannot be kept at this address, by the `id` of their server."""
+    taken: dict[str, ServerBlock] = field(default_factory=dict)
+
+    def add_name(self, hosts: tuple[str, ...], server: ServerBlock) -> str | None:
+        """Give `server` the hosts of one name, or return the first one that is taken.
+
+        nginx then ignores the whole name, but its earlier hosts stay taken.
+        """
+        for host in hosts:
+            if host in self.taken:
+                return host
+            self.taken[host] = server
+        self.owners |= dict.fromkeys(hosts, server)
+        return None
 
 
 def read(text: str, start: SourceLine, draft: Draft) -> None:
@@ -253,15 +266,11 @@ class _Http:
                 is_default = "default_server" in flags or "default" in flags
                 socket.servers.insert(0 if is_default else len(socket.servers), server)
                 for hosts in server.hosts_of_names:
-                    # nginx ignores the whole name if one of its hosts is taken.
-                    name = next((each for each in hosts if each in socket.owners), None)
-                    if name is None:
-                        socket.owners |= dict.fromkeys(hosts, server)
-                    elif (owner := socket.owners[name]) is not server:
-                        line = owner.block.place.line
-                        instead = (
-                            f"line {line} already has this name at {address}, and answers for it"
-                        )
+                    name = socket.add_name(hosts, server)
+                    if name and socket.taken[name] is not server:
+                        line = socket.taken[name].block.place.line
+                        instead = f"line {line} already has this name at {address}"
+                        instead += ", and answers for it" if name in socket.owners else ""
                         self.notes.add(server.block.place, f"server_name {name}", instead)
 
     def _read_socket(self, address: Address, socket: ListenSocket) -> None:

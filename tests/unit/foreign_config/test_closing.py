@@ -176,6 +176,8 @@ def test_dot_segments_are_refused_if_access_depends_on_the_raw_path(server: str)
     [  # As nginx 1.22 answers for a.test and w.a.test.
         ("a.test", ".a.test", ["first", "403"]),
         ("*.a.test", ".a.test", ["403", "first"]),
+        ("*.a.test .a.test", "a.test", ["403", "first"]),
+        ("a.test .a.test", "*.a.test", ["first", "second"]),
         (".a.test", "*.a.test", ["first", "first"]),
         (".a.test", "a.test", ["first", "first"]),
     ],
