@@ -19,7 +19,7 @@ from meshlb.cli.rollout.report import (
     ScarceTrafficError,
 )
 from meshlb.cli.steer.backend_waiting import BackendKey
-from meshlb.core.monitoring.comparison import Comparison, Tally, Thresholds, compare, summed
+from meshlb.core.monitoring.comparison import SLOW_S, Comparison, Tally, Thresholds, compare, summed
 from meshlb.outcomes import SILENT_S
 
 PAUSE_S_MAX: Final = 2.0
@@ -117,11 +117,11 @@ class ReleaseWatch:
     def begin_step(self, *, has_moved: bool) -> None:
         """Forget earlier moves; `has_moved` says that the old release has just got sessions."""
         self._at_new, self._at_old = MoveExcuse(), MoveExcuse()
-        self._at_old.is_due = has_moved
+        self._at_old.is_due, self._has_moved_to_new = has_moved, False
 
     def note_move(self) -> None:
         """Note that sessions have just moved to the release that is being judged."""
-        self._at_new.is_due = True
+        self._at_new.is_due = self._has_moved_to_new = True
 
     def note_past(self, pools: Sequence[str]) -> None:
         """Measure `pools` before the rollout, as the new release may also break the old one."""
@@ -251,10 +251,21 @@ class ReleaseWatch:
 
     def _compare(self, ours: Sequence[Tally], handicap: float) -> Comparison:
         """Compare the release with the old one and, if that finds no fault, with the past."""
-        beside = compare(ours, self._baseline, self.limits, handicap=handicap)
+        limits, total = self.limits, summed(ours)
+        beside = compare(ours, self._baseline, limits, handicap=handicap)
+        has_only_handshakes = total.timed < total.websockets + limits.requests_min
+        if (
+            self._has_moved_to_new
+            and total.websockets
+            and has_only_handshakes
+            and not beside.is_worse
+        ):
+            # Moved WebSockets reach a cold server all at once, and no later response may follow.
+            limits = limits._replace(noise_s=SLOW_S)
+            beside = compare(ours, self._baseline, limits, handicap=handicap)
         if beside.is_worse or not self._past.clients:
             return beside
-        limits, total = self.limits.for_past(), summed(ours)
+        limits = limits.for_past()
         past = compare(ours, [self._past], limits, handicap=handicap)
         # If the past has too few clients, waiting cannot make that comparison more certain.
         is_moot = (

@@ -126,7 +126,7 @@ class Thresholds(NamedTuple):
             errors_max=max(self.errors_max, FAILED_MARGIN),
             slowdown_max=max(self.slowdown_max, SLOWDOWN_MAX),
             doubtful_max=max(self.doubtful_max, REFUSED_MARGIN),
-            noise_s=PAST_NOISE_S,
+            noise_s=max(self.noise_s, PAST_NOISE_S),
         )
 
 

@@ -178,3 +178,38 @@ def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
     except RolloutStopError as error:
         said = error.outcome
     return said
+
+
+@pytest.mark.parametrize(
+    ("clients", "websockets", "took_ms", "has_moved", "expected"),
+    [
+        (12, 12, 240, True, "good"),
+        (500, 500, 600, True, "good"),
+        (12, 12, 900, True, "failed"),
+        (12, 12, 240, False, "failed"),
+        (500, 12, 240, True, "failed"),
+    ],
+)
+def test_one_burst_of_moved_websockets_may_be_a_little_slow(
+    monkeypatch, clients, websockets, took_ms, has_moved, expected
+):
+    pauses: list[float] = []
+    monkeypatch.setattr(time, "sleep", pauses.append)
+    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    counts = {"s2": Tally(60, timed=60, time_us=60 * 80_000, websockets=60)}
+    cluster = SimpleNamespace(results=lambda _: ({"a": dict(counts)}, ""), backends=lambda _: {})
+    narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
+    watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=5)
+    watch.note_past(["app"])
+    places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, Meter(cluster, ["app"])
+    if has_moved:
+        watch.note_move()
+    time_us = clients * took_ms * 1000
+    counts["s1"] = Tally(
+        clients, timed=clients, time_us=time_us, active_s=99, websockets=websockets
+    )
+    try:
+        result = watch.judge("s1", meter, **places, tend=lambda _: False).result
+    except RolloutStopError as error:
+        result = error.outcome
+    assert result == expected
