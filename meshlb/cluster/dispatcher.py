@@ -200,6 +200,7 @@ class Dispatcher:
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled = self._check_sync
         self.fitness.watch(self._follow_fitness)
+        self._pins.claims.watch_ties(lambda: self._membership.may_lose_tie(self._now()))
         self.broadcasts.handle(UNREACHED, self._receive_tie_report)
         self._keys.begin(self._keys_changed, lambda: self.send_to_all(self._keys.state))
 

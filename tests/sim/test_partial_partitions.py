@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from meshlb.core.membership.timings import WAN
+from meshlb.wire.messages import Rank
 from tests.sim.mesh.plan import draw_plan
-from tests.sim.mesh.sites import RELEASE_0_6, partial_plan
-from tests.sim.mesh.trial import run_plan
+from tests.sim.mesh.sites import CUT_AT, RELEASE_0_6, partial_plan
+from tests.sim.mesh.trial import Trial, run_plan
 
 
 @pytest.mark.parametrize(
@@ -20,3 +22,16 @@ def test_just_one_site_agrees_on_pins(course: str, layout: tuple[int, int]) -> N
 def test_the_checks_fail_for_a_release_that_breaks_no_ties() -> None:
     plan = partial_plan(draw_plan(0), course="steady", layout=(1, 1))
     assert run_plan(replace(plan, versions=RELEASE_0_6)).violation.startswith("invariant 18")
+
+
+def test_strict_losers_agree_on_pins_no_longer_than_a_minority() -> None:
+    plan = partial_plan(draw_plan(0), course="steady", layout=(2, 2))
+    trial, visits = Trial(replace(plan, is_strict=True, profile="wan", steps=())), []
+
+    def visit() -> None:
+        visits.extend(map(trial.sites.visit, trial.mesh.keepers()))
+
+    for after_s in (0.1, 6.0):  # The streams have closed by the second visit.
+        trial.world.at(CUT_AT + WAN.suspicion_s + after_s, visit)
+    assert not trial.run().violation
+    assert {pin.rank for pins in visits for pin in pins} == {Rank.PROVISIONAL}

@@ -125,6 +125,15 @@ class Majority:
             name for name in others if self._until.get(name, -math.inf) < asked_at + self._lease_s
         }
 
+    def out_of_reach(self, now: float) -> list[NodeName]:
+        """Return the other voters that have no stream, or whose last answer has expired."""
+        return [
+            name
+            for name in self.voters
+            if (name not in self._outbox.streams and name != self._me)
+            or (name in self._proven and self._until.get(name, math.inf) <= now)
+        ]
+
     def ends_at(self) -> float:
         """Return when the majority is lost if no voter answers any more."""
         until = sorted(self._until.values(), reverse=True)

@@ -179,6 +179,15 @@ class Membership:
         """Return the voters that owe this node an answer; it may be cut off from them."""
         return self._majority.silent(now)
 
+    def may_lose_tie(self, now: float) -> bool:
+        """Return whether a group that is out of reach needs only one more vote for a majority."""
+        missed, enough = self._majority.out_of_reach(now), max(2, self._majority.needed - 1)
+        if len(missed) < enough:
+            return False
+        live = self._view.others(MemberState.ALIVE, MemberState.SUSPECT)
+        rivals = sum(each.name in missed and each.synced and not each.stands_aside for each in live)
+        return rivals >= enough and all(Feature.TIES in each.versions.features for each in live)
+
     @property
     def is_whole(self) -> bool:
         """Whether no member is dead or stands aside, and all voters are live."""

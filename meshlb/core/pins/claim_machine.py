@@ -118,6 +118,10 @@ class ClaimMachine:
                 return True
         return False
 
+    def watch_ties(self, may_lose_tie: Callable[[], bool]) -> None:
+        """If strict, agree on no pin while `may_lose_tie`: the winners would not learn of it."""
+        self._node.may_lose_tie = may_lose_tie
+
     def add_provisional(self, key: SessionKey, now: float) -> None:
         """Seek agreement on a provisional pin of `key` that is older than this process."""
         self._fallback.add_provisional(key, now)

@@ -31,7 +31,7 @@ Spec: protocol/spec/pins.md, "Slots" and "Barrier".
 
 import hashlib
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import field
 from typing import NamedTuple
 
@@ -247,6 +247,7 @@ class LocalNode:
     slots: SlotMap = field(default_factory=lambda: SlotMap(()))
     view_id: int = 0
     quorate: bool = False
+    may_lose_tie: Callable[[], bool] = lambda: False
     excused: NodeName | None = None
     unawaited: NodeName | None = None
     """`excused` and `unawaited` are copied from the latest `ViewChanged`."""
@@ -269,7 +270,7 @@ class LocalNode:
     @property
     def may_agree(self) -> bool:
         """Whether a primary may agree with its backup on pins in the current view."""
-        return self.quorate or not self.is_strict
+        return not self.is_strict or (self.quorate and not self.may_lose_tie())
 
     def patience_s(self, peer: NodeName) -> float:
         is_suspected = peer in self.suspects or not self.is_linked(peer)

@@ -31,7 +31,7 @@ AFTERMATH_S = 12.0
 """How long after a fault its effects may last: detection, silent streams, dialling again."""
 
 TIE_S = 20.0
-"""How long both sites may agree on pins after the link between them has failed."""
+"""How long both sites may agree on pins after their link has failed, unless they are strict."""
 
 CROSSING_S = 0.5
 """What goes on its way before a cut begins, or ends, may arrive or be missing so much later."""
@@ -254,7 +254,7 @@ class History:
             is_between = cut.kind == "cut" and {(holder, judge), (judge, holder)} & set(cut.ways)
             if not (is_between and cut.at <= made_at and at <= cut.until + AFTERMATH_S):
                 continue
-            if made_at <= cut.at + TIE_S:
+            if made_at <= cut.at + TIE_S and not self.mesh.plan.is_strict:
                 return f"{holder} had yet to stand aside: {cut}"
             for fault in self.mesh.log:
                 is_grave = fault.kind in ("crash", "leave", "pause", "blackout", "cut")

@@ -166,7 +166,7 @@ class SiteJudge:
         if sites is None or not sites.is_lively or not self._is_cut(sites):
             return
         nodes = [each for each in self._mesh.keepers() if each.membership.me.synced]
-        pins = {each.name: self._visit(each) for each in nodes}
+        pins = {each.name: self.visit(each) for each in nodes}
         run_until(self._mesh.world.now + 1.9)
         agreed = {name: sum(pin.rank is Rank.QUORATE for pin in pins[name]) for name in pins}
         counts = {side: {agreed[name] for name in side if name in agreed} for side in sites.sides}
@@ -188,7 +188,7 @@ class SiteJudge:
         one, other = (side[0] for side in sites.sides)
         return not (self._mesh.network.passes(one, other) and self._mesh.network.passes(other, one))
 
-    def _visit(self, process: Process) -> list[Pin]:
+    def visit(self, process: Process) -> list[Pin]:
         """Claim new keys, and return the list that will get their pins."""
         pins: list[Pin] = []
 

@@ -64,6 +64,21 @@ def test_a_site_that_cannot_serve_loses_even_after_it_has_won(east: dict[str, An
     assert west.node.ties.tie.losers == {"a", "b"}
 
 
+@pytest.mark.parametrize(
+    "news",
+    [
+        told("a", LEFT),
+        replace(member("a", ALIVE, synced=True), incarnation=9, stands_aside=True).update(),
+        told("e", features=int(ALL_FEATURES & ~Feature.TIES)),
+    ],
+)
+def test_only_a_group_that_could_win_stops_strict_pins(news: Any) -> None:
+    node = West().node
+    assert node.may_lose_tie(0.0)
+    tell(node, "w", news)
+    assert not node.may_lose_tie(0.0)
+
+
 def test_reports_and_probes_go_through_the_member_in_the_middle() -> None:
     west = West()
     report = TieReport("d", ("w", "a"), has_majority=True, pools=1)
