@@ -9,6 +9,7 @@ from meshlb.config import PubsubSettings
 from meshlb.core.load.rate_limits import Limits
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.net.connection_rate import connection_limit_at, key_of_address
+from meshlb.net.dns.host_names import is_loopback
 from meshlb.outcomes import REDIS_PORT
 from meshlb.proxy.logs.access_log import AccessLogs
 from meshlb.proxy.logs.connection_log import ConnectionLog
@@ -21,6 +22,8 @@ class RedisGate:
     def __init__(self, limits: Limits, access_logs: AccessLogs) -> None:
         """Use the limits and logs of the data plane. Call `apply` next."""
         self._limits, self._access_logs, self._log = limits, access_logs, ConnectionLog()
+        self.remote_clients = 0
+        """How many allowed clients have connected other than through the loopback."""
 
     def apply(self, settings: PubsubSettings) -> None:
         """Use these settings from now on."""
@@ -37,6 +40,7 @@ class RedisGate:
 
     def is_within_rate(self, client: str) -> bool:
         """Count a new connection, and return whether `limit` allows it."""
+        self.remote_clients += bool(client) and not is_loopback(client)
         rate = self._rate
         return rate is None or rate.admit(key_of_address(client.encode()), trio.current_time())
 

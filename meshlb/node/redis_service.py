@@ -113,6 +113,8 @@ class RedisService:
             from meshlb.redis.upgrade import shared_state
 
             shared_state.restore(self._server.counters, state)
+            # Releases up to 0.6.1 do not tell the clients apart.
+            self._gate.remote_clients = state.get("remote_clients", self.accepted)
             for name, count in state.get("messages", {}).items():
                 if hasattr(self.counters, name):
                     setattr(self.counters, name, count)
@@ -161,7 +163,8 @@ class RedisService:
             return None
         from meshlb.redis.upgrade import shared_state
 
-        return shared_state.state_of(self._server.counters) | {"messages": asdict(self.counters)}
+        own = {"messages": asdict(self.counters), "remote_clients": self.remote_clients}
+        return shared_state.state_of(self._server.counters) | own
 
     def adopt(self, clients: Iterable[tuple[socket, dict[str, Any]]]) -> None:
         """Continue to serve clients that `rest` has returned, here or in the previous process."""
@@ -208,6 +211,11 @@ class RedisService:
     def accepted(self) -> int:
         """The number of Redis clients that have connected."""
         return 0 if self._server is None else self._server.counters.connections
+
+    @property
+    def remote_clients(self) -> int:
+        """The number of Redis clients that have connected other than through the loopback."""
+        return 0 if self._server is None else self._gate.remote_clients
 
     @property
     def clients(self) -> int:

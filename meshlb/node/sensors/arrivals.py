@@ -53,7 +53,7 @@ class ClientArrivals:
 
     def update(self, troubles: Sequence[Diagnosis]) -> None:
         """Count another round, in which this node has these `troubles`."""
-        before, self._accepted = self._accepted, Counter({REDIS_PORT: self._redis.accepted})
+        before, self._accepted = self._accepted, Counter({REDIS_PORT: self._redis.remote_clients})
         for listener in self._serving.plane.listeners:
             listener.clients.sum_up()
         for name in self._serving.plane.addresses:
@@ -73,11 +73,11 @@ class ClientArrivals:
         subject, silent = trouble.subject, self._lan.without_pings
         listeners = self._serving.counters().proxy.listeners  # These outlast upgrades.
         used = {name for name in self._accepted if name in listeners and listeners[name].accepted}
-        redis = {REDIS_PORT} if self._redis.accepted else set()
+        redis = {REDIS_PORT} if self._redis.remote_clients else set()
         if trouble.check is Check.CLIENT_NETWORK:
             if subject not in silent:
                 return 100  # Clients arrive, but large packets get lost.
-            if silent[subject]:  # Unlike a client, a member's port is known to be on that network.
+            if silent[subject]:  # Unlike a client, a member is known to be on that network.
                 return 0 if any(silent[subject]) else 100
             return self._percent_away(subject, used or redis)
         if trouble.check is Check.GATEWAY:

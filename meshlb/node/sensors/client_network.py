@@ -80,7 +80,7 @@ class ClientNetwork:
         self._neighbours: dict[str, Sequence[str]] = {}
         """The further machines that are pinged, on networks whose lines are all bad."""
         self.without_pings: dict[str, list[bool]] = {}
-        """The networks on which no pings pass, with whether each port of a member answers there."""
+        """The networks on which no pings pass, with the results of port probes, both ways."""
         self._reports = Reports[Mapping[str, NetworkEnd]](
             mesh, NETWORKS, self._receive, Until.GONE | Until.DISCONNECTED, greet=self._post
         )
@@ -174,16 +174,18 @@ class ClientNetwork:
             )
             hosts = str(own.address.ip), "0.0.0.0" if own.address.version == 4 else "::", "::"
             ports = [*dict.fromkeys(each.port for each in self._listeners() if each.host in hosts)]
-            # A node that does not reach its gateway either cannot tell that a port is closed.
+            ips = [end.ip for end in ends.values()]
+            # A node that reaches no other machine either cannot tell that a port is closed.
             gateways = self._floating.others_at(own, only_gateway=True) if bad else ()
-            is_sure = PathState.GOOD in map(pings.state, gateways)
+            is_sure = PathState.GOOD in map(
+                pings.state, (*gateways, *ips, *before.get(network, ()))
+            )
             sure = tuple(
                 (n, port, is_open)
                 for n, port, is_open in probed
                 if is_open or is_sure or n not in bad
             )
             told[network] = NetworkEnd(hosts[0], bad, tuple(ports[:PORTS_MAX]), sure)
-            ips = [end.ip for end in ends.values()]
             is_cut_off = bad and all(
                 name in bad and me in end.bad_lines and (bad[name] or end.bad_lines[me])
                 for name, end in ends.items()
@@ -193,7 +195,8 @@ class ClientNetwork:
                 known = dict.fromkeys((*before.get(network, ()), *found))
                 self._neighbours[network] = [*known][:NEIGHBOURS_MAX]
             if len(bad) == len(ends) and PathState.SILENT in map(pings.state, ips):
-                self.without_pings[network] = [is_open for _, _, is_open in probed]
+                inbound = (each for end in ends.values() for each in end.probed if each[0] == me)
+                self.without_pings[network] = [is_open for _, _, is_open in (*probed, *inbound)]
             wanted += [*ips, *self._neighbours.get(network, ())]
         if told != self._told:
             self._told = told

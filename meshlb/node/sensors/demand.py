@@ -22,6 +22,7 @@ from meshlb.node.sensors.arrivals import (
     BURST_ROUNDS,
     INBOUND_CHECKS,
     MANY_PERCENT,
+    MONITORS_MAX,
     ROUNDS_MAX,
     ClientArrivals,
 )
@@ -36,8 +37,8 @@ from meshlb.upstream.parent_proxies import parents_of
 from meshlb.upstream.pool import Pool
 
 OPEN_MAX: Final = 40
-"""So many open connections count as served clients if the lost pool is no listener's `pool`. They
-outweigh a monitor that asks for it every second."""
+"""So many open connections count as served clients if the lost pool is no listener's `pool`, or
+is rarely asked for. They outweigh a monitor that asks every second."""
 
 _REFUSED: Final = labels(Reason.NO_BACKEND, Reason.NO_QUORUM)
 """The outcomes of clients whose room or session has to stay at a lost backend."""
@@ -177,7 +178,8 @@ class Demand:
                 return worst, 100  # It could serve nobody, so it need not wait for clients.
             # A report lists only a few of the pools that one network fault has cut off.
             behind[worst] |= down - local - {*self._fitness.doubted(Check.POOL)}
-        kept = 0 if is_main else min(self._connected.total(), OPEN_MAX)
+        may_be_monitor = not is_main or victims[worst] <= MONITORS_MAX
+        kept = min(self._connected.total(), OPEN_MAX) if may_be_monitor else 0
 
         def percent(since: _Counts, until: _Counts, rounds: int = 1) -> int:
             clients = (until.asked - since.asked).total() + kept * rounds / ROUNDS_MAX

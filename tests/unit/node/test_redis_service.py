@@ -1,9 +1,11 @@
-"""A node without publish and subscribe is asked as any other."""
+"""What the Redis service tells the rest of the node, also if it is disabled."""
 
 import socket
+from unittest.mock import Mock
 
 import trio
 
+from meshlb.node.redis_gate import RedisGate
 from meshlb.node.redis_service import ABILITIES, RedisService
 
 
@@ -22,3 +24,14 @@ async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
     with there:
         redis.adopt([(here, {})])
         assert there.recv(1) == b"", "it has to connect elsewhere"
+
+
+async def test_remote_clients_are_counted_apart_and_through_an_upgrade() -> None:
+    gates = [RedisGate(Mock(), Mock()) for _ in range(2)]
+    gates[0]._rate = None
+    for client in ("127.0.0.1", "::1", "::ffff:127.0.0.1", "", "10.0.0.7"):
+        assert gates[0].is_within_rate(client)
+    with socket.create_server(("127.0.0.1", 0)) as port:
+        old, new = (RedisService(Mock(), Mock(), port, None, Mock(), gate=it) for it in gates)
+    new.open(old.state())
+    assert new.remote_clients == 1

@@ -19,7 +19,7 @@ class ListeningNode:
     def __init__(self) -> None:
         self.counters = {name: ListenerCounters() for name in PORTS}
         self.lan, self.near_and_far = SimpleNamespace(without_pings={}), (0, 0)
-        self.redis = SimpleNamespace(accepted=0, address=Address("0.0.0.0", 6379))
+        self.redis = SimpleNamespace(remote_clients=0, address=Address("0.0.0.0", 6379))
         self.gateways = SimpleNamespace(
             has_worked="IPv4".__eq__, count_clients=lambda *_: self.near_and_far, silent=()
         )
@@ -39,8 +39,9 @@ class ListeningNode:
     def accept(self, *troubles: Diagnosis, rounds: int = ROUNDS_MAX, **per_round: int) -> int:
         """Accept so many clients at each listener; return the weight of the troubles."""
         for _ in range(rounds):
-            for name, count in per_round.items():
-                self.counters.get(name, self.redis).accepted += count
+            self.redis.remote_clients += per_round.get("redis", 0)
+            for name, counters in self.counters.items():
+                counters.accepted += per_round.get(name, 0)
             self.arrivals.update(troubles)
         return sum(map(self.arrivals.percent_missing, troubles))
 

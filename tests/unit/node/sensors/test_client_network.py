@@ -99,6 +99,19 @@ async def test_ports_are_probed_where_no_pings_pass(
     assert bool(made._told[LAN].probed) == is_reported
 
 
+async def test_a_neighbour_stands_in_for_the_gateway_where_pings_and_a_port_are_dropped():
+    made = sensor({LAN: NetworkEnd(OTHER, {"a": True}, (80,), ())}, other=SILENT)
+    made._floating.others_at = lambda _, only_gateway=False: [] if only_gateway else [GATEWAY]
+    made._is_open = {Address(OTHER, 80): False}
+    made.update()
+    assert made._told[LAN].probed == (("b", 80, False),)
+
+
+async def test_probes_that_arrive_show_that_a_network_without_pings_works():
+    made = sensor({LAN: NetworkEnd(OTHER, {"a": True}, (), (("a", 80, True),))}, other=SILENT)
+    assert made.without_pings == {LAN: [True]}
+
+
 async def test_a_listener_that_is_full_of_clients_is_not_probed():
     counters, place = ListenerCounters(), Address("0.0.0.0", 80)
     settings = SimpleNamespace(listeners=[SimpleNamespace(name="web", protocol="http")])

@@ -136,6 +136,12 @@ def test_open_connections_outweigh_a_monitor():
     assert node.serve("blog") == 0
 
 
+def test_open_connections_outweigh_a_rare_monitor_of_a_listeners_pool():
+    (node := Node()).lose(Check.POOL, "app")
+    node.open["wiki", "s"] = 40
+    assert not any(node.serve("app", rounds=1) + node.serve("", rounds=4) for _ in range(4))
+
+
 def test_one_burst_is_no_demand():
     (node := Node()).lose(Check.POOL, "blog")
     assert [node.serve(""), node.serve("blog " * 50, rounds=2)] == [0, 0]
