@@ -86,10 +86,11 @@ class SiteReports:
         self.site = self.sites.review(
             self._own, now, others=others, live=mesh.others(), older=older
         )
+        if self._own.near:
+            # The next process may never hear of a member that is older, or has not reported.
+            self._save(dict(self.sites.reports) if self.site.rivals and self.site.may_keep else {})
         if self.site.rivals and self.site.is_cut_off and self._refuses(self.sites.majority_at):
             self.site = self.site._replace(may_keep=False)
-        if self._own.near:
-            self._save(dict(self.sites.reports) if self.site.rivals else {})
         return self.site
 
     def _save(self, reports: dict[NodeName, SiteReport]) -> None:

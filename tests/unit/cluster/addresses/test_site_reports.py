@@ -43,10 +43,13 @@ def test_a_site_that_must_refuse_visitors_keeps_nothing():
     assert not reports.review("abc", 1.0).may_keep
 
 
-def test_a_downgraded_member_switches_the_rules_off():
-    mesh, reports = start(None, b="x", c="y")
-    mesh.view[2] = replace(mesh.view[2], versions=Versions(2, 2, Feature.VALUES))
+@pytest.mark.parametrize("name", ["c", "no-voter"])
+def test_an_older_member_switches_the_rules_off_even_after_a_restart(tmp_path, name):
+    mesh, reports = start(tmp_path, b="x", c="y")
+    mesh.view[2] = replace(mesh.view[2], name=name, versions=Versions(2, 2, Feature.VALUES))
     assert not reports.review("abc", 1.0).may_keep
+    _, restarted = start(tmp_path)
+    assert not restarted.site.may_keep
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
