@@ -126,7 +126,6 @@ UNMIRRORED = {
     "meshlb/cli/rollout/command.py": "tests/peers/test_rollout.py",
     "meshlb/cli/rollout/conduct.py": "tests/peers/test_rollout.py",
     "meshlb/cli/rollout/scripts.py": "tests/peers/test_rollout.py",
-    "meshlb/cli/rollout/steering.py": "tests/peers/test_rollout.py",
     "meshlb/admin/commands/rebalance.py": "tests/peers/test_rebalance.py",
     "meshlb/node/rebalancing.py": "tests/peers/test_rebalance_kinds.py",
     "meshlb/node/redis_gate.py": "tests/peers/test_redis_gate.py",
