@@ -19,7 +19,15 @@ from meshlb.cli.rollout.report import (
     ScarceTrafficError,
 )
 from meshlb.cli.steer.backend_waiting import BackendKey
-from meshlb.core.monitoring.comparison import SLOW_S, Comparison, Tally, Thresholds, compare, summed
+from meshlb.core.monitoring.comparison import (
+    BATCH_MIN,
+    SLOW_S,
+    Comparison,
+    Tally,
+    Thresholds,
+    compare,
+    summed,
+)
 from meshlb.outcomes import SILENT_S
 
 PAUSE_S_MAX: Final = 2.0
@@ -253,7 +261,7 @@ class ReleaseWatch:
         """Compare the release with the old one and, if that finds no fault, with the past."""
         limits, total = self.limits, summed(ours)
         beside = compare(ours, self._baseline, limits, handicap=handicap)
-        has_only_handshakes = total.timed < total.websockets + limits.requests_min
+        has_only_handshakes = total.timed < total.websockets + BATCH_MIN
         if (
             self._has_moved_to_new
             and total.websockets

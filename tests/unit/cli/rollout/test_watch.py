@@ -188,6 +188,7 @@ def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
         (12, 12, 900, True, "failed"),
         (12, 12, 240, False, "failed"),
         (500, 12, 240, True, "failed"),
+        (40, 1, 700, True, "failed"),
     ],
 )
 def test_one_burst_of_moved_websockets_may_be_a_little_slow(
