@@ -128,7 +128,6 @@ UNMIRRORED = {
     "meshlb/cli/rollout/scripts.py": "tests/peers/test_rollout.py",
     "meshlb/admin/commands/rebalance.py": "tests/peers/test_rebalance.py",
     "meshlb/node/rebalancing.py": "tests/peers/test_rebalance_kinds.py",
-    "meshlb/node/redis_gate.py": "tests/peers/test_redis_gate.py",
     "meshlb/redis/clients/gate.py": "tests/peers/test_redis_gate.py",
     "meshlb/tunnel/surplus_closing.py": "tests/runtime/proxy/tunnels/test_surplus_closing.py",
     "meshlb/cluster/options.py": "only declares settings",

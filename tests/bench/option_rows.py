@@ -377,7 +377,8 @@ POOL_ROWS = {
         load=asking("/docs/{session}?token={page}"),
     ),
     "sticky-regex": Row(
-        sticky='{ by = "url-path", regex = "^/docs/([^/]+)", shared = true }',
+        sticky='{ by = "url-path", regex = "^/docs/([^/]+)", shared = true,'
+        ' save_time = "5s", finish_time = "10s" }',
         load=asking("/docs/{session}/{page}"),
     ),
     "sticky-soap": Row(

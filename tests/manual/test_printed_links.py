@@ -12,6 +12,7 @@ from tests.peers.harness.backends import require
 PRINTED = {
     "configuration.md": "\n## `[node]`\n",
     "containers.md": "To change the file or the release",
+    "dns-round-robin.md": "\n## Choose a method\n",
     "kubernetes.md": "](annotations.md#the-configmap)",
     "monitoring/README.md": "`MeshlbFinding`",
     "moving.md": "\n## Stick tables\n",

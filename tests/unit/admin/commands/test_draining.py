@@ -36,7 +36,7 @@ async def remainder(
     )
     store = SimpleNamespace(search=lambda *_: ([(bytes(16), pin)], None))
     pool = SimpleNamespace(name="app", rules=[rule], chooser=SimpleNamespace(old_cookie=old))
-    pool.sharing = lambda _: [pool]
+    pool.sharing, pool.has_rooms = lambda _: [pool], False
     return await DrainCommands(mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s).remainder(
         pool, SimpleNamespace(name="s1", is_sticky=True)
     )

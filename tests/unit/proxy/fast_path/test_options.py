@@ -142,6 +142,7 @@ _POOL: Final[Mapping[str, Entry]] = {
         **dict.fromkeys(
             ("shared", "regex", "ignore_case", "ipv4_prefix", "ipv6_prefix"), (Do.SEND,)
         ),
+        **dict.fromkeys(("save_time_s", "finish_time_s"), (Do.SEND,)),
     },
     "old_proxy": {
         **dict.fromkeys(("cookie", "attributes", "hash", "mapped_ipv4", "key_length"), (Do.SEND,)),
