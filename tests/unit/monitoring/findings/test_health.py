@@ -16,6 +16,7 @@ async def test_findings_include_certificate_files_that_have_expired_or_soon_will
     lists = TrustWarning(Path("ca.crl"), "revocation list expired", "renew it", is_error=True)
     sources = MagicMock()
     sources.member.voting = sources.member.mesh.keys = sources.serving.plane.tracers.failure = None
+    sources.member.mesh.membership.ownership.other_side = frozenset()
     sources.member.reloader.dates = MagicMock(lifetimes=lifetimes, of_trust=lambda now: [lists])
     found = Health(sources, MagicMock(outages=tuple), {}).findings(fake.status(), fake.members())
     assert [(each.severity, each.text) for each in found] == [
