@@ -37,8 +37,10 @@ def test_who_logs_in_reads_the_dashboard_and_steers_nothing(
     assert b'<body class="reader">' in page.body
     assert b'"node":"lb-1"' in ask("/stats/v1/status").body
     needed = set(re.findall(r'ask\("(/v1/\w+)"', page.body.decode())) - {"/v1/explain"}
+    needed.remove("/v1/mutes")  # Only the button that unmutes asks, and readers have no buttons.
     assert "/v1/events" in needed
     assert {ask(f"/stats{path}").field("content-type") for path in needed} == {"application/json"}
     assert ask("/stats/", {}).status == ask("/numbers", {}).status == 401
     assert b"\nmeshlb_" in ask("/numbers").body
     assert b"secrets" not in ask("/stats/v1/keys").body  # It is no part of the dashboard.
+    assert b'"mutes"' not in ask("/stats/v1/mutes").body
