@@ -134,7 +134,8 @@ class ModelClients:
         needed_repair = False
         if self._plan.repair:
             before_repair_s = recorder.fault_until_s - recorder.since_start(since)
-            needed_repair = self._plan.hold_s / 2 < before_repair_s <= seconds
+            reached_repair = recorder.since_start(since + seconds) >= recorder.fault_until_s
+            needed_repair = reached_repair and before_repair_s > self._plan.hold_s / 2
         is_unserved = wait.is_failing and wait.has_run_since(trio.current_time() - DEAD_S)
         return ClientWait(
             outlasted_fault=needed_repair or is_unserved,
