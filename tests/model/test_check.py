@@ -13,7 +13,9 @@ SPECIFICATIONS = {
     "meeting": ["pins"],
     "refutation": ["membership"],
     "silence": ["addresses"],
+    "sites": ["addresses"],
     "start": ["replication", "pins", "membership"],
+    "tie": ["membership"],
     "voters": ["values"],
 }
 """What the steps of each model cite."""
