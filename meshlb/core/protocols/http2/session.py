@@ -180,7 +180,7 @@ class Http2Session:
             minus those that were answered.
         has_sent_goaway: whether the peer has been told which of its requests is the last one.
         has_settings: whether the peer has shown that it speaks HTTP/2.
-        has_settings_ack: whether the peer has acknowledged the settings of this side.
+        has_settings_ack: whether this side is the client, and its settings were acknowledged.
         has_received_goaway: whether the peer accepts, or makes, no further requests.
         is_closing: whether the owner ends the connection once it is idle, and lends no streams.
         lent_streams: the number of open streams that other code carries, such as the fast path.
@@ -783,7 +783,7 @@ class Http2Session:
             raise SessionError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
         self.useless_frames += 1
         if flags & ACK:
-            self.has_settings_ack = True
+            self.has_settings_ack = self._is_client
             return
         for name, value in SETTING.iter_unpack(payload):
             if name == INITIAL_WINDOW_SIZE:
