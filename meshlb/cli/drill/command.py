@@ -99,9 +99,9 @@ REFUSED_BY_MACHINE: Final = (
     default="sessions",
     show_default=True,
     type=click.Choice(["sessions", "next-address", "same-address"]),
-    help="Whose wait must meet --max-gap: only that of the sessions, which try another node after"
-    " any failure; or also that of a client that tries the next address only if it cannot connect;"
-    " or of one that stays with its address.",
+    help="The kind of client to which --max-gap applies. The sessions are always checked, and try"
+    " another node after any failure. A next-address client moves on only if it cannot connect."
+    " A same-address client never does.",
 )
 @click.option(
     "--max-errors",
