@@ -29,7 +29,7 @@ from meshlb.core.fitness.checks import Check, Duty, Reading
 from meshlb.errors import StoreError
 from meshlb.net import alarms
 from meshlb.net.containment import keep_running, run_once
-from meshlb.net.job_thread import JobThread
+from meshlb.net.job_thread import CommitThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.integrity import Owner
 from meshlb.store.values.behind_mark import AHEAD, is_marked_behind, mark_ahead, mark_behind
@@ -109,7 +109,7 @@ class NodeValues:
             room=room,
             streams=mesh.value_streams,
             loop=mesh.loop,
-            thread=JobThread(reactor),
+            thread=CommitThread(reactor),
             wall_ms=self._clock.now_ms,
             may_divide=self._may_divide,
         )

@@ -1,9 +1,9 @@
 """Serves files from a folder, over a connection like that to any backend.
 
-Each connection is a socket pair whose other end is a task of this process. So files get the same
-back-pressure, counters and logs as responses from backends. Threads read the disks, so a slow disk
-delays only the clients that request files. Checks apply to the opened file, because its path may
-lead elsewhere a moment later. `core.protocols.http.file_response` decides which part is sent.
+The connection exists only in memory, but files get the same back-pressure, counters and logs as
+responses from backends. Threads make every system call on a file, so a slow disk delays only the
+clients that request files. Checks apply to the opened file, because its path may lead elsewhere a
+moment later. `core.protocols.http.file_response` decides which part is sent.
 """
 
 import contextlib
@@ -11,16 +11,15 @@ import errno
 import html
 import itertools
 import os
-import socket
 import stat
 import time
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Final, Self
 from urllib.parse import quote, unquote_to_bytes
 
 import structlog
-import trio
 
 from meshlb.config.schema import BackendSettings, PoolSettings, RouteSettings
 from meshlb.core.protocols.http.error_pages import ErrorPages, find_page
@@ -33,18 +32,18 @@ from meshlb.core.protocols.http.file_response import (
 )
 from meshlb.core.protocols.http.paths import plain_path
 from meshlb.errors import UpstreamError
-from meshlb.files.lookup_cache import is_known_missing
+from meshlb.files.lookup_cache import is_known_missing, open_without_links
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import Address, BackendName
-from meshlb.net.containment import run_once
+from meshlb.net.callbacks import answer_of
 from meshlb.net.descriptors import left_to_requests
-from meshlb.net.sockets.tcp import send_all
+from meshlb.net.job_thread import JobThreadPool
+from meshlb.net.reactor import READ
+from meshlb.net.stream import READ_BYTES
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
-from meshlb.upstream.connections.http1 import Upstream
-
-T = TypeVar("T")
+from meshlb.upstream.connections.http1 import ResponseReceiver, Upstream
 
 SERVER: Final = BackendSettings.model_construct(
     name=BackendName("files"), address=Address("127.0.0.1", 0), weight=1
@@ -70,16 +69,11 @@ LISTED_MAX: Final = 10_000
 Larger folders need another way to find files.
 """
 
-PIECE_BYTES: Final = 1 << 20
-"""How much of a larger file a thread sends at a time, if the socket has room."""
-
-HEAD_BYTES_MAX: Final = 2 << 20
-"""The limit for a request head, beyond which the connection is closed. Listeners allow less."""
-
 LOG_EVERY_S: Final = 10.0
 """The shortest interval between two log entries about files that cannot be read."""
 
-_threads: Final = trio.CapacityLimiter(THREADS_MAX)
+_OPEN_FLAGS: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+"""These flags prevent waiting for a device or a pipe."""
 
 _NOT_THERE: Final = frozenset(
     (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP, errno.ENXIO)
@@ -90,18 +84,29 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class FileReply:
-    """The response to a client: `head`, and then a part of the open file `fd`."""
+    """The rest of a response: the bytes `ready`, and then a part of the open file `fd`."""
 
-    head: bytes
+    ready: bytes
     fd: int = -1
     start: int = 0
     left_bytes: int = 0
 
+    def read_piece(self) -> Self:
+        """Read the next piece into `ready`, and close the file after the last one."""
+        self.ready = os.pread(self.fd, min(self.left_bytes, READ_BYTES), self.start)
+        self.start += len(self.ready)
+        self.left_bytes -= len(self.ready)
+        if not self.left_bytes:
+            self.close()
+        return self
+
     def close(self) -> None:
         """Close the file."""
-        if self.fd >= 0:
-            os.close(self.fd)
-            self.fd = -1
+        fd, self.fd = self.fd, -1
+        if fd >= 0:
+            os.close(fd)
+
+    __del__ = close  # No thread is left to do it while the node stops.
 
 
 class FileFolder:
@@ -143,12 +148,10 @@ class FileFolder:
                 if names is None
                 else _listing(names, path, method)
             )
-        if stat.S_ISDIR(os.fstat(fd).st_mode) and not is_folder:
-            os.close(fd)
-            # The URL is relative, because a prefix may have been removed.
-            place = b"./%b/%b%b" % (path.rpartition(b"/")[2], mark, query)
-            return self._refuse(301, method, block, b"Location: %b\r\n" % place)
-        return self._show(fd, segments[-1], method, block) or self._show_fallback(method, block)
+        # The URL is relative, because a prefix may have been removed.
+        folder_url = b"" if is_folder else b"./%b/%b%b" % (path.rpartition(b"/")[2], mark, query)
+        reply = self._show(fd, segments[-1], method, block, folder_url)
+        return reply or self._show_fallback(method, block)
 
     def has(self, target: bytes) -> bool:
         """Return whether there is a file for `target`, or an index of the folder that it names."""
@@ -193,18 +196,24 @@ class FileFolder:
     def _fail(
         self, segments: list[bytes], error: OSError, method: bytes, block: bytes
     ) -> FileReply:
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            raise UpstreamError(503, "the node is out of descriptors")
         self._log_failure(segments, error)
         if error.errno in _NOT_THERE:
             return self._refuse(404, method, block)
         return self._refuse(403 if isinstance(error, PermissionError) else 500, method, block)
 
-    def _show(self, fd: int, name: bytes, method: bytes, block: bytes) -> FileReply | None:
+    def _show(
+        self, fd: int, name: bytes, method: bytes, block: bytes, folder_url: bytes = b""
+    ) -> FileReply | None:
         """Return the reply with the file `fd`, or None if it is not a regular file.
 
-        `fd` is closed unless the reply needs it.
+        A folder is redirected to `folder_url`, if given. `fd` is closed unless the reply needs it.
         """
         try:
             facts = os.fstat(fd)
+            if folder_url and stat.S_ISDIR(facts.st_mode):
+                return self._refuse(301, method, block, b"Location: %b\r\n" % folder_url)
             if not stat.S_ISREG(facts.st_mode):
                 return None
             response = respond(block, name, FileMetadata(facts.st_size, facts.st_mtime_ns))
@@ -270,11 +279,14 @@ class FileFolder:
         Raises:
             OSError: it cannot be opened, or is elsewhere.
         """
+        name = b"/".join(segments)
+        # Only `..`, which a `fallback` may have, and links can lead out of the folder.
+        fd = None if b".." in segments else open_without_links(self._prefix + name, _OPEN_FLAGS)
+        if fd is not None:
+            return fd
         root = os.open(self._path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            # These flags prevent waiting for a device or a pipe.
-            flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-            fd = os.open(b"/".join(segments), flags, dir_fd=root)
+            fd = os.open(name, _OPEN_FLAGS, dir_fd=root)
             is_within = False
             try:
                 is_within = f"{_place(fd)}/".startswith(_place(root).rstrip("/") + "/")
@@ -344,121 +356,125 @@ def _reply(response: FileResponse, fd: int, *, has_body: bool) -> FileReply:
     if not has_body or not size_bytes:
         return FileReply(head)
     if size_bytes > WHOLE_BYTES_MAX:
+        if fd >= left_to_requests():
+            raise UpstreamError(503, "the node is out of descriptors")
         return FileReply(head, fd, response.start, size_bytes)
     # If the file has become shorter, the client sees a broken transfer.
     return FileReply(head + os.pread(fd, size_bytes, response.start))
 
 
-class FileServer:
-    """Serves the files of a folder on connections within this process."""
+class _NoSocket:
+    """The `SocketChannel` of a `FileUpstream`, which discards the body of a request."""
 
-    def __init__(self, folder: FileFolder, nursery: trio.Nursery) -> None:
-        """Run a task in `nursery` for each connection."""
-        self.folder = folder
-        self._nursery = nursery
-        self._throttle = LogThrottle(LOG_EVERY_S)
+    def fileno(self) -> int:
+        return -1
 
-    async def has(self, target: bytes) -> bool:
-        """Return whether there is a file for `target`; see `FileFolder.has`."""
-        return await _in_thread(self.folder.has, target)
+    def recv(self, size_bytes: int, flags: int = 0, /) -> bytes:
+        raise BlockingIOError
 
-    def connect(self) -> socket.socket:
-        """Return a connection for one request.
+    def send(self, chunk: bytes | bytearray | memoryview, /) -> int:
+        return len(chunk)
 
-        Raises:
-            OSError: there are no free descriptors.
-        """
-        ours, theirs = socket.socketpair()
-        if theirs.fileno() >= left_to_requests():
-            ours.close()
-            theirs.close()
-            raise OSError(errno.EMFILE, "the node is out of descriptors")
-        ours.setblocking(False)
-        theirs.setblocking(False)
-        self._nursery.start_soon(run_once, "static files", self._serve, theirs)
-        return ours
+    def close(self, *_: object) -> None:
+        """Do nothing."""
 
-    async def _serve(self, sock: socket.socket) -> None:
-        """Answer one request. An error ends only its own connection."""
-        reply: FileReply | None = None
-        try:
-            request = await _receive_head(sock)
-            if request:
-                reply = await _in_thread(self.folder.answer, request)
-                await send_all(sock, reply.head)
-                await _send_file(sock, reply)
-        except (OSError, RuntimeError) as error:  # RuntimeError: no thread can start.
-            has_left = isinstance(error, (BrokenPipeError, ConnectionResetError))
-            if not has_left and self._throttle.due(time.monotonic()):
-                log.warning("cannot send a static file to a client", reason=str(error))
-        finally:
-            sock.close()
-            if reply is not None and reply.fd >= 0:
-                with contextlib.closing(reply), contextlib.suppress(RuntimeError):
-                    await _in_thread(reply.close)  # That frees the file if it has been replaced.
-
-
-async def _in_thread(read: Callable[..., T], *arguments: Any) -> T:
-    return await trio.to_thread.run_sync(read, *arguments, limiter=_threads)
-
-
-async def _receive_head(sock: socket.socket) -> bytes:
-    """Return the head of a request, or nothing if the request has been dropped."""
-    head = b""
-    while b"\r\n\r\n" not in head:
-        await trio.lowlevel.wait_readable(sock)
-        chunk = sock.recv(HEAD_BYTES_MAX)
-        head += chunk
-        if not chunk or len(head) > HEAD_BYTES_MAX:
-            return b""
-    return head[: head.index(b"\r\n\r\n") + 2]
-
-
-async def _send_file(sock: socket.socket, reply: FileReply) -> None:
-    while reply.left_bytes:
-        await trio.lowlevel.wait_writable(sock)
-        piece_bytes = min(reply.left_bytes, PIECE_BYTES)
-        place = sock.fileno(), reply.fd, reply.start, piece_bytes
-        try:
-            sent = await _in_thread(os.sendfile, *place)
-        except BlockingIOError:
-            continue
-        if not sent:
-            return  # The file has become shorter, so the client sees a broken transfer.
-        reply.start += sent
-        reply.left_bytes -= sent
+    shutdown = setsockopt = close
 
 
 class FileUpstream(Upstream):
-    """The exchange's end of a connection to a `FileServer`, for one request."""
+    """Gets the response to one request from threads, piece by piece as the client takes it."""
 
-    __slots__ = ()
+    __slots__ = ("_is_reading", "_reply", "connector")
 
-    def look_at_delivery(self) -> None:
-        """Do nothing, because no bytes are lost within a process."""
+    connector: "FileConnector"
+
+    def open(self, interest: int = READ) -> None:
+        """Begin without joining the reactor, as there is no socket."""
+        self._interest, self._is_reading = interest, False
+        self._reply: FileReply | None = None
+
+    def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
+        """Let a thread look for the file."""
+        self.resume(client, begun_in=-1)
+        self._read_in_thread(partial(self.connector.folder.answer, head.removesuffix(b"\r\n")))
+        return True
+
+    def _read_in_thread(self, job: Callable[[], FileReply]) -> None:
+        self._is_reading = True
+        self.connector.threads.submit(job, self._take_result)
+
+    def _take_result(self, result: FileReply | Exception) -> None:
+        self._is_reading = False
+        if isinstance(result, FileReply):
+            self._reply, piece, result.ready = result, result.ready, b""
+            self.received(piece)
+            if result.fd < 0 and not self.closed:
+                self.received(b"")  # The file has become shorter.
+        elif isinstance(result, OSError):
+            self.connector.log_read_error(result)
+            self.received(b"")
+        elif not isinstance(result, UpstreamError):
+            raise result
+        elif self.client is not None:
+            self.client.upstream_failed(self, result)
+        self._read_on()
+
+    def _watch(self, interest: int) -> None:
+        self._interest = interest
+        self._read_on()
+
+    def _read_on(self) -> None:
+        """Read the next piece if the client wants it, or close the file if the client has gone."""
+        reply = self._reply
+        if self._is_reading or reply is None or reply.fd < 0:
+            return
+        if self.closed:
+            self._reply = None
+            # Closing waits for the disk if it frees a file that has been replaced.
+            self.connector.threads.submit(reply.close, lambda _: None)
+        elif self._interest & READ:
+            self._read_in_thread(reply.read_piece)
+
+    def close(self) -> None:
+        """End the response. The file is closed once no thread reads it."""
+        self.spend()
+        if self.connector.threads.withdraw(self._take_result):
+            self._is_reading = False
+        self._read_on()
 
 
 class FileConnector(Connector):
-    """Connects to a `FileServer`."""
+    """Connects requests to the files of `folder`, which `threads` read."""
 
-    server: FileServer
+    folder: FileFolder
+    threads: JobThreadPool
 
-    def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream | None:
-        """Return a connection to the server, or None if no descriptor is left."""
-        try:
-            upstream = self._open_file(backend)
-        except OSError:
-            return None
+    async def has(self, target: bytes) -> bool:
+        """Return whether there is a file for `target`; see `FileFolder.has`."""
+        with contextlib.ExitStack() as on_exit:
+
+            def ask(take: Callable[[bool | Exception], None]) -> None:
+                self.threads.submit(partial(self.folder.has, target), take)
+                on_exit.callback(self.threads.withdraw, take)
+
+            return await answer_of(ask)
+
+    def log_read_error(self, error: OSError) -> None:
+        """Log why an open file cannot be read, at a limited rate."""
+        if self._throttle.due(self._reactor.now):
+            log.warning("cannot send a static file to a client", reason=str(error))
+
+    def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream:
+        upstream = self._open_file(backend)
         backend.enter()
         return upstream
 
     async def _connect(
         self, backend: Backend, announcement: bytes, timeout_s: float, host: str
     ) -> Upstream:
-        try:
-            return self._open_file(backend)
-        except OSError as error:
-            raise UpstreamError(503, str(error)) from error
+        return self._open_file(backend)
 
     def _open_file(self, backend: Backend) -> Upstream:
-        return FileUpstream(self._reactor, self.server.connect(), backend, self._parser)
+        upstream = FileUpstream(self._reactor, _NoSocket(), backend, self._parser)
+        upstream.connector = self
+        return upstream

@@ -2,10 +2,13 @@
 
 import signal
 import threading
+from functools import partial
 
+import pytest
 import trio
 
-from meshlb.net.job_thread import JobThread
+from meshlb.net.callbacks import answer_of
+from meshlb.net.job_thread import IDLE_CHECK_S, JobThread, JobThreadPool
 from meshlb.net.reactor import Reactor
 
 
@@ -68,4 +71,25 @@ async def test_a_signal_that_the_kernel_gives_to_the_waiting_thread_does_not_end
                 signal.pthread_kill(ident, signal.SIGWINCH)
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
+    reactor.close()
+
+
+async def test_a_full_pool_queues_jobs_and_its_idle_threads_end(mock_clock) -> None:
+    reactor, may_go_on, results = Reactor(), threading.Event(), {}
+    take = [partial(results.__setitem__, number) for number in range(3)]
+    async with trio.open_nursery() as outer:
+        outer.start_soon(reactor.run)
+        async with trio.open_nursery() as threads:
+            pool = JobThreadPool(reactor, threads, threads_max=2)
+            for each in take:
+                pool.submit(may_go_on.wait, each)
+            assert len(threads.child_tasks) == 2
+            assert pool.withdraw(take[2])
+            may_go_on.set()
+            with pytest.raises(ZeroDivisionError):
+                await answer_of(partial(pool.submit, lambda: 1 / 0))
+            mock_clock.rate = 100 * IDLE_CHECK_S
+        assert results == {0: True, 1: True}
+        assert len(reactor) == 0
+        outer.cancel_scope.cancel()
     reactor.close()

@@ -235,12 +235,14 @@ class Rig:
     def in_use(self) -> dict[str, int]:
         """Everything that a connection may hold."""
         backends = [b for pool in self.plane.pools.values() for b in pool.backends.values()]
+        threads = self.plane._factory.file_threads
+        idle_threads = len(threads._idle) if threads else 0  # Each has a descriptor.
         return {
             "clients": self.tally.connections,
             "tunnels": len(self.plane.tunnels),
             "exchanges": sum(b.connections for b in backends),
             "idle upstreams": sum(len(b.idle) for b in backends),
-            "descriptors": len(self.plane._reactor) - len(self._listening),
+            "descriptors": len(self.plane._reactor) - len(self._listening) - idle_threads,
         }
 
     @property

@@ -1,10 +1,13 @@
 """Files of a folder, as routes give them to clients."""
 
 import os
+import resource
 import socket
+import threading
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from meshlb.config import load
 from meshlb.errors import ConfigError
@@ -422,3 +425,56 @@ async def test_no_request_goes_to_the_address_that_stands_for_the_folder(
             for _ in range(3):
                 assert (await asked(rig, b"/index.html", *fields, method=method)).status == status
             nursery.cancel_scope.cancel()
+
+
+async def test_clients_cannot_fill_the_log_with_one_failure(tmp_path, site, monkeypatch):
+    def fail(*_):
+        raise OSError(5, "Input/output error")
+
+    async with scripted(tmp_path, listener=FILES) as rig:
+        monkeypatch.setattr(os, "pread", fail)
+        with capture_logs() as logged:
+            assert [(await asked(rig, b"/")).status for _ in range(3)] == [502] * 3
+    assert [line["event"] for line in logged].count("cannot send a static file to a client") == 1
+
+
+async def test_files_leave_the_last_descriptors_to_the_node(tmp_path, site, monkeypatch):
+    async with scripted(tmp_path, listener=FILES) as rig:
+        client = await rig.exchange(get(b"/static/"))
+        await client.message()
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (3, 3))
+        await client.say(get(b"/static/large.bin"))
+        assert (await client.message()).status == 503
+
+
+@pytest.mark.parametrize("path", [b"/static/index.html", b"/static/large.bin"])
+async def test_a_file_that_shrinks_ends_the_connection(tmp_path, site, monkeypatch, path):
+    async with scripted(tmp_path, listener=FILES) as rig:
+        monkeypatch.setattr(os, "pread", lambda *_: b"")
+        client = await rig.exchange(get(path))
+        with pytest.raises(trio.BrokenResourceError):
+            _ = [piece async for piece in client.stream]
+
+
+async def test_a_hung_read_delays_no_other_file_and_keeps_its_descriptor(
+    tmp_path, site, monkeypatch
+):
+    hung, recovered, pread = [], threading.Event(), os.pread
+
+    def hang_once(fd, *part):
+        if not hung:
+            hung.append(f"/proc/self/fd/{fd}")
+            recovered.wait()
+        return pread(fd, *part)
+
+    async with scripted(tmp_path, listener=FILES) as rig:
+        monkeypatch.setattr(os, "pread", hang_once)
+        try:
+            await rig.exchange(get(b"/static/large.bin"))
+            await eventually(lambda: hung)
+            next(iter(rig.downstreams)).abort()
+            assert (await asked(rig, b"/")).body == b"<h1>home"
+            assert os.readlink(hung[0]).endswith("large.bin")
+        finally:
+            recovered.set()
+        await eventually(lambda: not os.path.realpath(hung[0]).endswith("large.bin"))

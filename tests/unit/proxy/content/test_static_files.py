@@ -1,37 +1,35 @@
-"""What a file server does if the machine fails it; `tests/runtime` has real files and clients."""
+"""The system calls on a folder of static files; `tests/runtime` has clients."""
 
-import resource
+import os
 
 import pytest
-import trio
-from structlog.testing import capture_logs
 
-from meshlb.proxy.content.static_files import HEAD_BYTES_MAX, FileServer
-
-
-class BrokenFolder:
-    def answer(self, request: bytes) -> None:
-        raise OSError(5, "Input/output error")
+from meshlb.config.schema import RouteSettings
+from meshlb.files.lookup_cache import open_without_links
+from meshlb.proxy.content.static_files import FileFolder
 
 
-async def test_clients_cannot_fill_the_log_with_one_failure(nursery: trio.Nursery) -> None:
-    server = FileServer(BrokenFolder(), nursery)
-    with capture_logs() as logged:
-        for _ in range(3):
-            with trio.socket.from_stdlib_socket(server.connect()) as client:
-                await client.send(b"GET / HTTP/1.1\r\n\r\n")
-                assert await client.recv(1) == b""
-    assert [line["event"] for line in logged] == ["cannot send a static file to a client"]
+def answer(folder, path: bytes, **options) -> bytes:
+    route = RouteSettings.model_construct(files=folder, **options)
+    return FileFolder(route, ()).answer(b"GET %b HTTP/1.1\r\n" % path).ready
 
 
-async def test_a_head_without_an_end_is_given_up(nursery: trio.Nursery) -> None:
-    sock = trio.socket.from_stdlib_socket(FileServer(BrokenFolder(), nursery).connect())
-    async with trio.SocketStream(sock) as client:
-        with pytest.raises(trio.BrokenResourceError):
-            await client.send_all(bytes(4 * HEAD_BYTES_MAX))
+def test_a_path_without_links_is_opened_in_one_call(tmp_path, monkeypatch) -> None:
+    if (fd := open_without_links(bytes(tmp_path), os.O_RDONLY)) is None:
+        pytest.skip("this system has no openat2")
+    os.close(fd)
+    (tmp_path / "a.txt").write_text("public")
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "readlink")
+        assert answer(tmp_path, b"/a.txt").endswith(b"public")
 
 
-async def test_files_leave_the_last_descriptors_to_the_node(nursery, monkeypatch) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (3, 3))
-    with pytest.raises(OSError, match="out of descriptors"):
-        FileServer(BrokenFolder(), nursery).connect()
+@pytest.mark.parametrize("folder", ["site", "current"])
+@pytest.mark.parametrize("fallback", ["../secret", "link", "up/secret"])
+def test_a_fallback_outside_of_the_folder_is_not_served(tmp_path, folder, fallback) -> None:
+    (tmp_path / "secret").write_text("secret")
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "link").symlink_to("../secret")
+    (tmp_path / "site" / "up").symlink_to("..")
+    (tmp_path / "current").symlink_to("site")
+    assert answer(tmp_path / folder, b"/none", fallback=fallback).startswith(b"HTTP/1.1 404")
