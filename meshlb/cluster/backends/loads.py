@@ -106,8 +106,8 @@ class BackendLoads:
             if is_repeating:
                 self._repeat_at = next_tick(now, REPEAT_EVERY_S)
                 pages = pages or ([()] if self._reports_none else [])
-        for page in pages:
-            self._mesh.broadcasts.send_once(self._topic, page)
+        if pages:
+            self._mesh.best_effort.post(self._topic, *pages)
         return HURRY_EVERY_S if urgent else BROADCAST_EVERY_S
 
     def news(self, *, everything: bool = False) -> list[Loads]:

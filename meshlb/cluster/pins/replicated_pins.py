@@ -246,6 +246,19 @@ class ReplicatedPins(Machine[Effect]):
         self._effects.append(Stored(key, pin))
         self.wake()
 
+    def stored_from_cookie(self, key: SessionKey, pin: Pin) -> None:
+        """Commit `pin` in the next round, but send it with the next claim, pin or digest.
+
+        That takes up to a second, in which any other node can restore the pin from its cookie.
+        """
+        if self._effects:  # Their pins have to enter the log first.
+            self.stored(key, pin)
+            return
+        with Contained("history of pins"):
+            self.history.note(key, pin, teller=self._name, now=self._now())
+        self.replication.append_deferred(key, pin)
+        self.wake()
+
     def add_provisional(self, key: SessionKey) -> None:
         """Make the cluster agree on a pin for `key`, which is only provisional in the table."""
         self.claims.add_provisional(key, self._now())
@@ -470,13 +483,14 @@ class ReplicatedPins(Machine[Effect]):
                 self.replication.append(effect.key, effect.pin)
             else:
                 done.append(effect)
+        is_repair_due = self.repair.next_deadline() <= now
         # The log goes first: a marker must not overtake the pins that were confirmed before it.
-        if self.replication.has_unsent:
+        if self.replication.has_unsent or (self.replication.deferred and (sends or is_repair_due)):
             addressed = map(_PEER_OF, sends)
             self.replication.flush(self._streams.peers(), table_now=now, addressed=addressed)
         for send in sends:
             self._streams.send(send.peer, send.message)
-        if self.repair.next_deadline() <= now:
+        if is_repair_due:
             self.repair.handle_timer(now)
         if (self.serving.served and self.serving.serve(table_now=now)) or self._was_replaying:
             self.wake()

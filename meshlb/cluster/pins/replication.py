@@ -66,6 +66,9 @@ REPLAY_PINS: Final = 512
 """The number of records of the replaced table that one round merges, which takes a millisecond, or
 three if all are new."""
 
+DEFERRED_MAX: Final = 64
+"""The most log entries that wait for another reason to send; a larger batch would save no more."""
+
 EARLIER_PEER: Final = NodeName("")
 """Stands for the peer of a pull that started before this start of the node."""
 
@@ -112,6 +115,9 @@ class Replication:
         self._acks = Acks()
         self._coalescing = Coalescing()
         self._flushed_seq = 0
+        self.deferred = 0
+        """How many unsent log entries are no reason to `flush`."""
+        self._deferred_max = DEFERRED_MAX
         self.gaps: set[NodeName] = set()
         """The peers with log entries that are missing here."""
         self._held_markers: dict[NodeName, ViewMarker] = {}
@@ -417,6 +423,7 @@ class Replication:
 
     def ask_for_acks(self) -> None:
         """Make peers acknowledge this node's log from now on, which `has_unread` needs."""
+        self.deferred = self._deferred_max = 0
         for peer, delta in self._log.ask_for_acks().items():
             self._streams.send(peer, delta)
 
@@ -430,10 +437,16 @@ class Replication:
 
     # Sending -----------------------------------------------------------------------------
 
+    def append_deferred(self, key: SessionKey, pin: Pin) -> None:
+        """Do as `append`, but do not ask for a `flush`, unless many such entries wait."""
+        self._log.append(key, pin)
+        self.deferred = min(self.deferred + 1, self._deferred_max)
+
     @property
     def has_unsent(self) -> bool:
         """Whether `flush` has something to do, now or at `next_deadline`."""
-        return self._log.last_seq > self._flushed_seq or bool(self.newly_placed or self._acks.owed)
+        has_news = self._log.last_seq > self._flushed_seq + self.deferred
+        return has_news or bool(self.newly_placed or self._acks.owed)
 
     def flush(
         self, peers: Collection[NodeName], *, table_now: float, addressed: Iterable[NodeName] = ()
@@ -443,6 +456,7 @@ class Replication:
         In a large cluster the log may wait a little, see `Coalescing`. The peers in `addressed` get
         it at once, because they are about to get messages that must not overtake it.
         """
+        self.deferred = 0
         has_news = self._log.last_seq > self._flushed_seq
         if self._coalescing.is_held_back(len(peers), table_now, has_news=has_news):
             self._send_log(dict.fromkeys((*addressed, *self.newly_placed)), table_now)

@@ -24,7 +24,7 @@ import trio
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.pins.pin import Pin, Proposal, is_in_grace
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendName, PoolName, SessionKey
+from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.net.callbacks import answer_of
 from meshlb.wire.messages import Rank
 
@@ -119,10 +119,12 @@ class MemberTable:
         return pin
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
-        """Pin a key that no other node can be claiming, and replicate it at once."""
+        """Pin a key that no other node can be claiming, and replicate it."""
         assert epoch is not None or not self.is_strict
         pin, is_new = self._replica.create_unclaimed(proposal, epoch=epoch or 0, now=self._now())
-        if is_new:
+        if is_new and epoch == 0 and proposal.by is KeySource.COOKIE:
+            self._pins.stored_from_cookie(proposal.key, pin)
+        elif is_new:
             self._pins.stored(proposal.key, pin)
         return pin
 

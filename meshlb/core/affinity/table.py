@@ -88,7 +88,7 @@ class StickTable(Protocol):
         """
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
-        """Pin a key that no other node can be claiming, and replicate the pin at once.
+        """Pin a key that no other node can be claiming, and replicate the pin.
 
         The key is either new, because its load-balancer cookie has just been minted, or from a
         cookie that a client brought back and whose pin this table lacks. `epoch` is that of the

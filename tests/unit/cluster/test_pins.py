@@ -2,6 +2,7 @@
 
 import itertools
 import socket
+from dataclasses import replace
 
 import pytest
 import trio
@@ -10,13 +11,13 @@ import trio.testing
 from meshlb.cluster.member_loop import BUSY_EVENTS_MIN, RealTimeLoop
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.replicated_pins import GATHER_S, ReplicatedPins
-from meshlb.cluster.pins.replication import PULL_STALL_S
+from meshlb.cluster.pins.replication import DEFERRED_MAX, PULL_STALL_S
 from meshlb.cluster.pins.stick_table import MemberTable, TableClock
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.counters import MeshCounters
-from meshlb.model import BootId, NodeName, SessionKey
+from meshlb.model import BootId, KeySource, NodeName, SessionKey
 from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Claim, Delta, DeltaAck, Message, Rank, Replicate, ViewMarker
 from tests.fakes.pins import DictStore
@@ -172,3 +173,36 @@ async def test_an_unpin_is_committed_before_it_returns() -> None:
     world.diary.clear()
     assert world.table.unpin(key_of(1))
     assert world.diary == ["put", "commit"]
+
+
+def restore_from_cookies(world: World, *numbers: int, epoch: int = 0) -> None:
+    for number in numbers:
+        by_cookie = replace(proposal(key_of(number), "s1"), by=KeySource.COOKIE)
+        world.table.create_unclaimed(by_cookie, epoch=epoch)
+
+
+REASONS_TO_SEND = {
+    "a digest": lambda _: trio.lowlevel.current_clock().jump(1.01),
+    "a marker": lambda world: world.pins.receive(ViewChanged((ME, PEER), view_id=8, quorate=True)),
+    "a moved session": lambda world: restore_from_cookies(world, 2, epoch=1),
+    "a full batch": lambda world: restore_from_cookies(world, *range(2, 2 + DEFERRED_MAX)),
+    "leaving": lambda world: world.pins.leave(),
+}
+
+
+@pytest.mark.parametrize("reason", REASONS_TO_SEND)
+async def test_the_pin_of_a_cookie_is_committed_at_once_but_sent_later(mock_clock, reason) -> None:
+    world = World()
+    world.link()
+    world.loop.run_woken()
+    world.diary.clear()
+    restore_from_cookies(world, 1)
+    world.loop.run_woken()
+    assert world.diary == ["put", "commit", "flush"]
+    assert world.pins.has_unacknowledged()
+    REASONS_TO_SEND[reason](world)
+    world.loop.run_woken()
+    world.loop.run_due()
+    first = next(each for each in world.diary if not isinstance(each, str))
+    assert isinstance(first, Delta)
+    assert first.pins[0].key == key_of(1)

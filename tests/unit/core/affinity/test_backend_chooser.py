@@ -462,6 +462,13 @@ def test_the_cookie_decides_while_the_backend_of_an_issued_id_is_down():
     assert name(world.ask(cookie, target=b"/?sid=7")) == "s1"
 
 
+def test_a_cookie_decides_on_its_first_return_if_an_issued_id_has_the_same_backend():
+    world = World(COOKIE)
+    visit = world.ask()
+    issue(world, "s1", sid=b"7")
+    assert world.ask(cookie_field(visit), target=b"/?sid=7").key == visit.key
+
+
 def test_an_issued_id_chooses_among_the_addresses_of_the_backend_of_the_cookie():
     world = World(COOKIE)
     cookie = cookie_field(world.ask())
