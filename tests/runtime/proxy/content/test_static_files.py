@@ -452,8 +452,8 @@ async def test_a_file_that_shrinks_ends_the_connection(tmp_path, site, monkeypat
     async with scripted(tmp_path, listener=FILES) as rig:
         monkeypatch.setattr(os, "pread", lambda *_: b"")
         client = await rig.exchange(get(path))
-        with pytest.raises(trio.BrokenResourceError):
-            _ = [piece async for piece in client.stream]
+        assert int((await client.head())["content-length"])
+        assert await client.stream.receive_some() == b""
 
 
 async def test_a_hung_read_delays_no_other_file_and_keeps_its_descriptor(
