@@ -221,7 +221,7 @@ class Confirmations:
             *consequences.overruled(plane, self._mesh.overrides, answer),
             *consequences.hidden_effects(plane, answer),
             *before.overrides.ended(),
-            *(reloader.overrides_met if is_pushed else ()),  # A reload has them in `changes`.
+            *(reloader.warnings if is_pushed else ()),  # A reload has them in `changes`.
         ]
         return _shortened(iter(dict.fromkeys(found)))
 

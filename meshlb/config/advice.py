@@ -197,6 +197,20 @@ def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
             )
 
 
+def dropped_cookie_prefixes(before: Settings, after: Settings) -> Iterator[str]:
+    """Yield a warning for each pool that stops removing a prefix which it has set until now."""
+    for name, pool in before.pools.items():
+        old = pool.old_proxy
+        if old and old.part == "prefix" and old.set_cookie and name in after.pools:
+            new = after.pools[name].old_proxy
+            if new is None or (new.cookie, new.part) != (old.cookie, old.part):
+                yield (
+                    f"pool.{name}: users will be logged out, because their cookie {old.cookie} has"
+                    " a prefix that is no longer removed; put `old_proxy` back with"
+                    " `set_cookie = false`, and keep it until their sessions have ended"
+                )
+
+
 def _unmatched_zones(settings: Settings) -> Iterator[str]:
     """Find zones of backends that make no difference to this node."""
     own = settings.node.zone

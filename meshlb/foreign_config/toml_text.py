@@ -69,6 +69,9 @@ def _pool(pool: PoolDraft) -> Iterator[str]:
     yield f"[pool.{_key(pool.name)}]"
     if any(rule.get("ttl") == HASHED_TTL_S for rule in pool.options.get("sticky", ())):
         yield "# A pin ends after a day without use (`ttl`), even if the old proxy had no limit."
+    if pool.options.get("old_proxy", {}).get("part") == "prefix":
+        yield "# Removing `old_proxy` logs users out. Once HAProxy has stopped, first add"
+        yield "# `set_cookie = false` to it, and wait until all earlier sessions have ended."
     options = {**pool.options, **({"backend": pool.backends} if pool.backends else {})}
     yield from _lines(PoolSettings, options)
 

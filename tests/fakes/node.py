@@ -260,7 +260,7 @@ class FakeNode:
             config=SimpleNamespace(
                 pushing=self,
                 reloader=SimpleNamespace(
-                    reload=self.reload, overrides_met=(), dates=SimpleNamespace(lifetimes=())
+                    reload=self.reload, warnings=(), dates=SimpleNamespace(lifetimes=())
                 ),
             ),
             serving=SimpleNamespace(

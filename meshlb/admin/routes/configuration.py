@@ -48,7 +48,7 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
         is_partial = isinstance(error, PartlyAppliedError)
         message = "only partly reloaded" if is_partial else "not reloaded, and nothing was changed"
         raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
-    return {"changes": (*map(str, found), *call.config.reloader.overrides_met)}
+    return {"changes": (*map(str, found), *call.config.reloader.warnings)}
 
 
 @route(

@@ -20,6 +20,7 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.config import Settings
+from meshlb.config.advice import dropped_cookie_prefixes
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
@@ -96,8 +97,8 @@ class Reloader:
         dates: when the certificates in use expire.
         loaded_at: when the settings were applied, in seconds of the wall clock.
         last_failure: the latest failure; None once a reload has succeeded.
-        overrides_met: a line for each earlier override that applies in place of a backend or a
-            weight that the last reload has brought.
+        warnings: what the last reload did that the operator may not expect, such as an earlier
+            override that still applies in place of a new weight.
         on_change: called with new settings once they are in force.
         on_credentials: the same, but also called when only certificate files have changed.
         succeeded: the number of successful reloads.
@@ -150,7 +151,7 @@ class Reloader:
         self.dates = CertificateDates(settings, site_lifetimes)
         self.loaded_at = time.time()
         self.last_failure: ReloadFailure | None = None
-        self.overrides_met: tuple[str, ...] = ()
+        self.warnings: tuple[str, ...] = ()
         self.on_change: Callable[[Settings], None] = lambda settings: None
         self.on_credentials: Callable[[Settings], None] = lambda settings: None
         self.succeeded = self.failed = 0
@@ -361,7 +362,8 @@ class Reloader:
             change.close()
             return ()
         # No other task runs until all changes are made.
-        self.overrides_met = await self._commit_or_undo(change)
+        overridden = await self._commit_or_undo(change)
+        self.warnings = (*overridden, *dropped_cookie_prefixes(self.settings, settings))
         self._adopt(settings, cluster, credentials, self.on_change)
         self.loaded_at, self.last_failure = time.time(), None
         self.succeeded += 1
@@ -373,7 +375,7 @@ class Reloader:
         """Wait for the workers and the disk, and log the reload with its warnings."""
         await self._serving.caught_up()
         await self._mesh.disk.wait()  # The next start may have only the new secrets.
-        changes = [*map(str, found), *self.overrides_met]
+        changes = [*map(str, found), *self.warnings]
         log.info("configuration reloaded", changes=changes)
         with suppress(ConfigError):  # Readers of a new log expect the file before its first line.
             await in_own_thread(access_log.try_out, settings.listeners, settings.redis_clients)

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import parse
+from meshlb.config.advice import dropped_cookie_prefixes
 from meshlb.errors import ConfigError
 from meshlb.foreign_config.old_proxy import NOT_KEPT, SEVERAL_ADDRESSES
 from tests.unit.migration.importing import imported
@@ -63,6 +64,19 @@ def nginx(lines: str, listen: str = "80") -> str:
 )
 def test_cookies_and_hashes_are_followed(text, expected):
     assert tomllib.loads(imported(text).text)["pool"]["app"]["old_proxy"] == expected
+
+
+def test_the_file_and_a_reload_say_how_to_stop_using_a_cookie_prefix():
+    def warnings(*texts):
+        return "".join(dropped_cookie_prefixes(*(parse(it, directory=Path()) for it in texts)))
+
+    text = imported(haproxy("cookie ID prefix\nserver c 10.0.0.3:80 cookie c")).text
+    removed = imported(haproxy("")).text
+    read_only = text.replace('"prefix"', '"prefix", set_cookie = false')
+    assert "set_cookie = false" in text
+    for changed in removed, text.replace('"prefix"', '"suffix"'), text.replace('"ID"', '"SID"'):
+        assert "set_cookie = false" in warnings(text, changed)
+    assert warnings(text, read_only) == warnings(read_only, removed) == ""
 
 
 @pytest.mark.parametrize(

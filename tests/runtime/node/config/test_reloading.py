@@ -257,7 +257,7 @@ async def test_a_reload_keeps_a_weight_override_and_says_when_it_hides_a_change(
             scene.path.write_text(FILE + SECOND + added)
             await scene.reloader.reload()
             assert scene.plane.pools[APP].backends[BackendName("s2")].weight == 7
-            assert ("weight s2 --reset" in "".join(scene.reloader.overrides_met)) == is_mentioned
+            assert ("weight s2 --reset" in "".join(scene.reloader.warnings)) == is_mentioned
 
 
 async def test_a_reload_waits_for_the_start_and_for_the_one_before_it(tmp_path: Path) -> None:
