@@ -102,6 +102,18 @@ SUMMARIES: Final = {
 }
 """The first sentence of each command's help, copied to avoid imports. A test keeps them equal."""
 
+SYNONYMS: Final = {
+    **dict.fromkeys(("undrain", "enable", "resume", "uncordon"), "ready"),
+    **dict.fromkeys(("start", "serve"), "run"),
+    **dict.fromkeys(("validate", "test"), "check"),
+    "stop": "leave",
+    "restart": "upgrade",
+    "disable": "maintenance",
+    "nodes": "members",
+    "backends": "pools",
+}
+"""What to suggest for the commands of other tools; the closest spelling may do the opposite."""
+
 MODULES: Final = tuple(row for rows in SECTIONS.values() for row in rows)
 
 
@@ -123,7 +135,9 @@ class CommandGroup(click.Group):
         if self.get_command(ctx, typed) is None:
             from difflib import get_close_matches
 
-            for meant in get_close_matches(typed, self.list_commands(ctx), n=1):
+            names = self.list_commands(ctx)
+            wanted = SYNONYMS[typed] if SYNONYMS.get(typed) in names else typed
+            for meant in get_close_matches(wanted, names, n=1):
                 ctx.fail(f"No such command '{typed}'. Did you mean '{meant}'?")
         return super().resolve_command(ctx, args)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from meshlb.cli.options import NumberRange
+from meshlb.cli.options import SecondsRange
 
 
 @click.command()
@@ -30,7 +30,7 @@ from meshlb.cli.options import NumberRange
 )
 @click.option(
     "--seconds",
-    type=NumberRange(1.0),
+    type=SecondsRange(1.0),
     help="Stop after this many seconds and print a summary.",
 )
 @click.option(

@@ -39,12 +39,33 @@ def secret_argument(ctx: object, param: object, given: str | None) -> str | None
 class NumberRange(click.FloatRange):
     """A float range that also refuses `nan`, which click's bounds check lets through."""
 
+    name = "number"
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the number."""
         number = super().convert(value, param, ctx)
         if math.isnan(number):
             self.fail("expected a number, not nan", param, ctx)
         return number
+
+
+class SecondsRange(NumberRange):
+    """A number of seconds, which may also be written as a duration such as `30s` or `5m`."""
+
+    name = "seconds"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the seconds."""
+        try:
+            seconds = float(value)
+        except ValueError:
+            from meshlb.config.values.kinds import parse_duration  # Slow to import.
+
+            try:
+                seconds = parse_duration(value)
+            except ValueError as error:
+                self.fail(str(error), param, ctx)
+        return super().convert(seconds, param, ctx)
 
 
 pool_option = click.option(

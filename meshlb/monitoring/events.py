@@ -72,7 +72,7 @@ def _split_set(fields: Mapping[str, Any]) -> str:
 
 def _order_given(fields: Mapping[str, Any]) -> str:
     claim = " (unverified: the caller claims to be {claims})" if fields["claims"] else ""
-    return "Order by {by} at {at_node}: {order}" + claim
+    return "Admin request by {by} at {at_node}: {order}" + claim
 
 
 WORDINGS: Final = {

@@ -77,7 +77,8 @@ def test_a_finding_is_posted_once_although_a_post_fails_and_the_sender_dies(
         wait_until(lambda: len(told()) > 1, "the end is posted")
         events = json.dumps(sender.ask("/v1/events")[1])
         assert [each["event"] for each in told()] == ["start", "end"]
-        assert f"Order by user {getpass.getuser()} at {other.name}: POST /v1/webhook/test" in events
+        request = f"Admin request by user {getpass.getuser()} at {other.name}"
+        assert f"{request}: POST /v1/webhook/test" in events
         assert "finding started" in events
         assert not any("s3cret" in node.output() for node in mesh.nodes)
 

@@ -1,6 +1,7 @@
 """Searches, explains and deletes pins. A key is given as the client sends it, or by its hash."""
 
 import re
+from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
@@ -11,6 +12,7 @@ from meshlb.admin.refusals import pool_named
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.address_pins import FORWARD, code_of, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
+from meshlb.core.affinity.session_key import RECORDED_AS, KeyRule
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
@@ -90,6 +92,9 @@ class PinCommands:
             )
         else:
             return None
+        sessions = found.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
+        matching = [each.rule for each in sessions if each.key == session_key]
+        fields["by"] = _configured_source(fields["by"], matching or _rules_of(found))
         backend = found.backends.get(name)
         state = backend.state.value if backend is not None else "removed"
         endpoint = "" if backend is None else found.connector.endpoints.of(session_key, backend)
@@ -101,7 +106,8 @@ class PinCommands:
     def _fields_of(self, key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
         """Return `_pin_fields`; the backend of a forward proxy's client is an IP address."""
         ip = pinned_address(key, pin, lambda each: self._mesh.table.look_up(each, now))
-        return _pin_fields(key, pin, now) | {"backend": ip or pin.backend}
+        by = _configured_source(pin.by.value, _rules_of(self._serving.plane.pools.get(pin.pool)))
+        return _pin_fields(key, pin, now) | {"backend": ip or pin.backend, "by": by}
 
     def _explanation(self, session_key: SessionKey, **fields: Any) -> Explanation:
         primary, backup = self._mesh.holders(session_key)
@@ -193,6 +199,16 @@ class PinCommands:
 def _is_listed(pool: PoolName, backend: BackendName) -> bool:
     """Return False for an endpoint pin, which only adds an IP address to a session's main pin."""
     return pool == FORWARD or not is_endpoint(backend)
+
+
+def _rules_of(pool: Pool | None) -> Sequence[KeyRule]:
+    return (*pool.rules, *pool.chooser.sessions.id_rules) if pool else ()
+
+
+def _configured_source(recorded: str, rules: Sequence[KeyRule]) -> str:
+    """Return a pin's source as the configuration names it, if `rules` leave only one choice."""
+    candidates = {(rule.by, rule.name) for rule in rules if rule.by == recorded}
+    return next((by.value for by, form in RECORDED_AS.items() if candidates == {form}), recorded)
 
 
 def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:

@@ -91,8 +91,8 @@ function showFigures(status, { traffic: points, nodes }) {
     ["Backends up", "this node", outOf(backends.up, sum(Object.values(backends))), backends.down && "error"],
     ["Requests/s", trafficScope(nodes), points.length ? short(points.at(-1).requests_per_s) : "–"],
     ["Pins", "cluster", number(status.pins) + (status.in_sync ? "" : ", behind"), !status.in_sync && "warning"],
-    values && ["Values", "cluster", number(values.keys)],
-    values && ["Value storage", "this node", percent(values.size_bytes / values.room_bytes)],
+    values && ["Redis keys", "cluster", number(values.keys)],
+    values && ["Redis storage", "this node", percent(values.size_bytes / values.room_bytes)],
   ];
   update(byId("figures"), ...figures.filter(Boolean).map(([term, scope, value, tone]) =>
     element("div", {}, element("dt", {}, `${term} `, small(scope)), element("dd", { class: tone }, value))));

@@ -16,7 +16,7 @@ from meshlb.cli import plain_text
 from meshlb.cli.client import AdminClient, ClientTls, show_json
 from meshlb.cli.drill.traffic_flags import SESSIONS_MAX, shell_command, traffic_flags
 from meshlb.cli.exit_codes import NodeRefusedError, echo
-from meshlb.cli.options import NumberRange, admins_options, pool_option, token_in
+from meshlb.cli.options import NumberRange, SecondsRange, admins_options, pool_option, token_in
 from meshlb.records import dataclass
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ REFUSED_BY_MACHINE: Final = (
 @click.option(
     "--seconds",
     default=math.inf,
-    type=NumberRange(1.0),
+    type=SecondsRange(1.0),
     help="Stop after this many seconds. Default: when the scenario ends, or at Ctrl-C.",
 )
 @click.option(
@@ -75,7 +75,7 @@ REFUSED_BY_MACHINE: Final = (
     "hold_s",
     default=10.0,
     show_default=True,
-    type=NumberRange(1.0, 3_600.0),
+    type=SecondsRange(1.0, 3_600.0),
     help="Seconds for which the fault lasts.",
 )
 @click.option(
@@ -83,7 +83,7 @@ REFUSED_BY_MACHINE: Final = (
     "timeout_s",
     default=5.0,
     show_default=True,
-    type=NumberRange(0.1, 600.0),
+    type=SecondsRange(0.1, 600.0),
     help="Seconds that a session waits for an answer.",
 )
 @click.option(
@@ -91,7 +91,7 @@ REFUSED_BY_MACHINE: Final = (
     "max_gap_s",
     default=10.0,
     show_default=True,
-    type=NumberRange(0.01, 86_400.0),
+    type=SecondsRange(0.01, 86_400.0),
     help="Fail if a session waits more seconds than this for a good response.",
 )
 @click.option(
@@ -128,7 +128,7 @@ REFUSED_BY_MACHINE: Final = (
     "command_timeout_s",
     default=60.0,
     show_default=True,
-    type=NumberRange(0.1, 86_400.0),
+    type=SecondsRange(0.1, 86_400.0),
     help="Seconds after which either command is stopped, and the drill fails.",
 )
 @click.option("--report", "html", type=DOCUMENT, help="Write a report as one HTML page to FILE.")

@@ -405,7 +405,7 @@ def lines(report: Report, *, untested: str = "") -> list[str]:
                 report.returned,
                 "to their backend" if report.keeps == "backend" else "",
             ),
-            ("  re-homed", report.rehomed, "with another backend now"),
+            ("  reassigned", report.rehomed, "with another backend now"),
             ("  not served", report.unserved, "the last request has failed"),
         ]
     rows.append(("requests", report.requests, f"{failed:,} failed" if failed else "none failed"))

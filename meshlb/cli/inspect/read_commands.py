@@ -67,7 +67,7 @@ def _node_rows(answer: views.StatusView) -> dict[str, str | None]:
         "configuration": _configuration(answer.config),
         "workers": _workers(answer.workers),
         **_earlier(answer.upgrade.earlier),
-        "tunnels": _kernel_relay(answer.kernel_relay),
+        "tunnels": "relayed by the kernel" if answer.kernel_relay.active else None,  # Up to 0.5.0.
     }
 
 
@@ -200,10 +200,6 @@ def _workers(workers: Sequence[views.WorkerView]) -> str | None:
     told = f"{accepting} of {len(workers)} accepting; clients per worker: {clients}"
     restarts = sum(worker.restarts for worker in workers)
     return f"{told}; restarts: {restarts}" if restarts else told
-
-
-def _kernel_relay(relay: views.KernelRelayView) -> str:
-    return "relayed by the kernel" if relay.active else f"in user space: {relay.reason}"
 
 
 def _pubsub(pubsub: views.PubsubView | None) -> str | None:

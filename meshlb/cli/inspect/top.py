@@ -23,7 +23,7 @@ from meshlb.cli.client import AdminClient, show_json
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
-from meshlb.cli.options import NumberRange, admin_options
+from meshlb.cli.options import SecondsRange, admin_options
 from meshlb.cli.queries import ask_member_details, ask_status
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.text.terminal import legible
@@ -48,7 +48,7 @@ HEADINGS: Final = (
     "--interval",
     default=1.0,
     show_default=True,
-    type=NumberRange(0.1, 60.0),
+    type=SecondsRange(0.1, 60.0),
     help="The seconds between two updates.",
 )
 def top(client: AdminClient, as_json: bool, interval: float) -> None:

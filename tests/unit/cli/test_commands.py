@@ -124,7 +124,10 @@ def test_a_secret_that_a_full_disk_does_not_take_is_an_error_of_one_line() -> No
     assert ended.stderr == "meshlb: the disk is full: the output could not be written\n"
 
 
-@pytest.mark.parametrize(("typed", "meant"), [("stauts", "status"), ("relaod", "reload")])
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("stauts", "status"), ("relaod", "reload"), ("undrain", "ready"), ("start", "run")],
+)
 def test_a_mistyped_command_is_guessed(invoke: Invoke, typed: str, meant: str) -> None:
     result = invoke(typed)
     assert result.exit_code == 2

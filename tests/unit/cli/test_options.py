@@ -4,6 +4,7 @@ from click.testing import CliRunner, Result
 
 from meshlb.admin.commands.invitations import invite
 from meshlb.cli.commands import main
+from meshlb.cli.options import SecondsRange
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, one_line
 
@@ -13,6 +14,12 @@ def test_variables_stand_for_options_and_options_win(invoke: Invoke, admin: str)
     assert "lb-1" in invoke("members", environment=named).stdout
     result = invoke("members", "--admin", "unix:/nowhere", environment=named)
     assert "no such socket" in one_line(result)
+
+
+def test_seconds_may_have_a_unit(invoke: Invoke) -> None:
+    assert [SecondsRange(1)(text) for text in ("30", "30s", "0.5m")] == [30, 30, 30]
+    assert "not in the range" in one_line(invoke("demo", "--seconds", "5ms"))
+    assert "expected a number and ms, s" in one_line(invoke("demo", "--seconds", "soon"))
 
 
 def test_the_token_may_be_saved_by_any_editor(invoke: Invoke, admin: str, tmp_path: Path) -> None:

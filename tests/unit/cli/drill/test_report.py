@@ -63,7 +63,7 @@ maintenance s1, pool app: 24 s through 3 nodes
 sessions           3
 affected           2   a request has failed, or the backend has changed
   returned         1   to their backend
-  re-homed         1   with another backend now
+  reassigned       1   with another backend now
   not served       0   the last request has failed
 requests       1,234   7 failed
                    5   http://10.0.0.2: status 503
