@@ -115,7 +115,9 @@ class Monitor:
         facts = status_view(self.own, states, unserved)
         with self._keeping_findings():
             every = [*unserved, *states.unserved.values()]
-            self.verdict.report(self.health.findings(facts, self.members(), every, states.ailing))
+            self.verdict.report(
+                self.health.findings(facts, self.members(), every, states.degraded_pools)
+            )
         return facts
 
     def status(self) -> StatusView:

@@ -33,7 +33,9 @@ def test_a_listener_knows_the_clients_that_were_there_at_the_last_look(
         own.see(frozenset(OWN + each for each in there))
         changes = own.end()
         news = (
-            pages(X, changes) if knows else pages(X, ClientReportChanges(own.told, ()), anew=True)
+            pages(X, changes)
+            if knows
+            else pages(X, ClientReportChanges(own.reported, ()), is_snapshot=True)
         )
         for told in news:
             other.receive("b", told, 0.0)

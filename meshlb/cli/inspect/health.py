@@ -61,7 +61,7 @@ def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
 def _finding(view: FindingView) -> Finding:
     same = {name: getattr(view, name) for name in Finding._fields if hasattr(view, name)}
     same["since"] = view.since or None
-    return Finding(**same, given_text=view.text, given_detail=view.detail, known_id=view.id)
+    return Finding(**same, rendered_text=view.text, rendered_detail=view.detail, stored_id=view.id)
 
 
 def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
@@ -96,7 +96,7 @@ def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
     line.append("".join(f"; {each}" for each in circumstances(finding, status)), "dim")
     if finding.stands_for > 1:
         line.append("; see `meshlb status --all`", "dim")
-    elif finding.known_id:
+    elif finding.stored_id:
         line.append(f" [{legible(finding.id)}]", "dim")
     return [line, *(Text(f"cause: {legible(cause)}") for cause in finding.causes)]
 

@@ -94,7 +94,7 @@ class LostClients:
         self._telling: dict[str, trio.CancelScope] = {}
         self._turn = trio.Lock()
         self._fault = ""
-        self.told = 0
+        self.reported = 0
         addresses.on_taken = self.taken
         mesh.broadcasts.handle(CLIENTS, self._receive)
         mesh.best_effort.watch(opened=self.opened)
@@ -195,7 +195,9 @@ class LostClients:
         for name in able & informed if news else ():
             self._mesh.best_effort.post(CLIENTS, *news, to=name)
         if able - informed:
-            everything = pages(address, ClientReportChanges(self._own.told, ()), anew=True)
+            everything = pages(
+                address, ClientReportChanges(self._own.reported, ()), is_snapshot=True
+            )
             for name in able - informed:
                 self._mesh.best_effort.post(CLIENTS, *everything, to=name)
 
@@ -214,7 +216,7 @@ class LostClients:
                     continue
                 if not is_told:
                     is_told = True
-                    self.told += count
+                    self.reported += count
                     _log.info(
                         "prompted the clients of a failed node's floating address to reconnect",
                         address=address,

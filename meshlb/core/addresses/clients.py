@@ -8,7 +8,7 @@ reports which connections have opened and closed (`OwnClients`), and its peers k
 A *connection* is a byte string: the floating address and port, and the client's, as in packets (12
 bytes for IPv4). A *client* is the same without the floating address.
 
-Spec: protocol/spec/addresses.md, A8 and A9.
+Spec: protocol/spec/addresses.md, A8 and A9, where a report is `[address, anew, come, gone]`.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -34,15 +34,15 @@ TAKEN_S: Final = 60.0
 The new holder notifies them, but it may fail while it does so.
 """
 
-_ENDS_BYTES: Final = {4: 8, 6: 20}
+_CLIENT_BYTES: Final = {4: 8, 6: 20}
 """The size of a packed client (two ports and its address), by IP version."""
 
 _CLIENTS_PER_PAYLOAD: Final = {
-    version: (PAYLOAD_BYTES_MAX - 64) // size for version, size in _ENDS_BYTES.items()
+    version: (PAYLOAD_BYTES_MAX - 64) // size for version, size in _CLIENT_BYTES.items()
 }
 """How many clients fit into a payload, in addition to the address as text."""
 
-_UNFOLDED_BYTES_MIN: Final = 4_096
+_COMPACT_AFTER_BYTES: Final = 4_096
 
 CHANGES_MAX: Final = 1_000
 """The most reports, per member and address, that are stored before they are merged into one."""
@@ -51,19 +51,19 @@ CHANGES_MAX: Final = 1_000
 class ClientReportChanges(NamedTuple):
     """The changes since the last report."""
 
-    come: Collection[bytes]
-    gone: Collection[bytes]
+    opened: Collection[bytes]
+    closed: Collection[bytes]
 
 
 class ClientReport(NamedTuple):
     """A member's report on its clients at one address."""
 
     address: str
-    is_anew: bool
-    """Whether these are all clients, and earlier reports are void."""
-    come: bytes
-    gone: bytes
-    """The clients that have gone, concatenated like those in `come`."""
+    is_snapshot: bool
+    """Whether this starts a list of all clients, which replaces earlier reports."""
+    opened: bytes
+    closed: bytes
+    """The clients that have disconnected, concatenated like those in `opened`."""
 
 
 class OwnClients:
@@ -74,26 +74,26 @@ class OwnClients:
     """
 
     def __init__(self) -> None:
-        self.told: set[bytes] = set()
+        self.reported: set[bytes] = set()
         self._unseen: set[bytes] = set()
         self._new: set[bytes] = set()
 
     def begin(self) -> None:
-        self._unseen, self._new = set(self.told), set()
+        self._unseen, self._new = set(self.reported), set()
 
     def see(self, connections: frozenset[bytes]) -> None:
         """Add a batch of present connections."""
-        self._new |= connections - self.told
+        self._new |= connections - self.reported
         self._unseen -= connections
 
     def end(self) -> ClientReportChanges:
         """End the pass; return the changes to report, which are considered reported from now on."""
-        gone, self._unseen = self._unseen, set()
-        self.told -= gone
-        come = set(islice(self._new, max(0, CLIENTS_MAX - len(self.told))))
+        closed, self._unseen = self._unseen, set()
+        self.reported -= closed
+        opened = set(islice(self._new, max(0, CLIENTS_MAX - len(self.reported))))
         self._new = set()
-        self.told |= come
-        return ClientReportChanges(come, gone)
+        self.reported |= opened
+        return ClientReportChanges(opened, closed)
 
     def forget(self, addresses: Iterable[str]) -> None:
         """Drop the connections to `addresses`, which this member no longer has.
@@ -101,27 +101,32 @@ class OwnClients:
         This is not reported, because the others still need to know these clients.
         """
         for address in addresses:
-            self.told.difference_update(_at(address, self.told))
+            self.reported.difference_update(_connections_to(address, self.reported))
 
 
-def pages(address: str, changes: ClientReportChanges, *, anew: bool = False) -> list[ClientReport]:
+def pages(
+    address: str, changes: ClientReportChanges, *, is_snapshot: bool = False
+) -> list[ClientReport]:
     """Build the reports on a member's clients at one address, each of which fits a payload."""
     packed, version = ip_address(address).packed, ip_address(address).version
-    come, gone = (
-        [connection[len(packed) :] for connection in _at(address, some)] for some in changes
+    opened, closed = (
+        [connection[len(packed) :] for connection in _connections_to(address, connections)]
+        for connections in changes
     )
-    told = []
+    reports = []
     size = _CLIENTS_PER_PAYLOAD[version]
-    while come or gone or anew:
-        first, come = come[:size], come[size:]
-        room = size - len(first)
-        others, gone = gone[:room], gone[room:]
-        told.append(ClientReport(address, anew, b"".join(first), b"".join(others)))
-        anew = False
-    return told
+    while opened or closed or is_snapshot:
+        page_opened, opened = opened[:size], opened[size:]
+        room = size - len(page_opened)
+        page_closed, closed = closed[:room], closed[room:]
+        reports.append(
+            ClientReport(address, is_snapshot, b"".join(page_opened), b"".join(page_closed))
+        )
+        is_snapshot = False
+    return reports
 
 
-def _at(address: str, connections: Iterable[bytes]) -> list[bytes]:
+def _connections_to(address: str, connections: Iterable[bytes]) -> list[bytes]:
     packed = ip_address(address).packed
     size = 2 * len(packed) + 4
     return [each for each in connections if len(each) == size and each.startswith(packed)]
@@ -130,32 +135,42 @@ def _at(address: str, connections: Iterable[bytes]) -> list[bytes]:
 class _ReportedClients:
     """The clients of one member at one address, stored compactly as they were reported."""
 
-    __slots__ = ("_said", "_size_bytes", "_unfolded_bytes", "_unit", "count", "until")
+    __slots__ = (
+        "_client_bytes",
+        "_compacted_bytes",
+        "_delta_bytes",
+        "_deltas",
+        "count",
+        "expires_at",
+    )
 
-    def __init__(self, unit: int) -> None:
-        self._unit, self.until, self.count = unit, 0.0, 0
-        self._said: list[tuple[bytes, bytes]] = []
-        self._size_bytes = self._unfolded_bytes = 0
+    def __init__(self, client_bytes: int) -> None:
+        self._client_bytes, self.expires_at, self.count = client_bytes, 0.0, 0
+        self._deltas: list[tuple[bytes, bytes]] = []
+        self._compacted_bytes = self._delta_bytes = 0
 
-    def add(self, come: bytes, gone: bytes) -> None:
-        self._said.append((come, gone))
-        self._unfolded_bytes += len(come) + len(gone)
-        self.count += (len(come) - len(gone)) // self._unit
-        has_grown = self._unfolded_bytes > max(self._size_bytes, _UNFOLDED_BYTES_MIN)
-        if has_grown or len(self._said) > CHANGES_MAX:
-            known = b"".join(islice(self.clients(), CLIENTS_MAX))
-            self._said, self._size_bytes, self._unfolded_bytes = [(known, b"")], len(known), 0
-            self.count = len(known) // self._unit
+    def add(self, opened: bytes, closed: bytes) -> None:
+        self._deltas.append((opened, closed))
+        self._delta_bytes += len(opened) + len(closed)
+        self.count += (len(opened) - len(closed)) // self._client_bytes
+        has_grown = self._delta_bytes > max(self._compacted_bytes, _COMPACT_AFTER_BYTES)
+        if has_grown or len(self._deltas) > CHANGES_MAX:
+            self._compact()
+
+    def _compact(self) -> None:
+        current = b"".join(islice(self.clients(), CLIENTS_MAX))
+        self._deltas, self._compacted_bytes, self._delta_bytes = [(current, b"")], len(current), 0
+        self.count = len(current) // self._client_bytes
 
     def clients(self) -> set[bytes]:
         known: set[bytes] = set()
-        for come, gone in self._said:
-            known.difference_update(_cut(gone, self._unit))
-            known.update(_cut(come, self._unit))
+        for opened, closed in self._deltas:
+            known.difference_update(_split(closed, self._client_bytes))
+            known.update(_split(opened, self._client_bytes))
         return known
 
 
-def _cut(joined: bytes, size: int) -> list[bytes]:
+def _split(joined: bytes, size: int) -> list[bytes]:
     return [joined[start : start + size] for start in range(0, len(joined), size)]
 
 
@@ -163,51 +178,55 @@ class OthersClients:
     """The reported clients of other members, at addresses that this member could take over."""
 
     def __init__(self, addresses: Iterable[str]) -> None:
-        self._units = {address: _ENDS_BYTES[ip_address(address).version] for address in addresses}
-        self._heard: dict[tuple[NodeName, str], _ReportedClients] = {}
+        self._client_bytes = {
+            address: _CLIENT_BYTES[ip_address(address).version] for address in addresses
+        }
+        self._by_holder: dict[tuple[NodeName, str], _ReportedClients] = {}
 
     @property
     def count(self) -> int:
         """The number of clients; a connection reported twice may count twice for a while."""
-        return sum(heard.count for heard in self._heard.values())
+        return sum(stored.count for stored in self._by_holder.values())
 
-    def receive(self, sender: NodeName, told: ClientReport, now: float) -> None:
+    def receive(self, sender: NodeName, report: ClientReport, now: float) -> None:
         """Store a member's report on its clients; ignore addresses not configured here.
 
         Raises:
             ValueError: the report is malformed, and has changed nothing.
         """
-        address, anew, come, gone = told
-        unit = self._units.get(address)
-        if unit is None:
+        address, is_snapshot, opened, closed = report
+        client_bytes = self._client_bytes.get(address)
+        if client_bytes is None:
             return
-        if len(come) % unit or len(gone) % unit:
+        if len(opened) % client_bytes or len(closed) % client_bytes:
             raise ValueError("the list of clients is truncated")
-        if anew or (sender, address) not in self._heard:
-            self._heard[sender, address] = _ReportedClients(unit)
-        heard = self._heard[sender, address]
-        heard.until = now + KEPT_S
-        heard.add(come, gone)
+        if is_snapshot or (sender, address) not in self._by_holder:
+            self._by_holder[sender, address] = _ReportedClients(client_bytes)
+        stored = self._by_holder[sender, address]
+        stored.expires_at = now + KEPT_S
+        stored.add(opened, closed)
 
     def sweep(self, holders: Mapping[str, NodeName | None], now: float) -> None:
         """Forget clients that nobody will need; `holders` names the holder of each address."""
-        for (name, address), heard in [*self._heard.items()]:
+        for (name, address), stored in [*self._by_holder.items()]:
             holder = holders.get(address)
             if holder == name:
-                heard.until = now + KEPT_S
+                stored.expires_at = now + KEPT_S
             elif holder is not None:
-                heard.until = min(heard.until, now + TAKEN_S)
-            if now >= heard.until:
-                del self._heard[name, address]
+                stored.expires_at = min(stored.expires_at, now + TAKEN_S)
+            if now >= stored.expires_at:
+                del self._by_holder[name, address]
 
     def at(self, address: str) -> set[bytes]:
         """Return the clients that others have, or had, at an address."""
         found: set[bytes] = set()
-        for (_, place), heard in self._heard.items():
-            if place == address:
-                found |= heard.clients()
+        for (_, held), stored in self._by_holder.items():
+            if held == address:
+                found |= stored.clients()
         return found
 
     def forget(self, address: str) -> None:
         """Forget the clients of an address, because they have been notified."""
-        self._heard = {key: heard for key, heard in self._heard.items() if key[1] != address}
+        self._by_holder = {
+            key: stored for key, stored in self._by_holder.items() if key[1] != address
+        }

@@ -17,13 +17,13 @@ class PoolStates:
     Attributes:
         backends: the number of backends in each state.
         down: the backends that are down in pools whose clients are still served, except standbys.
-        ailing: the pools with a backend that is not up.
+        degraded_pools: the pools with a backend that is not up.
         unserved: why requests for some pools fail or are queued.
     """
 
     backends: Counter[BackendState] = field(default_factory=Counter)
     down: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    ailing: list[str] = field(default_factory=list)
+    degraded_pools: list[str] = field(default_factory=list)
     unserved: dict[str, Finding] = field(default_factory=dict)
 
     def add(self, pools: Iterable[Pool], covered: Collection[PoolName]) -> None:
@@ -34,7 +34,7 @@ class PoolStates:
             states += own
             if own.count(BackendState.UP) == len(own):
                 continue
-            self.ailing.append(pool.name)
+            self.degraded_pools.append(pool.name)
             if BackendState.UP in own or pool.name in covered:
                 named = (it for it in pool.backends.items() if it[1].state is BackendState.DOWN)
                 if down := tuple(name for name, backend in named if not backend.is_standby):
@@ -44,5 +44,5 @@ class PoolStates:
     def keep_only(self, pools: Collection[str]) -> None:
         """Forget the faults of pools that were removed during the scan."""
         self.down = {name: each for name, each in self.down.items() if name in pools}
-        self.ailing = [name for name in self.ailing if name in pools]
+        self.degraded_pools = [name for name in self.degraded_pools if name in pools]
         self.unserved = {name: each for name, each in self.unserved.items() if name in pools}

@@ -50,7 +50,9 @@ def as_muted(found: Sequence[Finding], targets: Collection[str]) -> list[Finding
         former = id_of(each.kind, text := texts[each.id])
         if former != each.id and former in targets:
             about = {part: name for part, name in each.about.items() if part != "backend"}
-            shaped.setdefault(former, each._replace(known_id=former, given_text=text, about=about))
+            shaped.setdefault(
+                former, each._replace(stored_id=former, rendered_text=text, about=about)
+            )
         else:
             shaped[each.id] = each
     return list(shaped.values())

@@ -31,7 +31,7 @@ It is for a problem that is intended, or that another finding reports. Suppose a
 dead backend: if the rule dropped its finding, operators would be told that the backend recovered.
 """
 
-PARTS: Final = ("listener", "route", "pool", "backend", "member", "file")
+ABOUT_KEYS: Final = ("listener", "route", "pool", "backend", "member", "file")
 """The figures with these names are copied into a finding's `about`."""
 
 KINDS: Final[set[str]] = set()
@@ -72,8 +72,8 @@ class Trouble:
             severity or self.severity,
             self.kind,
             since=since,
-            about={part: str(figures[part]) for part in PARTS if figures.get(part)},
-            subject=_filled(self.subject, figures),
+            about={key: str(figures[key]) for key in ABOUT_KEYS if figures.get(key)},
+            subject=_render(self.subject, figures),
             trouble=self,
             figures=figures,
             after_s=after_s,
@@ -87,36 +87,41 @@ class Trouble:
 
 
 class Finding(NamedTuple):
-    """One thing that is wrong."""
+    """One problem, as a rule has found it or another node has reported it."""
 
     severity: str
     kind: str
-    given_text: str = ""
-    given_detail: str = ""
-    """The rendered text and detail; empty until this node or the reporting one renders them."""
-    since: str | None = None
-    stands_for: int = 1
-    """How many findings this one represents; more than 1 only in "And 12 more"."""
-    about: Mapping[str, str] = MappingProxyType({})
-    """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `PARTS`."""
-    causes: tuple[str, ...] = ()
-    """A sentence for each known cause."""
-    subject: str = ""
-    """The string that is hashed into the id. It is the same on every node."""
-    nodes: tuple[str, ...] = ()
-    """The nodes at which it occurs; a rule may leave this empty."""
-    muted_until: str | None = None
-    backends: tuple[tuple[str, str], ...] = ()
-    """The pool and the name of each backend whose clients fail."""
-    known_id: str = ""
-    """The id, once it has been worked out here or at another node."""
+
+    # The wording. Read `text` and `detail`, which render the template only when it is needed.
+    rendered_text: str = ""
+    rendered_detail: str = ""
     trouble: Trouble | None = None
     figures: Fields = MappingProxyType({})
     """The template and its arguments, which only the node that made the finding knows."""
-    after_s: float = 0.0
-    """How long the finding must persist before it is reported."""
+
+    # The identity. Read `id`, which hashes the subject unless the result is stored already.
+    subject: str = ""
+    stored_id: str = ""
+
+    # What is affected, and why.
+    about: Mapping[str, str] = MappingProxyType({})
+    """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `ABOUT_KEYS`."""
+    nodes: tuple[str, ...] = ()
+    """The nodes at which it occurs; a rule may leave this empty."""
+    backends: tuple[tuple[str, str], ...] = ()
+    """The pool and the name of each backend whose clients fail."""
     grade: int = 0
     """The rank among stages of the same severity; higher is worse. See `Trouble`."""
+    causes: tuple[str, ...] = ()
+    """A sentence for each known cause."""
+
+    # How it is reported; see `incidents`, `mutes` and `merging`.
+    after_s: float = 0.0
+    """How long the finding must persist before it is reported, like `for` in Prometheus."""
+    since: str | None = None
+    muted_until: str | None = None
+    stands_for: int = 1
+    """How many findings this one represents; more than 1 only in "And 12 more"."""
 
     @property
     def listener(self) -> str | None:
@@ -146,30 +151,32 @@ class Finding(NamedTuple):
     @property
     def id(self) -> str:
         """The name of the finding, which is the same on all nodes and whenever it returns."""
-        return self.known_id or id_of(self.kind, self.subject)
+        return self.stored_id or id_of(self.kind, self.subject)
 
     @property
     def text(self) -> str:
         """A short sentence for people."""
-        if self.given_text or self.trouble is None:
-            return self.given_text
-        return _filled(self.trouble.text, self.figures)
+        if self.rendered_text or self.trouble is None:
+            return self.rendered_text
+        return _render(self.trouble.text, self.figures)
 
     @property
     def detail(self) -> str:
         """The figures, the reason or the remedy, for people."""
-        if self.given_text or self.trouble is None:
-            return self.given_detail
-        return _filled(self.trouble.detail, self.figures)
+        if self.rendered_text or self.trouble is None:
+            return self.rendered_detail
+        return _render(self.trouble.detail, self.figures)
 
     @property
     def sentence(self) -> str:
         """The text and the detail together."""
         return ": ".join(filter(None, (self.text, self.detail)))
 
-    def worded(self) -> "Finding":
+    def rendered(self) -> "Finding":
         """Return a copy with its id, text and detail rendered and stored."""
-        return self._replace(known_id=self.id, given_text=self.text, given_detail=self.detail)
+        return self._replace(
+            stored_id=self.id, rendered_text=self.text, rendered_detail=self.detail
+        )
 
     def view(self) -> FindingView:
         """Return the finding as the admin API shows it."""
@@ -183,7 +190,7 @@ def id_of(kind: str, subject: str) -> str:
     return f"{kind}-{hashlib.sha256(subject.encode(errors='replace')).hexdigest()[:8]}"
 
 
-def _filled(template: str, figures: Fields) -> str:
+def _render(template: str, figures: Fields) -> str:
     return template.format_map(
         {name: some(each) if isinstance(each, list) else each for name, each in figures.items()}
     )

@@ -167,5 +167,5 @@ def _finding(row: ReportedFinding, since: str | None) -> Finding:
         nodes=row.nodes,
         backends=row.backends,
         grade=row.grade,
-        known_id=row.id,
+        stored_id=row.id,
     )

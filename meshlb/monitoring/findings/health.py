@@ -22,9 +22,14 @@ from meshlb.views import MemberView, StatusView
 class Health:
     """Finds out what is wrong with one node."""
 
-    def __init__(self, sources: LiveSources, watch: OutageWatch, onsets: dict[str, str]) -> None:
+    def __init__(
+        self, sources: LiveSources, outage_watch: OutageWatch, incident_starts: dict[str, str]
+    ) -> None:
         self._sources, self._member, self._serving = sources, sources.member, sources.serving
-        self._watch, self._incidents = watch, Incidents(onsets, open_in_events())
+        self._outage_watch, self._incidents = (
+            outage_watch,
+            Incidents(incident_starts, open_in_events()),
+        )
         self._results = RuleResults()
 
     def findings(
@@ -32,55 +37,67 @@ class Health:
         status: StatusView,
         members: Iterable[MemberView],
         unserved: Sequence[Finding] = (),
-        ailing: Iterable[str] = (),
+        degraded_pools: Iterable[str] = (),
     ) -> list[Finding]:
-        """Return the findings, the most severe first; for `ailing`, see `PoolStates`."""
+        """Return the findings, the most severe first.
+
+        Args:
+            unserved: the findings about clients that are not served.
+            degraded_pools: the pools with a backend that is not up, for whatever reason.
+        """
         if not self._incidents.has_open("backends_down", "redundancy"):
-            ailing = status.backends_down  # The others would only continue incidents.
-        now, today, outages = time.time(), utc_now(), self._watch.outages()
-        membership = self._member.mesh.membership
-        evidence = Evidence(
-            status=status,
-            members=list(members),
-            now=now,
-            unserved=unserved,
-            has_stolen_secrets=bool((keys := self._member.mesh.keys) and keys.theft),
-            lacks_new_secret=bool(keys and keys.lacks_new_secret),
-            refused_credentials=self._member.reloader.credentials.refused,
-            pools={pool: self._backends_of(pool) for pool in ailing},
-            panics=[
-                (name, reason)
-                for name, pool in self._serving.plane.pools.items()
-                if (reason := panic_reason(pool))
-            ],
-            unstable=[
-                (target.pool, target.backend, fault)
-                for target, fault in self._serving.plane.backend_watch.prober.unstable()
-            ],
-            certificates=self._member.reloader.dates.lifetimes,
-            trust=[
-                *self._member.reloader.dates.of_trust(today),
-                *self._member.certificate_watch.warnings,
-            ],
-            outages=outages,
-            tls_files=self._watch.tls_files,
-            changes=recent_changes() if outages else (),
-            votes_unsaved=voting.shared.degraded if (voting := self._member.voting) else None,
-            awaited_voters=voting.shared.machine.awaited_voters if voting else (),
-            unusable_stores=[str(each) for each in self._member.directory.unusable],
-            diagnoses=[self._as_applied(each) for each in self._member.mesh.fitness.diagnoses()],
-            tie=membership.ties.tie if membership.ownership.other_side else NO_TIE,
-        )
+            degraded_pools = status.backends_down  # The others would only continue incidents.
+        evidence = self._collect_evidence(status, members, unserved, degraded_pools)
         found = findings_of(evidence, self._sources, self._results)
         silent = {it.name for it in evidence.members if it.state in ("suspect", "dead")}
-        found = self._incidents.update(found, now=now, uptime_s=status.uptime_s, silent=silent)
-        return by_severity(with_grace(found, evidence))
+        incidents = self._incidents.update(
+            found, now=evidence.now, uptime_s=status.uptime_s, silent=silent
+        )
+        return by_severity(with_grace(incidents, evidence))
 
-    def _as_applied(self, diagnosis: Diagnosis) -> Diagnosis:
+    def _collect_evidence(
+        self,
+        status: StatusView,
+        members: Iterable[MemberView],
+        unserved: Sequence[Finding],
+        degraded_pools: Iterable[str],
+    ) -> Evidence:
+        member, plane = self._member, self._serving.plane
+        mesh, reloader, prober = member.mesh, member.reloader, plane.backend_watch.prober
+        consensus = member.voting.shared if member.voting else None
+        outages = self._outage_watch.outages()
+        return Evidence(
+            status=status,
+            members=list(members),
+            now=time.time(),
+            unserved=unserved,
+            has_stolen_secrets=bool(mesh.keys and mesh.keys.theft),
+            lacks_new_secret=bool(mesh.keys and mesh.keys.lacks_new_secret),
+            refused_credentials=reloader.credentials.refused,
+            pools={pool: self._backends_of(pool) for pool in degraded_pools},
+            panics=[
+                (name, reason)
+                for name, pool in plane.pools.items()
+                if (reason := panic_reason(pool))
+            ],
+            unstable=[(target.pool, target.backend, fault) for target, fault in prober.unstable()],
+            certificates=reloader.dates.lifetimes,
+            trust=[*reloader.dates.of_trust(utc_now()), *member.certificate_watch.warnings],
+            outages=outages,
+            tls_files=self._outage_watch.tls_files,
+            changes=recent_changes() if outages else (),
+            votes_unsaved=None if consensus is None else consensus.degraded,
+            awaited_voters=() if consensus is None else consensus.machine.awaited_voters,
+            unusable_stores=[str(each) for each in member.directory.unusable],
+            diagnoses=[self._with_effective_duties(each) for each in mesh.fitness.diagnoses()],
+            tie=mesh.membership.ties.tie if mesh.membership.ownership.other_side else NO_TIE,
+        )
+
+    def _with_effective_duties(self, diagnosis: Diagnosis) -> Diagnosis:
         """Do not report duties as given up while new sessions still depend on that member."""
         ownership = self._member.mesh.membership.ownership
-        is_needed = {ownership.excused, ownership.unawaited}.isdisjoint(diagnosis.members)
-        if Duty.SLOTS in diagnosis.given_up and is_needed:
+        resigned_members = {ownership.excused, ownership.unawaited}
+        if Duty.SLOTS in diagnosis.given_up and resigned_members.isdisjoint(diagnosis.members):
             return diagnosis._replace(given_up=diagnosis.given_up & ~MEMBER_DUTIES)
         return diagnosis
 

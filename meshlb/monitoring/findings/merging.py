@@ -40,9 +40,9 @@ def _as_one(by_node: Mapping[str, Finding], me: str) -> Finding:
         for cause in each.causes:
             causes.setdefault(cause, []).append(node)
     return worst._replace(
-        known_id=worst.id,
-        given_text=_naming(worst.text, nodes, me),
-        given_detail=_naming(worst.detail, [reporter], me),
+        stored_id=worst.id,
+        rendered_text=_naming(worst.text, nodes, me),
+        rendered_detail=_naming(worst.detail, [reporter], me),
         since=min((each.since for each in by_node.values() if each.since), default=None),
         nodes=tuple(nodes),
         backends=tuple({backend for each in by_node.values() for backend in each.backends}),

@@ -56,7 +56,7 @@ class ClusterVerdict:
 
     def report(self, own: Iterable[Finding]) -> None:
         """Replace this node's findings, which are dated, and tell the members what has changed."""
-        self._own = [each.worded() for each in limited(own, KEPT_OF_A_KIND_MAX)]
+        self._own = [each.rendered() for each in limited(own, KEPT_OF_A_KIND_MAX)]
         share = SHARED_OF_A_KIND_MAX // (1 + len(self._reports.elsewhere()))
         if shared := list(filter(_is_shared, self._own)):
             mutes = mutes_in_force(self._mesh.overrides, time.time()).values()

@@ -116,17 +116,16 @@ async def _count_patterns(client: ClientState, arguments: Request) -> Reply:
     return len(await client.hub.names(SubscriptionKind.PATTERN, compiled(b"*")))
 
 
-for _letter, _kind in (
-    ("", SubscriptionKind.CHANNEL),
-    ("P", SubscriptionKind.PATTERN),
-    ("S", SubscriptionKind.SHARD),
+for _subscribe, _unsubscribe, _kind in (
+    ("SUBSCRIBE", "UNSUBSCRIBE", SubscriptionKind.CHANNEL),
+    ("PSUBSCRIBE", "PUNSUBSCRIBE", SubscriptionKind.PATTERN),
+    ("SSUBSCRIBE", "SUNSUBSCRIBE", SubscriptionKind.SHARD),
 ):
-    COMMANDS.command(f"{_letter}SUBSCRIBE", 1, MANY, for_subscribers=True)(_subscribing(_kind))
-    COMMANDS.command(f"{_letter}UNSUBSCRIBE", 0, MANY, for_subscribers=True)(_unsubscribing(_kind))
-for _letter, _word, _kind in (
-    ("", "", SubscriptionKind.CHANNEL),
-    ("S", "SHARD", SubscriptionKind.SHARD),
-):
-    COMMANDS.command(f"{_letter}PUBLISH", 2, is_last=True)(_publishing(_kind))
-    COMMANDS.command(f"PUBSUB|{_word}CHANNELS", 0, 1)(_listing(_kind))
-    COMMANDS.command(f"PUBSUB|{_word}NUMSUB", 0, MANY)(_counting(_kind))
+    COMMANDS.command(_subscribe, 1, MANY, for_subscribers=True)(_subscribing(_kind))
+    COMMANDS.command(_unsubscribe, 0, MANY, for_subscribers=True)(_unsubscribing(_kind))
+COMMANDS.command("PUBLISH", 2, is_last=True)(_publishing(SubscriptionKind.CHANNEL))
+COMMANDS.command("PUBSUB|CHANNELS", 0, 1)(_listing(SubscriptionKind.CHANNEL))
+COMMANDS.command("PUBSUB|NUMSUB", 0, MANY)(_counting(SubscriptionKind.CHANNEL))
+COMMANDS.command("SPUBLISH", 2, is_last=True)(_publishing(SubscriptionKind.SHARD))
+COMMANDS.command("PUBSUB|SHARDCHANNELS", 0, 1)(_listing(SubscriptionKind.SHARD))
+COMMANDS.command("PUBSUB|SHARDNUMSUB", 0, MANY)(_counting(SubscriptionKind.SHARD))

@@ -21,7 +21,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     SeveralKeysError,
-    patiently,
+    retry_until_loaded,
     steps_of,
 )
 from meshlb.redis.keys.document import Document, DocumentError, decode, encode
@@ -177,7 +177,7 @@ class Attempt:
             return _ChangeResult(present, encode(after), outcome, before)
         match content, self._rewriting:
             case (Elements(), Rewriting() as new):
-                yield from patiently(partial(content.rewrite, new))
+                yield from retry_until_loaded(partial(content.rewrite, new))
             case (Items(), ItemMove() as moving):
                 content.rewrite(moving)
             case (EntryStream(), Chunking() as chunks):

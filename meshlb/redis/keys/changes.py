@@ -117,8 +117,8 @@ def on_several(keys: Sequence[bytes], run: Callable[[Any], Awaitable[Reply]]) ->
     )
 
 
-NEARLY_MS: Final = 60_000
-NEARLY_PART: Final = 1_000
+EXPIRY_SLACK_MS: Final = 60_000
+EXPIRY_SLACK_DIVISOR: Final = 1_000
 """An expiry stays if it would move by at most a minute and a thousandth of the time left."""
 
 SYNTAX: Final = "ERR syntax error"
@@ -157,13 +157,13 @@ def with_expiry(document: Document, at_ms: int, now_ms: int, *, is_exact: bool) 
         is_exact: whether the client has specified that time itself.
     """
     later_ms = at_ms - document.expires_at_ms
-    enough_ms = 0 if is_exact else min(NEARLY_MS, (at_ms - now_ms) // NEARLY_PART)
-    if document.expires_at_ms and 0 <= later_ms <= enough_ms:
+    slack_ms = 0 if is_exact else min(EXPIRY_SLACK_MS, (at_ms - now_ms) // EXPIRY_SLACK_DIVISOR)
+    if document.expires_at_ms and 0 <= later_ms <= slack_ms:
         return document
     return Document(document.content, at_ms)
 
 
-def patiently(work: Callable[[], T]) -> Generator[MissingError, None, T]:
+def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T]:
     """Retry `work` until it returns; yield each `MissingError` for the caller to resolve."""
     while True:
         try:
@@ -196,7 +196,7 @@ def steps_of(
     """Wrap any change as a generator like `SteppedChange.steps`; most finish without yielding."""
     if type(change) is not FunctionType and isinstance(change, SteppedChange):  # An ABC is slow.
         return change.steps(document, now_ms)
-    return patiently(partial(change, document, now_ms))
+    return retry_until_loaded(partial(change, document, now_ms))
 
 
 class CombinedChange(SteppedChange):
@@ -238,28 +238,33 @@ def looking(key: bytes, change: KeyChange, *, takes_all: bool = False) -> Comman
     return CommandPlan([KeyEdit(key, change)], may_overlap=True, takes_all=takes_all)
 
 
-About: TypeAlias = Iterable[bytes] | None
-"""The only elements that a command uses; None if it may use any."""
+Preload: TypeAlias = Iterable[bytes] | None
+"""The elements of a large key to load before a command runs; None for all of them."""
+
+ON_DEMAND: Final[Preload] = ()
+"""Preloads nothing, for a command that loads the few elements that it needs."""
 
 
-def reading(key: bytes, empty: C, answer: Callable[[C], Reply], about: About = None) -> CommandPlan:
+def read_plan(
+    key: bytes, empty: C, answer: Callable[[C], Reply], preload: Preload = None
+) -> CommandPlan:
     """Return a plan that answers from the content of `key`, or from `empty` if there is none."""
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         content = content_of(document, type(empty))
         if isinstance(content, Elements):
-            content.load(about)
+            content.load(preload)
         return KeyOutcome(document, answer(empty if content is None else content))
 
-    return looking(key, change, takes_all=about is None)
+    return looking(key, change, takes_all=preload is None)
 
 
-def changing(
+def write_plan(
     key: bytes,
     kind: type[E],
     change: Callable[[E], tuple[bool, Reply]],
     *events: str,
-    about: About = None,
+    preload: Preload = None,
 ) -> CommandPlan:
     """Return a plan that applies `change` to the elements of `key`; an empty key is deleted.
 
@@ -271,7 +276,7 @@ def changing(
         elements = content_of(document, kind)
         if elements is None:
             elements = kind()
-        elements.load(about)
+        elements.load(preload)
         is_changed, reply = change(elements)
         if not is_changed:
             return KeyOutcome(document, reply)
@@ -279,4 +284,4 @@ def changing(
             return KeyOutcome(None, reply, (*events, "del"))
         return KeyOutcome(with_content(document, elements), reply, events)
 
-    return CommandPlan([KeyEdit(key, change_key)], takes_all=about is None)
+    return CommandPlan([KeyEdit(key, change_key)], takes_all=preload is None)

@@ -176,7 +176,7 @@ class Hub:
 
     def hear_subscriptions(self, peer: NodeName, told: SubscriberCounts) -> None:
         """Receive the subscriber counts of another node."""
-        self.turns.begin(self._take_over(peer, told.by_name(), is_anew=told.is_anew))
+        self.turns.begin(self._take_over(peer, told.by_name(), is_snapshot=told.is_snapshot))
 
     def _change(
         self,
@@ -192,18 +192,18 @@ class Hub:
             self._post(SUBSCRIPTIONS, *pages(changed))
 
     def _tell_all(self, peer: NodeName) -> Work:
-        names, is_anew = self._here.names(), True
+        names, is_snapshot = self._here.names(), True
         for part in slices(names) if names else [names]:
             # Changes since the first part were also announced separately.
             counts = {name: self._here.count(name) for name in part}
-            self._post(SUBSCRIPTIONS, *pages(counts, is_anew=is_anew), to=peer)
-            is_anew = False
+            self._post(SUBSCRIPTIONS, *pages(counts, is_snapshot=is_snapshot), to=peer)
+            is_snapshot = False
             yield from repeat(None, len(part))
 
     def _take_over(
-        self, peer: NodeName, counts: Mapping[SubscribedName, int], *, is_anew: bool
+        self, peer: NodeName, counts: Mapping[SubscribedName, int], *, is_snapshot: bool
     ) -> Work:
-        if is_anew:
+        if is_snapshot:
             yield from self._elsewhere.forget(peer)
         self._elsewhere.change(peer, counts)
         yield from repeat(None, len(counts))

@@ -123,7 +123,7 @@ class SubscriberCount(NamedTuple):
 class SubscriberCounts(NamedTuple):
     """The subscriber counts in one payload."""
 
-    is_anew: bool
+    is_snapshot: bool
     """Whether these counts replace all that the member has sent before."""
     changed: tuple[SubscriberCount, ...]
 
@@ -139,9 +139,9 @@ class SubscriberCounts(NamedTuple):
 
 
 def pages(
-    by_name: Mapping[SubscribedName, int], *, is_anew: bool = False
+    by_name: Mapping[SubscribedName, int], *, is_snapshot: bool = False
 ) -> Iterator[SubscriberCounts]:
     """Yield the payloads that report these subscriber counts, in the order for sending."""
     counts = (SubscriberCount(*name, number) for name, number in by_name.items())
     for number, page in enumerate(paginate(counts)):
-        yield SubscriberCounts(is_anew and number == 0, page)
+        yield SubscriberCounts(is_snapshot and number == 0, page)

@@ -58,7 +58,7 @@ class History:
                     self.replace,
                     self.retire,
                     self.find_again,
-                    self.begin_anew,
+                    self.restart,
                     self.stop_all,
                 ]
             )
@@ -195,7 +195,7 @@ class History:
             self.world.kill(host)
             self.cluster.run(SETTLED_S)
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """All but one machine, which is off, are set up anew, and go on without it."""
         if self.size < 3 or not self.settle():
             return

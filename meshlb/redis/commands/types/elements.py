@@ -9,13 +9,14 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from meshlb.redis.commands.table import Planner
 from meshlb.redis.keys.changes import (
+    ON_DEMAND,
     SYNTAX,
     CommandError,
     CommandPlan,
     KeyEdit,
     KeyOutcome,
-    changing,
-    reading,
+    read_plan,
+    write_plan,
 )
 from meshlb.redis.keys.document import Document, Fields, Members
 from meshlb.redis.keys.elements import PARTS_IN_HASTE_MAX, PLACES
@@ -55,7 +56,7 @@ def asking(empty: C, answer: Callable[..., Reply]) -> Planner:
 
     def plan(arguments: Request) -> CommandPlan:
         (key,) = arguments
-        return reading(key, empty, answer)
+        return read_plan(key, empty, answer)
 
     return plan
 
@@ -65,7 +66,7 @@ def asking_about(empty: C, answer: Callable[..., Reply]) -> Planner:
 
     def plan(arguments: Request) -> CommandPlan:
         key, *names = arguments
-        return reading(key, empty, lambda elements: answer(elements, *names), names)
+        return read_plan(key, empty, lambda elements: answer(elements, *names), names)
 
     return plan
 
@@ -80,7 +81,7 @@ def removing(kind: type[C], event: str) -> Planner:
             count = remove_all(elements, gone)
             return count > 0, count
 
-        return changing(key, kind, remove, event, about=gone)
+        return write_plan(key, kind, remove, event, preload=gone)
 
     return plan
 
@@ -104,9 +105,9 @@ class Draw:
                 f"ERR value is out of range: at most {DRAWN_MAX:,} elements can be drawn"
             )
         self._count = count
-        self.begin_anew()
+        self.restart()
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """Choose a new random seed.
 
         Until then `of` repeats its choice, so that it can be retried after missing parts are
@@ -151,10 +152,10 @@ def drawing(empty: C, with_values: bytes | None = None) -> Planner:
             if len(options) > 1:
                 elements.load(found)
                 reply = MapReply((name, elements[name]) for name in found)
-            draw.begin_anew()  # The plan may be used again for the same request.
+            draw.restart()  # The plan may be used again for the same request.
             return reply
 
-        return reading(key, empty, answer, ())
+        return read_plan(key, empty, answer, preload=ON_DEMAND)
 
     return plan
 
@@ -224,7 +225,7 @@ def scanning(empty: C, listed: Callable[[dict[bytes, Any]], Sequence[Reply]]) ->
             matching = {name: found[name] for name in found if matches(name)}
             return [b"%d" % (place if place < PLACES else 0), listed(matching)]
 
-        return reading(key, empty, scan, ())
+        return read_plan(key, empty, scan, preload=ON_DEMAND)
 
     return plan
 

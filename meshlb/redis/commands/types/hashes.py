@@ -6,7 +6,7 @@ from typing import Final
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import asking, asking_about, drawing, removing, scanning
 from meshlb.redis.commands.types.strings import added
-from meshlb.redis.keys.changes import CommandError, CommandPlan, changing
+from meshlb.redis.keys.changes import CommandError, CommandPlan, write_plan
 from meshlb.redis.keys.document import Fields
 from meshlb.redis.protocol.numbers import decimal, integer, summed
 from meshlb.redis.protocol.replies import OK, Reply
@@ -32,7 +32,7 @@ def _setting(command: str, done: Callable[[int], Reply]) -> Planner:
             fields.update(new)
             return True, done(len(fields) - before)
 
-        return changing(key, Fields, change, "hset", about=new)
+        return write_plan(key, Fields, change, "hset", preload=new)
 
     return plan
 
@@ -51,7 +51,7 @@ def _set_if_absent(arguments: Request) -> CommandPlan:
         fields[field] = text
         return True, 1
 
-    return changing(key, Fields, change, "hset", about=[field])
+    return write_plan(key, Fields, change, "hset", preload=[field])
 
 
 COMMANDS.plan("HDEL", 2, MANY)(removing(Fields, "hdel"))
@@ -67,7 +67,7 @@ def _add(arguments: Request) -> CommandPlan:
         fields[field] = b"%d" % total
         return True, total
 
-    return changing(key, Fields, change, "hincrby", about=[field])
+    return write_plan(key, Fields, change, "hincrby", preload=[field])
 
 
 @COMMANDS.plan("HINCRBYFLOAT", 3)
@@ -82,7 +82,7 @@ def _add_fraction(arguments: Request) -> CommandPlan:
         text = fields[field] = summed(present, more)
         return True, text
 
-    return changing(key, Fields, change, "hincrbyfloat", about=[field])
+    return write_plan(key, Fields, change, "hincrbyfloat", preload=[field])
 
 
 # Reading -----------------------------------------------------------------------------------

@@ -1,4 +1,11 @@
-"""Commands on lists, such as LPUSH and BLPOP; `keys.changes` explains their plans."""
+"""Commands on lists, such as LPUSH and BLPOP.
+
+Each is registered with its name and its least and greatest number of arguments:
+
+- `COMMANDS.plan`: the function returns a pure change of one key; see `keys.changes`.
+- `COMMANDS.ordered`: it returns changes of several keys, which run in order and atomically.
+- `COMMANDS.task`: it is async, because the command may block.
+"""
 
 from typing import Final, NamedTuple
 
@@ -13,15 +20,16 @@ from meshlb.redis.commands.types.queues import (
     until_done,
 )
 from meshlb.redis.keys.changes import (
+    ON_DEMAND,
     SYNTAX,
     CommandError,
     CommandPlan,
     KeyEdit,
     KeyOutcome,
-    changing,
     content_of,
-    reading,
+    read_plan,
     with_content,
+    write_plan,
 )
 from meshlb.redis.keys.document import Document
 from meshlb.redis.keys.keyspace import Keyspace
@@ -33,7 +41,7 @@ from meshlb.redis.transactions.atomic import at_once
 
 COMMANDS: Final = CommandTable()
 
-_NONE: Final = Items()
+_EMPTY: Final = Items()
 
 
 class _End(NamedTuple):
@@ -46,7 +54,7 @@ class _End(NamedTuple):
 _LEFT, _RIGHT = _End("l", is_left=True), _End("r", is_left=False)
 
 
-def _end(word: bytes) -> _End:
+def _parse_end(word: bytes) -> _End:
     match word.upper():
         case b"LEFT":
             return _LEFT
@@ -58,7 +66,7 @@ def _end(word: bytes) -> _End:
 # The ends ----------------------------------------------------------------------------------
 
 
-def _pushing(end: _End, *, may_create: bool) -> Planner:
+def _push_planner(end: _End, *, may_create: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, *new = arguments
 
@@ -68,12 +76,12 @@ def _pushing(end: _End, *, may_create: bool) -> Planner:
             items.add(new, is_left=end.is_left)
             return True, len(items)
 
-        return changing(key, Items, push, f"{end.letter}push", about=())
+        return write_plan(key, Items, push, f"{end.letter}push", preload=ON_DEMAND)
 
     return plan
 
 
-def _popping(end: _End) -> Planner:
+def _pop_planner(end: _End) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, *options = arguments
         count = integer(options[0], NOT_POSITIVE, least=0) if options else 1
@@ -84,22 +92,23 @@ def _popping(end: _End) -> Planner:
             taken = items.pop(count, is_left=end.is_left)
             return bool(taken), taken if options else taken[0]
 
-        return changing(key, Items, pop, f"{end.letter}pop", about=())
+        return write_plan(key, Items, pop, f"{end.letter}pop", preload=ON_DEMAND)
 
     return plan
 
 
-for _each in (_LEFT, _RIGHT):
-    _letter = _each.letter.upper()
-    COMMANDS.plan(f"{_letter}PUSH", 2, MANY)(_pushing(_each, may_create=True))
-    COMMANDS.plan(f"{_letter}PUSHX", 2, MANY)(_pushing(_each, may_create=False))
-    COMMANDS.plan(f"{_letter}POP", 1, 2)(_popping(_each))
+COMMANDS.plan("LPUSH", 2, MANY)(_push_planner(_LEFT, may_create=True))
+COMMANDS.plan("RPUSH", 2, MANY)(_push_planner(_RIGHT, may_create=True))
+COMMANDS.plan("LPUSHX", 2, MANY)(_push_planner(_LEFT, may_create=False))
+COMMANDS.plan("RPUSHX", 2, MANY)(_push_planner(_RIGHT, may_create=False))
+COMMANDS.plan("LPOP", 1, 2)(_pop_planner(_LEFT))
+COMMANDS.plan("RPOP", 1, 2)(_pop_planner(_RIGHT))
 
 
 @COMMANDS.ordered("LMOVE", 4)
 def _move(arguments: Request) -> CommandPlan:
     source, target, from_, to = arguments
-    start, end = _end(from_), _end(to)
+    start, end = _parse_end(from_), _parse_end(to)
     moved: list[bytes] = []
 
     def rotate(items: Items) -> tuple[bool, Reply]:
@@ -121,13 +130,13 @@ def _move(arguments: Request) -> CommandPlan:
 
     if source == target:
         events = f"{start.letter}pop", f"{end.letter}push"
-        return changing(source, Items, rotate, *events, about=())
-    taking = changing(source, Items, pop, f"{start.letter}pop", about=())
+        return write_plan(source, Items, rotate, *events, preload=ON_DEMAND)
+    taking = write_plan(source, Items, pop, f"{start.letter}pop", preload=ON_DEMAND)
     return CommandPlan([*taking.steps, KeyEdit(target, put)], lambda replies: replies[-1])
 
 
 COMMANDS.ordered("RPOPLPUSH", 2)(lambda arguments: _move([*arguments, b"RIGHT", b"LEFT"]))
-_POPS: Final = {b"LEFT": _popping(_LEFT), b"RIGHT": _popping(_RIGHT)}
+_POPS: Final = {b"LEFT": _pop_planner(_LEFT), b"RIGHT": _pop_planner(_RIGHT)}
 COMMANDS.ordered("LMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _POPS))
 
 
@@ -135,14 +144,14 @@ COMMANDS.ordered("LMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _P
 
 
 def _putting_back(end: _End) -> PutBack:
-    push = _pushing(end, may_create=True)
+    push = _push_planner(end, may_create=True)
     return lambda key, taken: push([key, *reversed(taken)])
 
 
 _PUT_BACK: Final = {b"LEFT": _putting_back(_LEFT), b"RIGHT": _putting_back(_RIGHT)}
 
-COMMANDS.task("BLPOP", 2, MANY)(blocking_pop(_popping(_LEFT), _PUT_BACK[b"LEFT"]))
-COMMANDS.task("BRPOP", 2, MANY)(blocking_pop(_popping(_RIGHT), _PUT_BACK[b"RIGHT"]))
+COMMANDS.task("BLPOP", 2, MANY)(blocking_pop(_pop_planner(_LEFT), _PUT_BACK[b"LEFT"]))
+COMMANDS.task("BRPOP", 2, MANY)(blocking_pop(_pop_planner(_RIGHT), _PUT_BACK[b"RIGHT"]))
 
 
 @COMMANDS.task("BLMOVE", 5)
@@ -152,8 +161,8 @@ async def _wait_and_move(client: ClientState, keyspace: Keyspace, arguments: Req
 
     async def give_back(moved: Reply) -> None:
         async def move_back(copy: Keyspace) -> None:
-            place = b"0" if _end(to).is_left else b"-1"
-            if await copy.carry_out(_item([target, place])) == moved:  # Nobody else has taken it.
+            index = b"0" if _parse_end(to).is_left else b"-1"
+            if await copy.carry_out(_item([target, index])) == moved:  # Nobody else has taken it.
                 await copy.carry_out_at_once(_move([target, source, to, from_]))
 
         await at_once(keyspace, move_back)
@@ -182,25 +191,25 @@ COMMANDS.task("BLMPOP", 4, MANY)(blocking_pop_of_first(COMMANDS["LMPOP"], _PUT_B
 
 @COMMANDS.plan("LLEN", 1)
 def _length(arguments: Request) -> CommandPlan:
-    return reading(arguments[0], _NONE, len, ())
+    return read_plan(arguments[0], _EMPTY, len, preload=ON_DEMAND)
 
 
 @COMMANDS.plan("LINDEX", 2)
 def _item(arguments: Request) -> CommandPlan:
-    key, at = arguments
+    key, index_text = arguments
 
     def answer(items: Items) -> Reply:
         if not items:
             return None
-        place = integer(at)
-        place += len(items) if place < 0 else 0
-        found = items.between(place, place + 1) if place >= 0 else []
+        index = integer(index_text)
+        index += len(items) if index < 0 else 0
+        found = items.between(index, index + 1) if index >= 0 else []
         return found[0] if found else None
 
-    return reading(key, _NONE, answer, ())
+    return read_plan(key, _EMPTY, answer, preload=ON_DEMAND)
 
 
-def _places(items: Items, start: int, end: int) -> tuple[int, int]:
+def _slice_bounds(items: Items, start: int, end: int) -> tuple[int, int]:
     """Return the range of the items from `start` to `end`; negative numbers count from the end."""
     first = max(0, start + len(items)) if start < 0 else start
     last = end + len(items) if end < 0 else end
@@ -211,13 +220,13 @@ def _places(items: Items, start: int, end: int) -> tuple[int, int]:
 def _range(arguments: Request) -> CommandPlan:
     key, *ends = arguments
     start, end = map(integer, ends)
-    return reading(key, _NONE, lambda items: items.between(*_places(items, start, end)))
+    return read_plan(key, _EMPTY, lambda items: items.between(*_slice_bounds(items, start, end)))
 
 
 @COMMANDS.plan("LPOS", 2, MANY)
 def _find(arguments: Request) -> CommandPlan:
     key, wanted, *words = arguments
-    rank, count, length = 1, None, 0
+    rank, count, max_length = 1, None, 0
     while words:
         match [words[0].upper(), *words[1:]]:
             case [b"RANK", number, *words]:
@@ -230,19 +239,19 @@ def _find(arguments: Request) -> CommandPlan:
             case [b"COUNT", number, *words]:
                 count = integer(number, "ERR COUNT can't be negative", least=0)
             case [b"MAXLEN", number, *words]:
-                length = integer(number, "ERR MAXLEN can't be negative", least=0)
+                max_length = integer(number, "ERR MAXLEN can't be negative", least=0)
             case _:
                 raise CommandError(SYNTAX)
 
     def answer(present: Items) -> Reply:
         items = [*present]
-        places = range(len(items)) if rank > 0 else range(len(items) - 1, -1, -1)
-        found = [at for at in places[: length or None] if items[at] == wanted][abs(rank) - 1 :]
+        indexes = range(len(items)) if rank > 0 else range(len(items) - 1, -1, -1)
+        found = [at for at in indexes[: max_length or None] if items[at] == wanted][abs(rank) - 1 :]
         if count is None:
             return found[0] if found else None
         return found[: count or None]
 
-    return reading(key, _NONE, answer)
+    return read_plan(key, _EMPTY, answer)
 
 
 # Changing ----------------------------------------------------------------------------------
@@ -250,18 +259,18 @@ def _find(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("LSET", 3)
 def _set(arguments: Request) -> CommandPlan:
-    key, at, new = arguments
+    key, index_text, new = arguments
 
     def change(items: Items) -> tuple[bool, Reply]:
         if not items:
             raise CommandError("ERR no such key")
-        place = integer(at)
-        if not -len(items) <= place < len(items):
+        index = integer(index_text)
+        if not -len(items) <= index < len(items):
             raise CommandError("ERR index out of range")
-        items[place % len(items)] = new
+        items[index % len(items)] = new
         return True, OK
 
-    return changing(key, Items, change, "lset", about=())
+    return write_plan(key, Items, change, "lset", preload=ON_DEMAND)
 
 
 @COMMANDS.plan("LTRIM", 3)
@@ -271,26 +280,26 @@ def _trim(arguments: Request) -> CommandPlan:
 
     def change(items: Items) -> tuple[bool, Reply]:
         before = len(items)
-        items.trim(*_places(items, start, end))
+        items.trim(*_slice_bounds(items, start, end))
         return len(items) < before, OK
 
-    return changing(key, Items, change, "ltrim", about=())
+    return write_plan(key, Items, change, "ltrim", preload=ON_DEMAND)
 
 
 @COMMANDS.plan("LREM", 3)
 def _remove(arguments: Request) -> CommandPlan:
-    key, number, gone = arguments
+    key, number, unwanted = arguments
     count = integer(number)
 
     def change(present: Items) -> tuple[bool, Reply]:
         items = [*present]
-        places = [at for at, item in enumerate(items) if item == gone]
-        removed = {*(places[count:] if count < 0 else places[: count or None])}
+        indexes = [at for at, item in enumerate(items) if item == unwanted]
+        removed = {*(indexes[count:] if count < 0 else indexes[: count or None])}
         if removed:
             present.replace(item for at, item in enumerate(items) if at not in removed)
         return bool(removed), len(removed)
 
-    return changing(key, Items, change, "lrem")
+    return write_plan(key, Items, change, "lrem")
 
 
 @COMMANDS.plan("LINSERT", 4)
@@ -298,14 +307,14 @@ def _insert(arguments: Request) -> CommandPlan:
     key, where, pivot, new = arguments
     if where.upper() not in (b"BEFORE", b"AFTER"):
         raise CommandError(SYNTAX)
-    is_behind = where.upper() == b"AFTER"
+    is_after = where.upper() == b"AFTER"
 
     def change(present: Items) -> tuple[bool, Reply]:
         items = [*present]
         if pivot not in items:
             return False, -1 if items else 0
-        items.insert(items.index(pivot) + is_behind, new)
+        items.insert(items.index(pivot) + is_after, new)
         present.replace(items)
         return True, len(items)
 
-    return changing(key, Items, change, "linsert")
+    return write_plan(key, Items, change, "linsert")

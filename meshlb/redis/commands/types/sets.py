@@ -13,12 +13,13 @@ from meshlb.redis.commands.types.elements import (
     scanning,
 )
 from meshlb.redis.keys.changes import (
+    ON_DEMAND,
     CommandPlan,
     KeyEdit,
     KeyOutcome,
-    changing,
     content_of,
-    reading,
+    read_plan,
+    write_plan,
 )
 from meshlb.redis.keys.document import Document, Members
 from meshlb.redis.protocol.numbers import NOT_POSITIVE, integer
@@ -40,7 +41,7 @@ def _add(arguments: Request) -> CommandPlan:
         more = len(members) - before
         return more > 0, more
 
-    return changing(key, Members, change, "sadd", about=new)
+    return write_plan(key, Members, change, "sadd", preload=new)
 
 
 COMMANDS.plan("SREM", 2, MANY)(removing(Members, "srem"))
@@ -60,7 +61,7 @@ def _pop(arguments: Request) -> CommandPlan:
             return is_changed, SetReply(found)
         return is_changed, found[0] if found else None
 
-    return changing(key, Members, change, "spop", about=())
+    return write_plan(key, Members, change, "spop", preload=ON_DEMAND)
 
 
 @COMMANDS.ordered("SMOVE", 3)
@@ -80,7 +81,7 @@ def _move(arguments: Request) -> CommandPlan:
         ((_, add),) = _add([target, member]).steps
         return add(document, now_ms)._replace(reply=1)
 
-    looking_at_source = reading(source, _NONE, look, [member]).steps
+    looking_at_source = read_plan(source, _NONE, look, [member]).steps
     if source == target:
         return CommandPlan(looking_at_source)
     removing_it = removing(Members, "srem")([source, member]).steps

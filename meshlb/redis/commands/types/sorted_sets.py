@@ -17,7 +17,14 @@ from meshlb.redis.commands.types.elements import (
     storing,
 )
 from meshlb.redis.commands.types.queues import blocking_pop, blocking_pop_of_first, popping_first
-from meshlb.redis.keys.changes import SYNTAX, CommandError, CommandPlan, changing, reading
+from meshlb.redis.keys.changes import (
+    ON_DEMAND,
+    SYNTAX,
+    CommandError,
+    CommandPlan,
+    read_plan,
+    write_plan,
+)
 from meshlb.redis.keys.scores import Item, Scores
 from meshlb.redis.protocol.numbers import NOT_POSITIVE, integer, score
 from meshlb.redis.protocol.replies import MapReply, Reply
@@ -83,7 +90,7 @@ def _add(arguments: Request) -> CommandPlan:
                 changed += 1
         return changed > 0, changed if b"CH" in words else len(scores) - count_before
 
-    return changing(key, Scores, change, "zadd", about=[member for member, _ in new])
+    return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in new])
 
 
 def _adding(key: bytes, member: bytes, more: float, conditions: _Conditions) -> CommandPlan:
@@ -97,7 +104,7 @@ def _adding(key: bytes, member: bytes, more: float, conditions: _Conditions) -> 
         scores[member] = after
         return True, after
 
-    return changing(key, Scores, change, "zincr", about=[member])
+    return write_plan(key, Scores, change, "zincr", preload=[member])
 
 
 @COMMANDS.plan("ZINCRBY", 3)
@@ -123,7 +130,9 @@ def _popping(*, highest: bool) -> Planner:
             )
             return is_changed, reply
 
-        return changing(key, Scores, change, "zpopmax" if highest else "zpopmin", about=())
+        return write_plan(
+            key, Scores, change, "zpopmax" if highest else "zpopmin", preload=ON_DEMAND
+        )
 
     return plan
 
@@ -140,14 +149,13 @@ def _put_back(key: bytes, taken: Sequence[Sequence[Any]]) -> CommandPlan:
             scores[member] = number
         return bool(missing), len(missing)
 
-    return changing(key, Scores, change, "zadd", about=[member for member, _ in taken])
+    return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in taken])
 
 
-for _word, _pop in _POPS.items():
-    COMMANDS.plan(f"ZPOP{_word.decode()}", 1, 2)(_pop)
-    COMMANDS.task(f"BZPOP{_word.decode()}", 2, MANY)(
-        blocking_pop(_pop, lambda key, taken: _put_back(key, [taken]))
-    )
+COMMANDS.plan("ZPOPMIN", 1, 2)(_POPS[b"MIN"])
+COMMANDS.plan("ZPOPMAX", 1, 2)(_POPS[b"MAX"])
+for _name, _pop in ("BZPOPMIN", _POPS[b"MIN"]), ("BZPOPMAX", _POPS[b"MAX"]):
+    COMMANDS.task(_name, 2, MANY)(blocking_pop(_pop, lambda key, taken: _put_back(key, [taken])))
 
 
 COMMANDS.ordered("ZMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _POPS))
@@ -285,7 +293,7 @@ def _listing(key: bytes, part: _Part, options: _Options) -> CommandPlan:
         found = _at(limit.of(part(items)), items)
         return _with_scores(found) if is_with_scores else [member for _, member in found]
 
-    return reading(key, _NONE, answer, ())
+    return read_plan(key, _NONE, answer, preload=ON_DEMAND)
 
 
 def _range_of(
@@ -325,7 +333,7 @@ def _store_range(arguments: Request) -> CommandPlan:
         found[:] = _at((options.limit or _Limit()).of(part(items)), items)
         return None
 
-    steps = reading(key, _NONE, look, ()).steps
+    steps = read_plan(key, _NONE, look, preload=ON_DEMAND).steps
     content = partial(_scores_of, found)
     return storing(steps, target, content, "zrangestore")
 
@@ -359,7 +367,7 @@ def _removing(find: _Finder, event: str) -> Planner:
             count = _remove(scores, _at(part(items), items))
             return count > 0, count
 
-        return changing(key, Scores, change, event, about=())
+        return write_plan(key, Scores, change, event, preload=ON_DEMAND)
 
     return plan
 
@@ -368,7 +376,7 @@ def _counting(find: _Finder) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, low, high = arguments
         part = find(low, high)
-        return reading(key, _NONE, lambda scores: len(part(scores.in_order())), ())
+        return read_plan(key, _NONE, lambda scores: len(part(scores.in_order())), preload=ON_DEMAND)
 
     return plan
 
@@ -401,7 +409,7 @@ def _ranking(*, highest_first: bool) -> Planner:
             rank = bisect_left(items, (scores[member], member))
             return len(items) - 1 - rank if highest_first else rank
 
-        return reading(key, _NONE, answer, [member])
+        return read_plan(key, _NONE, answer, [member])
 
     return plan
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from meshlb.core.consensus.value import VALUE_BYTES_MAX
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.keys.changes import (
+    ON_DEMAND,
     SYNTAX,
     CommandError,
     CommandPlan,
@@ -17,7 +18,7 @@ from meshlb.redis.keys.changes import (
     KeyOutcome,
     content_of,
     looking,
-    reading,
+    read_plan,
     with_content,
     with_expiry,
 )
@@ -230,7 +231,7 @@ def _get_and_expire(arguments: Request) -> CommandPlan:
     return CommandPlan([KeyEdit(key, change)], may_overlap=not is_brief)
 
 
-COMMANDS.plan("STRLEN", 1)(lambda arguments: reading(arguments[0], b"", len, ()))
+COMMANDS.plan("STRLEN", 1)(lambda arguments: read_plan(arguments[0], b"", len, preload=ON_DEMAND))
 
 
 def _range(arguments: Request) -> CommandPlan:
@@ -243,7 +244,7 @@ def _range(arguments: Request) -> CommandPlan:
         is_empty = start < 0 and end < 0 and start > end
         return b"" if is_empty else text[first : last + 1]
 
-    return reading(key, b"", answer, ())
+    return read_plan(key, b"", answer, preload=ON_DEMAND)
 
 
 COMMANDS.plan("GETRANGE", 3)(_range)

@@ -65,17 +65,17 @@ def test_clients_beyond_the_limit_are_reported_once_there_is_room(monkeypatch):
     monkeypatch.setattr(clients, "CLIENTS_MAX", 3)
     own = OwnClients()
     five = [connection(number) for number in range(5)]
-    assert len(look(own, five).come) == 3
-    told = set(own.told)
+    assert len(look(own, five).opened) == 3
+    told = set(own.reported)
     assert look(own, five) == (set(), set())
-    assert len(look(own, set(five) - {told.pop()}).come) == 1
+    assert len(look(own, set(five) - {told.pop()}).opened) == 1
 
 
 @pytest.mark.parametrize(("address", "bytes_each"), [(X, 8), (SIX, 20)])
 def test_payloads_fit_a_broadcast_and_cost_few_bytes_a_client(address, bytes_each):
     come = [connection(number, address) for number in range(5_000)]
     gone = [connection(number, address) for number in range(5_000, 8_000)]
-    told = pages(address, ClientReportChanges([*come, connection(1, Y)], gone), anew=True)
+    told = pages(address, ClientReportChanges([*come, connection(1, Y)], gone), is_snapshot=True)
     payloads = [*map(PayloadCodec(ClientReport).pack, told)]
     assert max(map(len, payloads)) <= PAYLOAD_BYTES_MAX
     assert sum(map(len, payloads)) < 8_000 * (bytes_each + 0.1)
@@ -89,7 +89,7 @@ def test_clients_of_an_address_are_merged_from_all_members():
     others = OthersClients([X, Y])
     for name, number, address in (("b", 1, X), ("c", 2, X), ("c", 3, Y)):
         for told in pages(
-            address, ClientReportChanges([connection(number, address)], []), anew=True
+            address, ClientReportChanges([connection(number, address)], []), is_snapshot=True
         ):
             others.receive(name, told, 0.0)
     assert others.count == 3
@@ -102,7 +102,9 @@ def test_clients_of_an_address_are_merged_from_all_members():
 def test_many_small_changes_are_summed_up():
     others = OthersClients([X])
     [told] = pages(
-        X, ClientReportChanges([connection(number) for number in range(2_000)], []), anew=True
+        X,
+        ClientReportChanges([connection(number) for number in range(2_000)], []),
+        is_snapshot=True,
     )
     others.receive("b", told, 0.0)
     for number in range(2 * CHANGES_MAX):
@@ -116,14 +118,16 @@ def test_many_small_changes_are_summed_up():
 def test_a_full_report_replaces_a_members_earlier_ones():
     others = OthersClients([X])
     for numbers in ([1, 2], [3]):
-        for told in pages(X, ClientReportChanges([connection(n) for n in numbers], []), anew=True):
+        for told in pages(
+            X, ClientReportChanges([connection(n) for n in numbers], []), is_snapshot=True
+        ):
             others.receive("b", told, 0.0)
     assert others.at(X) == {client(3)}
 
 
 def test_clients_are_kept_until_a_new_holder_has_had_time_to_tickle_them():
     others = OthersClients([X])
-    [told] = pages(X, ClientReportChanges([connection(1)], []), anew=True)
+    [told] = pages(X, ClientReportChanges([connection(1)], []), is_snapshot=True)
     others.receive("b", told, 0.0)
     others.sweep({X: "b"}, 10 * KEPT_S)
     others.sweep({X: None}, 11 * KEPT_S - 1.0)

@@ -108,7 +108,7 @@ class AnsweringMesh(FakeMesh):
 async def test_each_member_has_its_own_load_or_an_unknown_one(autojump_clock) -> None:
     mesh = AnsweringMesh("own", "drained", "faulty", "older")
     findings = [
-        SICK(member="own", members="own", part="disk", symptom="", explanation="").worded(),
+        SICK(member="own", members="own", part="disk", symptom="", explanation="").rendered(),
         Finding("warning", "not_ready", "", nodes=("older",)),
     ]
     details = MemberDetails(mesh, lambda: BUSY, lambda: findings)

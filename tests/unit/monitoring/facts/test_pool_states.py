@@ -26,5 +26,5 @@ def test_a_scan_in_portions_counts_all_and_forgets_a_pool_that_was_removed_meanw
         pools.pop("large", None)
     states.keep_only(pools)
     assert (sizes, states.backends) == ([1, 3], {UP: PORTION_MAX + 1, DOWN: 4})
-    assert states.ailing == ["mixed", "dead", "covered"]
+    assert states.degraded_pools == ["mixed", "dead", "covered"]
     assert states.down == {"mixed": ("b1",), "covered": ("b0",)}

@@ -69,7 +69,7 @@ async def test_a_report_outlasts_an_upgrade_but_not_a_death(autojump_clock: Mock
 async def test_new_findings_are_sent_at_once_and_new_details_later(
     autojump_clock: MockClock,
 ) -> None:
-    echo, other = Echo(), FULL._replace(given_detail="99 %")
+    echo, other = Echo(), FULL._replace(rendered_detail="99 %")
     for found in ([], [], [FULL], [other]):
         echo.reports.send(found)
     assert len(echo.payloads) == 2

@@ -107,7 +107,7 @@ def unmet(addresses: str, **status: object) -> Facts:
 def test_no_incident_ends_before_its_subject_is_well(stages: list[Facts]) -> None:
     site, before = Site(), set()
     for facts in stages:
-        present = {(each.id, each.worded().since) for each in site.has(facts)}
+        present = {(each.id, each.rendered().since) for each in site.has(facts)}
         assert present
         assert before <= present
         before = present
@@ -180,7 +180,7 @@ def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     assert (first.id == target, former_ids(found)[first.id]) == (is_kept, target)
     mutes = [Mute(target, 0, 9, covers_errors=first.severity == ERROR)]
     assert all(each.muted_until for each in with_mutes(found, mutes))
-    shared = as_muted([each.worded() for each in found], [target])
+    shared = as_muted([each.rendered() for each in found], [target])
     assert [(each.id, each.text) for each in shared] == [(target, text)]
     assert all(it.muted_until for it in with_mutes(merged({"a": found, "b": shared}, "a"), mutes))
     assert worse is None or not all(it.muted_until for it in with_mutes(site.has(worse), mutes))

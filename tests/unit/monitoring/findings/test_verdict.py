@@ -12,7 +12,9 @@ from meshlb.monitoring.findings.finding import ERROR, KINDS, WARNING, Finding
 from meshlb.monitoring.findings.merging import CAUSES_MAX, failing_backends, limited, merged
 
 ROOT = Path(__file__).parents[4]
-MINORITY = Finding(WARNING, "majority", "This node is in a minority", "this node sees 1", "2026")
+MINORITY = Finding(
+    WARNING, "majority", "This node is in a minority", "this node sees 1", since="2026"
+)
 
 
 def test_each_kind_has_a_section_in_the_manual() -> None:

@@ -74,11 +74,11 @@ NEWS, ALL = (
 
 
 @pytest.mark.parametrize("by_name", [{NEWS: 3, ALL: 0}, {}])
-@pytest.mark.parametrize("is_anew", [True, False])
-def test_counts_arrive_as_they_were(by_name: dict[SubscribedName, int], is_anew: bool) -> None:
-    [told] = pages(by_name, is_anew=is_anew)
+@pytest.mark.parametrize("is_snapshot", [True, False])
+def test_counts_arrive_as_they_were(by_name: dict[SubscribedName, int], is_snapshot: bool) -> None:
+    [told] = pages(by_name, is_snapshot=is_snapshot)
     heard = SUBSCRIPTIONS.unpack(SUBSCRIPTIONS.pack(told))
-    assert (heard.is_anew, heard.by_name()) == (is_anew, by_name)
+    assert (heard.is_snapshot, heard.by_name()) == (is_snapshot, by_name)
 
 
 def test_many_names_take_several_payloads_and_the_first_resets_the_list() -> None:
@@ -86,9 +86,9 @@ def test_many_names_take_several_payloads_and_the_first_resets_the_list() -> Non
         SubscribedName(SubscriptionKind.CHANNEL, bytes([number]) * NAME_BYTES_MAX)
         for number in range(5)
     ]
-    told = [*pages(dict.fromkeys(names, 1), is_anew=True)]
+    told = [*pages(dict.fromkeys(names, 1), is_snapshot=True)]
     assert max(len(SUBSCRIPTIONS.pack(each)) for each in told) <= PAYLOAD_BYTES_MAX
-    assert [each.is_anew for each in told] == [True, False, False, False, False]
+    assert [each.is_snapshot for each in told] == [True, False, False, False, False]
     assert [name for each in told for name in each.by_name()] == names
 
 
