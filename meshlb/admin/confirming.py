@@ -204,15 +204,15 @@ class Confirmations:
 
     async def _carry_over(self, before: consequences.OverridesInForce) -> list[str]:
         """Copy a split's override to its new name, unless that has a later one; return notes."""
-        mesh, said = self._mesh, []
+        mesh, notes = self._mesh, []
         for old, new, weights in list(before.extended_splits()):
             source, target = (mesh.overrides.setting(SPLIT, name, "") for name in (old, new))
             with suppress(OverrideLimitError):  # A warning then says that the weights have ended.
                 if source and (target is None or target.stamp_ms < source.stamp_ms):
                     await mesh.override_setting(SPLIT, new, "", weights)
-                    said.append(f"the weights from `meshlb split` carry over from {old} to {new}")
+                    notes.append(f"the weights from `meshlb split` carry over from {old} to {new}")
                 before.mark_carried_over(old)
-        return said
+        return notes
 
     def _of_overrides(self, before: StateBefore, answer: Mapping[str, Any]) -> list[str]:
         plane, reloader = self._serving.plane, self._reloader

@@ -50,15 +50,15 @@ def shortened(
     faults: Iterable[str], more: str = "… and more; `meshlb check` on that node lists all errors"
 ) -> tuple[str, ...]:
     """Return as many of the faults as fit a payload, and `more` in place of the rest."""
-    told: list[str] = []
+    kept: list[str] = []
     room = FAULTS_BYTES_MAX
     for fault in (each[:FAULT_CHARACTERS_MAX] for each in faults):
         size = len(fault.encode(errors="replace")) + 8
         if size > room:
-            return (*told, more)
-        told.append(fault)
+            return (*kept, more)
+        kept.append(fault)
         room -= size
-    return tuple(told)
+    return tuple(kept)
 
 
 class Survey(Generic[A]):
@@ -195,10 +195,10 @@ class Inquiry(Generic[Q, A]):
             return alive.difference(answers, older)
 
         async def send() -> None:
-            said = number, self._question.pack(question)
+            message = number, self._question.pack(question)
             while self._refused() is None:
                 for name in silent().difference(ignored):
-                    mesh.best_effort.post(self._question_topic, said, to=name)
+                    mesh.best_effort.post(self._question_topic, message, to=name)
                 await trio.sleep(REPEAT_S)
 
         number = question_number()
@@ -227,11 +227,11 @@ class Inquiry(Generic[Q, A]):
         answer = await self._check(question)
         return answer if (refusal := self._refused()) is None else refusal
 
-    def _receive_question(self, sender: NodeName, said: tuple[int, Payload]) -> None:
-        number, question = said[0], self._question.unpack(said[1])
+    def _receive_question(self, sender: NodeName, message: tuple[int, Payload]) -> None:
+        number, question = message[0], self._question.unpack(message[1])
         if (sender, number) not in self._checking and len(self._checking) < QUESTIONS_MAX:
             self._checking.add((sender, number))
             self._queue.send_nowait((sender, number, question))
 
-    def _receive_answer(self, sender: NodeName, said: tuple[int, Payload]) -> None:
-        self._survey.answers_to(said[0])[sender] = self._answer.unpack(said[1])
+    def _receive_answer(self, sender: NodeName, message: tuple[int, Payload]) -> None:
+        self._survey.answers_to(message[0])[sender] = self._answer.unpack(message[1])

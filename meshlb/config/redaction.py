@@ -32,11 +32,11 @@ def redact(text: str) -> str:
 
 def _without_values(query: re.Match[str]) -> str:
     pairs = [pair.partition("=") for pair in query[0][1:].split("&")]
-    told = [
+    redacted = [
         name + sign + (value if _is_placeholder(value) else "…") if sign else "…"
         for name, sign, value in pairs
     ]
-    return query[0][0] + "&".join(told)
+    return query[0][0] + "&".join(redacted)
 
 
 def redact_settings(document: Any, directory: Path, place: OptionPath = ()) -> Any:
@@ -71,5 +71,5 @@ def _is_allowed(kind: ValueKind, value: object, directory: Path) -> bool:
 
 def redacted_parts(document: Any, shown: Any) -> set[str]:
     """Return the parts of texts that `redact_settings` has removed, to find them elsewhere."""
-    said, allowed = (set(_parts("\n".join(paths.texts(each)))) for each in (document, shown))
-    return {part for part in said - allowed if len(part) >= HIDDEN_CHARACTERS_MIN}
+    present, allowed = (set(_parts("\n".join(paths.texts(each)))) for each in (document, shown))
+    return {part for part in present - allowed if len(part) >= HIDDEN_CHARACTERS_MIN}

@@ -213,11 +213,11 @@ class Director:
         with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as folder:
             reading, writing = os.pipe()
             showing = floating_address.start(Path(folder), writing)
-            said = b""
+            output = b""
             try:
                 async with trio.lowlevel.FdStream(reading) as events:
                     async for chunk in events:
-                        *lines, said = (said + chunk).split(b"\n")
+                        *lines, output = (output + chunk).split(b"\n")
                         for event in lines:
                             self._story.add(event.decode())
             finally:

@@ -163,7 +163,7 @@ def _grid(*columns: str) -> Table:
 
 def summary(score: Score, *, title: str, conflicts: int | None) -> Sequence[str]:
     """Return the results of the clients, in lines for the end of the demo."""
-    told = "unknown" if conflicts is None else str(conflicts)
+    conflict_count = "unknown" if conflicts is None else str(conflicts)
     return (
         title,
         f"  messages              {score.said:,}, and {score.asked:,} requests through other nodes",
@@ -174,6 +174,6 @@ def summary(score: Score, *, title: str, conflicts: int | None) -> Sequence[str]
         f"  moved with cause      {score.moved}, {score.moved_with_session} still signed in",
         f"  lost without cause    {len(score.losses)}",
         f"  longest absence       {score.longest_absence_s:.1f} s",
-        f"  conflicting pins      {told}",
+        f"  conflicting pins      {conflict_count}",
         *(f"    {loss}" for loss in score.losses),
     )

@@ -598,9 +598,9 @@ class IngressTranslator:
                 wishes.setdefault(pool, []).append((self.gateway.age(each), each, wanted))
         self._gateway_hosts[key] = _GatewayHost(tables, wishes)
         notes = {
-            each: sorted(told, key=told.__getitem__, reverse=True)[:FINDINGS_MAX]
-            for each, told in tables.notes.items()
-            if told
+            each: sorted(texts, key=texts.__getitem__, reverse=True)[:FINDINGS_MAX]
+            for each, texts in tables.notes.items()
+            if texts
         }
         if secure := next((each for each in parts if each.spec["tls"] or self._default), None):
             for each, note in gateway_sites.https_notes(key, routes, tables.shared, secure):
@@ -868,7 +868,7 @@ class IngressTranslator:
             for name, notes in noted.items():
                 merged.setdefault(name, {}).update(dict.fromkeys(notes))
         of_routes: dict[ObjectId, list[str]] = {}
-        shared = [each for _, told in sorted(self._pool_notes.items()) for each in told.items()]
+        shared = [each for _, texts in sorted(self._pool_notes.items()) for each in texts.items()]
         for _, listed in sorted(self._route_notes.items()):
             shared += ((each, note) for each, notes in listed.items() for note in notes)
         for each, note in shared:

@@ -231,14 +231,14 @@ class IngressReports:
 
 def _faults_in(findings: IngressFindings) -> Iterator[tuple[ObjectId, str, str, str]]:
     """Yield the object, its uid, the reason and the message for each Event."""
-    for name, reason, message in _told(findings.rejected, findings.notes):
+    for name, reason, message in _rows(findings.rejected, findings.notes):
         yield ObjectId(INGRESSES.name, name), findings.objects[name]["uid"], reason, message
     summary = GatewaySummary.of(findings.gateway)
-    for about, reason, message in _told(summary.rejected, summary.notes):
+    for about, reason, message in _rows(summary.rejected, summary.notes):
         yield about, summary.uids[about], reason, message
 
 
-def _told(rejected: Mapping[K, str], notes: Mapping[K, list[str]]) -> Iterator[tuple[K, str, str]]:
+def _rows(rejected: Mapping[K, str], notes: Mapping[K, list[str]]) -> Iterator[tuple[K, str, str]]:
     yield from ((key, "Rejected", reason) for key, reason in rejected.items())
     yield from ((key, "PartlyApplied", "; ".join(each)) for key, each in notes.items())
 

@@ -57,7 +57,7 @@ class StderrOutlet(io.TextIOBase):
         """Write to `descriptor`, whose flags stay as they are: other processes may share it."""
         self.dropped = 0
         self._descriptor = descriptor
-        self._told = 0
+        self._reported = 0
         self._written = 0
         self._is_torn = False
         self._thread_runs = False
@@ -124,7 +124,7 @@ class StderrOutlet(io.TextIOBase):
             if isinstance(lines, threading.Event):
                 lines.set()
             elif self._pass_on(lines) and self._lines.qsize() < LINES_MAX // 2:
-                count, self._told = self.dropped - self._told, self.dropped
+                count, self._reported = self.dropped - self._reported, self.dropped
                 if count:
                     log.warning(
                         "dropped lines of this log: its output did not accept them", lines=count
@@ -139,7 +139,7 @@ class StderrOutlet(io.TextIOBase):
                 try:
                     left = left[os.write(self._descriptor, left) :]
                 except BlockingIOError:  # Another process that shares it has made it non-blocking.
-                    is_writable(self._descriptor, patience_s=1.0)
+                    is_writable(self._descriptor, timeout_s=1.0)
         except OSError:
             self.dropped += lines.count(b"\n")
             self._is_torn = self._is_torn or len(left) < size
@@ -162,11 +162,11 @@ class StderrOutlet(io.TextIOBase):
                 return
 
 
-def is_writable(descriptor: int, *, patience_s: float = 0.0) -> bool:
-    """Return whether a short line can be written without blocking, now or within `patience_s`."""
+def is_writable(descriptor: int, *, timeout_s: float = 0.0) -> bool:
+    """Return whether a short line can be written without blocking, now or within `timeout_s`."""
     poll = select.poll()
     poll.register(descriptor, select.POLLOUT)
-    return bool(poll.poll(patience_s * 1_000))
+    return bool(poll.poll(timeout_s * 1_000))
 
 
 _outlet: StderrOutlet | None = None
@@ -342,9 +342,9 @@ def _legibly(
 
 
 def _write_traceback(file: TextIO, exc_info: structlog.typing.ExcInfo) -> None:
-    told = io.StringIO()
-    structlog.dev.plain_traceback(told, exc_info)
-    file.write(legible_lines(told.getvalue()))
+    buffer = io.StringIO()
+    structlog.dev.plain_traceback(buffer, exc_info)
+    file.write(legible_lines(buffer.getvalue()))
 
 
 def _begin_with_the_event(

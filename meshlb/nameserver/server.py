@@ -191,20 +191,20 @@ class NameServer:
         """Answer all questions in their order, even if the client does not wait for the answers."""
         received = bytearray()
         while True:
-            with own_time.move_on_after(IDLE_S) as patience:
+            with own_time.move_on_after(IDLE_S) as timeout:
                 while not _has_question(received):
                     more = await stream.receive_some(_READ_BYTES)
                     if not more:
                         return
                     received += more
-            if patience.cancelled_caught or _length(received) > QUESTION_BYTES_MAX:
+            if timeout.cancelled_caught or _length(received) > QUESTION_BYTES_MAX:
                 return
             async with self._turn:
                 self._connections.add(disconnect)
                 replies = self._reply_to_stream(received, client)
-            with own_time.move_on_after(IDLE_S) as patience:
+            with own_time.move_on_after(IDLE_S) as timeout:
                 await stream.send_all(replies)
-            if patience.cancelled_caught:
+            if timeout.cancelled_caught:
                 return
 
     def _reply_to_stream(self, received: bytearray, client: str) -> bytes:

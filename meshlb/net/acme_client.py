@@ -178,7 +178,7 @@ class AuthorityClient:
         except ValueError as error:
             raise AuthorityError(str(error), was_reached=False) from error
         self.retry_after_s: float | None = None
-        self._said: Mapping[str, Any] = {}
+        self._last_body: Mapping[str, Any] = {}
         self._network.session.hooks["response"].append(self._note_answer)
         with self._judging():
             self._directory = ClientV2.get_directory(account.directory, self._network)
@@ -221,7 +221,7 @@ class AuthorityClient:
         try:
             self._again(lambda: self._client.new_account(registration))
         except errors.ConflictError as known:  # The account exists already.
-            before = self._said.get("contact") or ()
+            before = self._last_body.get("contact") or ()
             self._network.account = messages.RegistrationResource(
                 uri=known.location, body=messages.Registration()
             )
@@ -359,12 +359,12 @@ class AuthorityClient:
         if not self._renewals or not ident:
             return RenewalWindow()
         with self._judging():
-            said = self._network.get(f"{self._renewals}/{ident}").json()
-            window = messages.RenewalInfo.from_json(said).suggested_window
+            document = self._network.get(f"{self._renewals}/{ident}").json()
+            window = messages.RenewalInfo.from_json(document).suggested_window
             begin, end = window.start.timestamp(), window.end.timestamp()
             if end <= begin:
                 raise ValueError("the renewal window ends before it begins")
-        see = str(said.get("explanationURL") or "")
+        see = str(document.get("explanationURL") or "")
         return RenewalWindow(random.uniform(begin, end), self.retry_after_s, see)
 
     @property
@@ -399,10 +399,10 @@ class AuthorityClient:
     def _note_answer(self, response: requests.Response, **_: object) -> None:
         """Remember the parts of a response that the library drops."""
         self.retry_after_s = seconds_of(response.headers.get("Retry-After"), time.time())
-        said = None
+        document = None
         with contextlib.suppress(ValueError):
-            said = response.json()
-        self._said = said if isinstance(said, dict) else {}
+            document = response.json()
+        self._last_body = document if isinstance(document, dict) else {}
 
     @contextlib.contextmanager
     def _judging(self, names: Sequence[str] = (), *, is_order: bool = False) -> Iterator[None]:
@@ -415,16 +415,16 @@ class AuthorityClient:
         try:
             yield
         except messages.Error as problem:
-            kind, see = _kind(problem), self._said.get("instance")
+            kind, see = _kind(problem), self._last_body.get("instance")
             is_about_names = bool(names) and kind in _ABOUT_NAMES
-            reason = told(self._said)
+            reason = told(self._last_body)
             raise AuthorityError(
                 (_with_remedy(reason, {kind}) if is_about_names else reason)
                 + (f"; see {see}" if see else ""),
                 was_reached=kind not in _AT_FAULT_ITSELF,
                 ends_order=(is_about_names or is_order) and kind not in _PASSING,
                 retry_after_s=self.retry_after_s or 0.0,
-                blamed=blamed_by(self._said, names) if is_about_names else None,
+                blamed=blamed_by(self._last_body, names) if is_about_names else None,
             ) from problem
         except (errors.Error, requests.RequestException, OSError) as error:
             raise AuthorityError(
@@ -475,15 +475,15 @@ def blamed_by(problem: Mapping[str, Any], names: Sequence[str]) -> Collection[st
     A problem document has fields for them (RFC 8555 6.7.1). Let's Encrypt omits them if there is
     only one, and mentions that name, or a parent domain, in the text.
     """
-    said = set()
+    identifiers = set()
     for part in (problem, *_subproblems(problem)):
         if isinstance(identifier := part.get("identifier"), Mapping):
-            said.add(str(identifier.get("value")).lower())
-    if not said:
+            identifiers.add(str(identifier.get("value")).lower())
+    if not identifiers:
         text = re.sub(r"https?://\S+", " ", str(problem.get("detail") or "").lower())
-        said = set(re.findall(r"(?:\*\.)?[\w.:-]*\w", text))
-    domains = tuple(f".{each}" for each in said if "." in each)
-    return [name for name in names if name in said] or [
+        identifiers = set(re.findall(r"(?:\*\.)?[\w.:-]*\w", text))
+    domains = tuple(f".{each}" for each in identifiers if "." in each)
+    return [name for name in names if name in identifiers] or [
         name for name in names if name.endswith(domains)
     ]
 
@@ -512,13 +512,13 @@ def _ordered_name(authorization: Mapping[str, Any]) -> str:
     return f"*.{name.removeprefix('*.')}" if authorization.get("wildcard") else name
 
 
-def _order(url: str, said: Mapping[str, Any]) -> Order:
+def _order(url: str, document: Mapping[str, Any]) -> Order:
     return Order(
         url,
-        said["status"],
-        sorted(each["value"].lower() for each in said["identifiers"]),
-        said["authorizations"],
-        said["finalize"],
-        said.get("certificate", ""),
-        said.get("error") or {},
+        document["status"],
+        sorted(each["value"].lower() for each in document["identifiers"]),
+        document["authorizations"],
+        document["finalize"],
+        document.get("certificate", ""),
+        document.get("error") or {},
     )

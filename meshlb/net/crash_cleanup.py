@@ -140,8 +140,8 @@ def _execute(
 def _wait() -> None:
     will = None
     with socket.socket(fileno=0) as line:
-        while said := line.recv(WILL_BYTES_MAX):
-            will = marshal.loads(said)
+        while message := line.recv(WILL_BYTES_MAX):
+            will = marshal.loads(message)
     if will is not None:
         _execute(*will)
 

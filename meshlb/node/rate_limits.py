@@ -38,18 +38,18 @@ AWAY_S: Final = 60.0
 """How long the majority reserves a silent member's share of each limit. Most partitions are
 shorter; a machine without power admits no clients, and its clients go to other nodes."""
 
-TELLING_S: Final = 2.0
+REPORT_GAP_S_MAX: Final = 2.0
 """A member that has reported nothing for this long has admitted no client that is at a limit. A
 member that is cut off is suspected sooner."""
 
 
-def _place_of(name: NodeName, heard: Collection[Member]) -> int:
-    """Return the offset at which the node `name` starts its round robin among the nodes in `heard`.
+def _round_robin_offset(name: NodeName, reachable: Collection[Member]) -> int:
+    """Return where the node `name` starts its round robin, among the `reachable` nodes.
 
     All nodes count from the same number. It changes when the first node restarts, so that a cluster
     that is restarted often does not start with the same backend each time.
     """
-    nodes = sorted((member.name, member.boot_id) for member in heard)
+    nodes = sorted((member.name, member.boot_id) for member in reachable)
     names = [each for each, _ in nodes]
     return nodes[0][1] % PLACES + names.index(name) if name in names else 0
 
@@ -60,17 +60,17 @@ class ClusterLimits:
     def __init__(self, mesh: Mesh, serving: Serving) -> None:
         """Count the clients of `serving` together with those of the other members in `mesh`."""
         self._mesh, self._serving = mesh, serving
-        self._told_at: dict[NodeName, float] = {}
+        self._reported_at: dict[NodeName, float] = {}
         self._missing: frozenset[NodeName] = frozenset()
-        self._part = 1.0
+        self._share = 1.0
         self._joined_at: dict[tuple[NodeName, BootId], float] = {}
         """When each member became ready for the counts; empty until this node is in sync."""
-        self._opened: set[NodeName] = set()
-        self._seen: object = None
+        self._connected: set[NodeName] = set()
+        self._last_inputs: object = None
         """The facts that the shares were last computed from."""
         mesh.broadcasts.handle(ADMITTED, self._receive)
         mesh.broadcasts.handle(TOTALS, self._receive_totals)
-        mesh.best_effort.watch(opened=self._note_stream, closed=self._opened.discard)
+        mesh.best_effort.watch(opened=self._note_stream, closed=self._connected.discard)
 
     async def run(self) -> None:
         """Broadcast the requests that this node has admitted, until cancelled."""
@@ -80,26 +80,26 @@ class ClusterLimits:
         """Follow the members, report requests, and return the period until the next call."""
         mesh, serving = self._mesh, self._serving
         silent = mesh.silent
-        seen = mesh.members(), silent, mesh.is_quorate, serving.accepting_processes
-        is_calm = seen == self._seen and self._part == 1 and mesh.is_quorate
-        if not is_calm or mesh.ended or silent:
-            self._seen = seen
+        inputs = mesh.members(), silent, mesh.is_quorate, serving.accepting_processes
+        is_stable = inputs == self._last_inputs and self._share == 1 and mesh.is_quorate
+        if not is_stable or mesh.ended or silent:
+            self._last_inputs = inputs
             self.count_nodes(trio.current_time())
             self.inform_newcomers(trio.current_time())
         serving.report_admitted(self._broadcast)
-        return TICK_S if is_calm and not serving.has_shared_limits else rate_limits.TELL_EVERY_S
+        return TICK_S if is_stable and not serving.has_shared_limits else rate_limits.REPORT_EVERY_S
 
     def _note_stream(self, peer: NodeName) -> None:
-        self._opened.add(peer)
-        for former in self._told_at.keys() - {member.name for member in self._mesh.members()}:
-            del self._told_at[former]
-        self._seen = None
+        self._connected.add(peer)
+        for former in self._reported_at.keys() - {member.name for member in self._mesh.members()}:
+            del self._reported_at[former]
+        self._last_inputs = None
 
     def count_nodes(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""
-        everybody, ended, silent = self._mesh.members(), self._mesh.ended, self._mesh.silent
-        members = [member for member in everybody if not member.is_witness]
-        heard = [
+        all_members, ended, silent = self._mesh.members(), self._mesh.ended, self._mesh.silent
+        members = [member for member in all_members if not member.is_witness]
+        reachable = [
             member
             for member in members
             if member.state is MemberState.ALIVE and member.name not in silent
@@ -107,24 +107,28 @@ class ClusterLimits:
         missing = frozenset(
             member.name
             for member in members
-            if member not in heard and member.name not in ended and self._may_let_in(member, now)
+            if member not in reachable
+            and member.name not in ended
+            and self._may_be_admitting(member, now)
         )
-        count = len(heard) + len(missing)
+        count = len(reachable) + len(missing)
         if not self._mesh.is_quorate:  # A minority may not know all members.
             gone = sum(member.name in ended and not member.is_live for member in members)
-            witnesses = len(everybody) - len(members)
+            witnesses = len(all_members) - len(members)
             count = max(count, self._mesh.count - witnesses - gone)
-        before, self._part = self._part, len(heard) / count
-        owed_s = max(0.0, 1 - self._part / before) * self._unheard_s(missing - self._missing, now)
+        before, self._share = self._share, len(reachable) / count
+        owed_s = max(0.0, 1 - self._share / before) * self._unreported_s(
+            missing - self._missing, now
+        )
         self._missing = missing
         self._serving.share_limits(
-            part=self._part,
-            nodes=len(heard),
+            part=self._share,
+            nodes=len(reachable),
             owed_s=owed_s,
-            place=_place_of(self._mesh.name, heard),
+            place=_round_robin_offset(self._mesh.name, reachable),
         )
 
-    def _may_let_in(self, member: Member, now: float) -> bool:
+    def _may_be_admitting(self, member: Member, now: float) -> bool:
         """Return whether a member that this node does not hear may still be admitting clients."""
         if member.state is MemberState.SUSPECT:
             return True
@@ -134,10 +138,10 @@ class ClusterLimits:
         is_away = self._mesh.is_quorate and now - member.since > AWAY_S
         return member.state is MemberState.DEAD and not is_away
 
-    def _unheard_s(self, missing: Collection[NodeName], now: float) -> float:
+    def _unreported_s(self, missing: Collection[NodeName], now: float) -> float:
         """Return for how long the missing members have admitted clients without reporting it."""
-        times_s = [now - self._told_at.pop(name, -math.inf) for name in missing]
-        return max((each for each in times_s if each < TELLING_S), default=0.0)
+        times_s = [now - self._reported_at.pop(name, -math.inf) for name in missing]
+        return max((each for each in times_s if each < REPORT_GAP_S_MAX), default=0.0)
 
     def inherit(self, totals: Iterable[bytes]) -> None:
         """Add the previous process's counts, unless a member up to 0.4.1 may send them again."""
@@ -154,7 +158,7 @@ class ClusterLimits:
         joined_at = self._joined_at or dict.fromkeys(ready, -math.inf)
         self._joined_at = {start: at for start, at in joined_at.items() if start in starts}
         for start, peer in ready.items():
-            if start not in self._joined_at and peer.name in self._opened:
+            if start not in self._joined_at and peer.name in self._connected:
                 self._joined_at[start] = now
                 if self._must_inform(peer, ready.values(), now):
                     topic = TOTALS if Feature.TOTALS in peer.versions.features else ADMITTED
@@ -167,9 +171,9 @@ class ClusterLimits:
         lower = [each for each in ready if each.name < mesh.name and each is not newcomer]
         if mesh.lacking(Feature.TOTALS):  # Up to 0.4.1 totals add up, so only one member sends.
             return not lower
-        unheard = {*mesh.silent, *mesh.ended}
+        unreachable = {*mesh.silent, *mesh.ended}
         return all(
-            each.name in unheard
+            each.name in unreachable
             or now - self._joined_at.get((each.name, each.boot_id), now) < NEWCOMER_S
             for each in lower
         )
@@ -180,7 +184,7 @@ class ClusterLimits:
     def _receive(self, sender: NodeName, payload: Payload) -> None:
         rate_limits.ADMITTED.unpack(payload)  # Other nodes may report only whole requests.
         self._serving.receive_admitted(payload)
-        self._told_at[sender] = trio.current_time()
+        self._reported_at[sender] = trio.current_time()
 
     def _receive_totals(self, _sender: NodeName, payload: Payload) -> None:
         rate_limits.ADMITTED.unpack(payload)

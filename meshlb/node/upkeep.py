@@ -33,10 +33,10 @@ SWEEP_STEP_S_MIN, SWEEP_STEP_S_MAX = 0.05, 0.5
 CONTACT_EVERY_S: Final = 10.0
 """How often a node tells its store that it is in contact with the majority."""
 
-PAUSE_CONFIRMED_S: Final = 60.0
-PAUSE_DOUBTED_S_MAX: Final = 86_400.0
-"""A member keeps pins that expired while it was off for `PAUSE_CONFIRMED_S` after it meets the
-majority, and at most for `PAUSE_DOUBTED_S_MAX`. Its clock may be fast, and members that return
+DOWNTIME_GRACE_S: Final = 60.0
+DOWNTIME_GRACE_S_MAX: Final = 86_400.0
+"""A member keeps pins that expired while it was off for `DOWNTIME_GRACE_S` after it meets the
+majority, and at most for `DOWNTIME_GRACE_S_MAX`. Its clock may be fast, and members that return
 would drop the pins that it lacks."""
 
 UNWRITTEN_EVERY_S: Final = 10.0
@@ -63,9 +63,9 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
     """Remove expired records, a few at a time, and flush the store in a thread."""
     now = trio.lowlevel.current_clock().current_time
     sync_at, write_at, contact_at = now() + SYNC_EVERY_S, now() + UNWRITTEN_EVERY_S, -math.inf
-    pause_s = mesh.clock.now() - (store.last_contact() or math.inf)
-    is_doubted = pause_s > TOMBSTONE_GRACE_S and store.last_count() > 1
-    doubted_until = now() + PAUSE_DOUBTED_S_MAX if is_doubted else -math.inf
+    downtime_s = mesh.clock.now() - (store.last_contact() or math.inf)
+    is_unconfirmed = downtime_s > TOMBSTONE_GRACE_S and store.last_count() > 1
+    keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if is_unconfirmed else -math.inf
 
     available_bytes = store.environment.available_bytes()
 
@@ -74,7 +74,7 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
         available_bytes = store.environment.available_bytes()
 
     def sweep_time() -> float:
-        return mesh.clock.now() - (pause_s if now() < doubted_until else 0.0)
+        return mesh.clock.now() - (downtime_s if now() < keep_expired_until else 0.0)
 
     def step_s() -> float:
         if not store.needs_sweep(sweep_time()):
@@ -83,16 +83,16 @@ async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
         return min(SWEEP_STEP_S_MAX, max(SWEEP_STEP_S_MIN, even_s))
 
     def step() -> float | None:
-        nonlocal write_at, contact_at, doubted_until
+        nonlocal write_at, contact_at, keep_expired_until
         table_now, at = mesh.clock.now(), now()
         store.fit_to_disk(table_now, available_bytes)
-        if store.needs_sweep(swept_upto := sweep_time()):
-            store.sweep(swept_upto)
+        if store.needs_sweep(cutoff := sweep_time()):
+            store.sweep(cutoff)
         store.note_wall_clock(mesh.clock.now(), time.time())
         if at >= contact_at and mesh.is_quorate and mesh.readiness()[0]:
             contact_at = at + CONTACT_EVERY_S
-            doubted_until = min(doubted_until, at + PAUSE_CONFIRMED_S)
-            if at >= doubted_until:  # Until then, the next start has to doubt the pause too.
+            keep_expired_until = min(keep_expired_until, at + DOWNTIME_GRACE_S)
+            if at >= keep_expired_until:  # Until then, the next start has to keep them too.
                 store.note_contact(table_now, members=mesh.count)
         if at >= write_at:
             write_at = at + UNWRITTEN_EVERY_S

@@ -23,44 +23,44 @@ class BackgroundWriter:
         self.took_s = 0.0
         """How long the latest job has waited for the disk."""
 
-    def run(self, job: Callable[[], Any], take: Callable[[Any], None]) -> None:
-        """Start `job`; `finish` passes its result to `take`."""
-        self._start(lambda: job, take)
+    def run(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        """Start `job`; `finish` passes its result to `done`."""
+        self._start(lambda: job, done)
 
     def commit(
-        self, action: Callable[[Any], None], take: Callable[[bool | StoreError], None]
+        self, action: Callable[[Any], None], done: Callable[[bool | StoreError], None]
     ) -> None:
         """Run `action` in a write transaction now, and start its commit.
 
-        `take` gets True after the commit, False if it has to be repeated, or the error.
+        `done` gets True after the commit, False if it has to be repeated, or the error.
         """
 
         def end(failure: Exception | None) -> None:
             try:
                 is_written = self._environment.end(failure)
             except StoreError as error:
-                take(error)
+                done(error)
             else:
-                take(is_written)
+                done(is_written)
 
         try:
             self._start(lambda: self._environment.begin(action), end)
         except StoreError as error:
-            take(error)
+            done(error)
 
-    def _start(self, begin: Callable[[], Callable[[], Any]], take: Callable[[Any], None]) -> None:
+    def _start(self, begin: Callable[[], Callable[[], Any]], done: Callable[[Any], None]) -> None:
         """Run `begin`, then start the job that it returns in the same thread, as LMDB requires."""
         assert self._job is None
         thread = ThreadPoolExecutor(1)
         try:
-            begun = thread.submit(begin) if self._environment.is_durable else None
+            started = thread.submit(begin) if self._environment.is_durable else None
         except RuntimeError:  # No thread can be started right now.
-            begun = None
+            started = None
         try:
-            if begun is None:
-                take(self.timed(begin()))
+            if started is None:
+                done(self.timed(begin()))
             else:
-                self._job = thread.submit(self.timed, begun.result()), take
+                self._job = thread.submit(self.timed, started.result()), done
                 self._began_at = time.monotonic()
         finally:
             thread.shutdown(wait=False)
@@ -73,14 +73,14 @@ class BackgroundWriter:
         finally:
             self.took_s = time.monotonic() - began_at if self._environment.is_durable else 0.0
 
-    def finish(self, patience_s: float | None = None) -> bool:
-        """Wait for the job until it is `patience_s` old; return whether none is under way now."""
+    def finish(self, timeout_s: float | None = None) -> bool:
+        """Wait for the job until it is `timeout_s` old; return whether none is under way now."""
         if self._job is not None:
-            job, take = self._job
-            if patience_s:
-                wait([job], max(0.0, self._began_at + patience_s - time.monotonic()))
-            if patience_s is not None and not job.done():
+            job, done = self._job
+            if timeout_s:
+                wait([job], max(0.0, self._began_at + timeout_s - time.monotonic()))
+            if timeout_s is not None and not job.done():
                 return False
             self._job = None
-            take(job.result())
+            done(job.result())
         return True

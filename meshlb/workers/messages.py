@@ -452,6 +452,6 @@ def decode(batch: bytes) -> list[Message]:
             max_buffer_size=len(batch), use_list=False, strict_map_key=False
         )
         unpacker.feed(batch)
-        return [_FORMS[number].read(said) for number, said in unpacker]
+        return [_FORMS[number].read(fields) for number, fields in unpacker]
     except (WireError, ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
         raise WorkerError(f"malformed message: {error}") from error

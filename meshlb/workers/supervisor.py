@@ -204,31 +204,31 @@ class Supervisor:
         """Make all workers carry out a command, wait for them, and return the errors."""
         return await obey(dict.fromkeys(self.slots, (command, ())), timeout_s=timeout_s)
 
-    def _receive_news(self, teller: WorkerSlot, news: messages.News) -> None:
+    def _receive_news(self, sender: WorkerSlot, news: messages.News) -> None:
         match news:
             case messages.Accepting():
                 if all(slot.is_accepting for slot in self.slots if slot.is_ready):
                     self.accepting.set()
             case messages.Admitted():
-                self._relay_admitted(teller, news)
+                self._relay_admitted(sender, news)
             case messages.SampleReport(sample) if self._plane is not None:
                 self._plane.samples.append(sample)
             case RoomReport():
-                self.on_rooms(teller, news)
+                self.on_rooms(sender, news)
             case messages.ConnectFailed():
                 self._count_failure(news)
             case messages.IdentifyBackend():
                 assert self._nursery is not None
-                self._nursery.start_soon(keep_running, "workers", self._identify, teller, news)
+                self._nursery.start_soon(keep_running, "workers", self._identify, sender, news)
 
-    def _relay_admitted(self, teller: WorkerSlot, told: messages.Admitted) -> None:
+    def _relay_admitted(self, sender: WorkerSlot, report: messages.Admitted) -> None:
         try:
-            self.on_admitted(told.payload)
+            self.on_admitted(report.payload)
         except ValueError as error:
             raise WorkerError(f"Admitted: {error}") from error
         for slot in self.slots:
-            if slot is not teller:
-                slot.send(told)
+            if slot is not sender:
+                slot.send(report)
 
     # Queries -----------------------------------------------------------------------------
 

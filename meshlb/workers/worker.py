@@ -401,24 +401,24 @@ class Worker:
 
     async def _report_counters(self) -> None:
         """Report soon after the worker has done anything, and else every `REPORT_ANYWAY_S`."""
-        told: object = None
+        last_sent: object = None
         anyway_at = 0.0
 
         def report() -> None:
-            nonlocal told, anyway_at
+            nonlocal last_sent, anyway_at
             if self._lingers:
                 return
             if self._reader is not None:
                 self._reader.catch_up()
             self._collect_news()
             counts, now = self._counters.pack(), trio.current_time()
-            if counts != told or now >= anyway_at:
+            if counts != last_sent or now >= anyway_at:
                 anyway_at = next_tick(now, REPORT_ANYWAY_S)
                 self._channel.put(
                     messages.CounterReport(counts, own_lag.latest_s, own_lag.largest_s)
                 )
-            if counts != told:
-                told = counts
+            if counts != last_sent:
+                last_sent = counts
                 report_soon()
             else:
                 alarm.set(anyway_at)

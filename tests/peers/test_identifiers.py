@@ -20,7 +20,7 @@ pool = "app"
 routes = [{{ path = "/cart", pool = "cart" }}]
 
 [pool.app]
-sticky = [{{ by = "header", name = "X-User" }}]
+sticky = [{{ by = "url-path", regex = "^/doc/(.+)" }}, {{ by = "header", name = "X-User" }}]
 backend = [{{ name = "s1", address = "127.0.0.1:{backend}" }}]
 
 [pool.cart]
@@ -64,3 +64,6 @@ def test_commands_accept_the_identifiers_that_are_shown(
     assert "lb-1 is alive" in said("forget", node.cluster_address)
     assert said("unpin", short) == "unpinned"
     assert "no pin in any pool" in said("explain", "ann")
+    asyncio.run(visit(node, "/doc/plan", "ann"))
+    assert "recognised by url-path" in said("explain", "plan")
+    assert "url-path" in said("pins")

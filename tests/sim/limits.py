@@ -3,7 +3,7 @@
 import random
 from collections.abc import Collection, Sequence
 
-from meshlb.core.load.rate_limits import TELL_EVERY_S, Limits
+from meshlb.core.load.rate_limits import REPORT_EVERY_S, Limits
 
 STEP_S = 0.002
 
@@ -27,7 +27,7 @@ class Cluster:
         self.limits = [
             node.of(b"a route ", requests_per_s=rate, burst=burst) for node in self.nodes
         ]
-        self.tells_at = [self.random.uniform(0, TELL_EVERY_S) for _ in offered_per_s]
+        self.tells_at = [self.random.uniform(0, REPORT_EVERY_S) for _ in offered_per_s]
         self.mail: list[tuple[float, int, int, bytes]] = []
         self.now = 0.0
         self.let_in: list[tuple[float, int]] = []
@@ -66,7 +66,7 @@ class Cluster:
 
     def _tell(self, number: int) -> None:
         if self.now >= self.tells_at[number]:
-            self.tells_at[number] += TELL_EVERY_S
+            self.tells_at[number] += REPORT_EVERY_S
             for payload in self.nodes[number].news():
                 self.payloads += 1
                 self.mail += [

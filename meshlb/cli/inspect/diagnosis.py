@@ -184,11 +184,11 @@ def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
     If no node runs, or one of release 0.2 that does not tell, this command's Python is examined.
     """
     serves_tls = any(each.tls is not None for each in settings.listeners)
-    told = status.openssl
-    reason = told.reason if told else openssl.why_unavailable()
+    reported = status.openssl
+    reason = reported.reason if reported else openssl.why_unavailable()
     if not reason or not (serves_tls or any(each.tls for each in settings.pools.values())):
         return
-    python = "the node's Python" if told else f"this Python ({sys.executable})"
+    python = "the node's Python" if reported else f"this Python ({sys.executable})"
     cost = "requests over TLS are not handled in C and take three to five times the CPU"
     if serves_tls:
         cost += ", and TLS sessions resume only where they began"

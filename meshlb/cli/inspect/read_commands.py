@@ -106,10 +106,10 @@ def _service_rows(answer: views.StatusView) -> dict[str, str | None]:
 
 
 def _configuration(config: views.ConfigView) -> str:
-    told, pushed = f"in force since {plain_text.moment(config.loaded_at)}", config.pushed
+    text, pushed = f"in force since {plain_text.moment(config.loaded_at)}", config.pushed
     if pushed is None:
-        return told
-    return f"{told}; push {pushed.number} was by {pushed.by}, {plain_text.moment(pushed.at)}"
+        return text
+    return f"{text}; push {pushed.number} was by {pushed.by}, {plain_text.moment(pushed.at)}"
 
 
 def _addresses(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
@@ -146,21 +146,21 @@ def _kubernetes(known: views.KubernetesView | None) -> dict[str, str]:
         return {}
     served = "" if known.ingresses is None else f"; Ingress objects served: {known.ingresses:,}"
     state = f"may be outdated: {known.reason}" if known.reason else f"watching {known.api}"
-    told = {f"Ingress {name}": fault for name, fault in _faults_of_objects(known).items()}
+    rows = {f"Ingress {name}": fault for name, fault in _faults_of_objects(known).items()}
     if api := known.gateway_api:
         served += f"; Gateways: {api.gateways:,}; their routes: {api.routes:,}"
-        told |= _faults_of_objects(api)
-    return {"Kubernetes": state + served, **dict(sorted(told.items()))}
+        rows |= _faults_of_objects(api)
+    return {"Kubernetes": state + served, **dict(sorted(rows.items()))}
 
 
 def _faults_of_objects(known: views.KubernetesView | views.GatewayApiView) -> dict[str, str]:
-    told = {name: f"partly applied: {'; '.join(each)}" for name, each in known.notes.items()}
-    return told | {name: f"rejected: {reason}" for name, reason in known.rejected.items()}
+    faults = {name: f"partly applied: {'; '.join(each)}" for name, each in known.notes.items()}
+    return faults | {name: f"rejected: {reason}" for name, reason in known.rejected.items()}
 
 
 def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, str]:
     """Describe the certificates that the cluster orders automatically."""
-    told = {}
+    rows = {}
     for each in certificates:
         ends, again = each.ends, plain_text.moment(each.next_order)
         line = (
@@ -177,8 +177,8 @@ def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, st
             line += f"; the next one will be ordered at {again}"
         if each.reason:
             line += f"; failed for {', '.join(each.names)}: {each.reason}"
-        told[f"certificate {', '.join(names)}" + (f" and {more} more" if more > 0 else "")] = line
-    return told
+        rows[f"certificate {', '.join(names)}" + (f" and {more} more" if more > 0 else "")] = line
+    return rows
 
 
 def _earlier(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
@@ -197,9 +197,9 @@ def _workers(workers: Sequence[views.WorkerView]) -> str | None:
         return None
     accepting = sum(worker.accepting for worker in workers)
     clients = ", ".join(str(worker.connections + worker.tunnels) for worker in workers)
-    told = f"{accepting} of {len(workers)} accepting; clients per worker: {clients}"
+    text = f"{accepting} of {len(workers)} accepting; clients per worker: {clients}"
     restarts = sum(worker.restarts for worker in workers)
-    return f"{told}; restarts: {restarts}" if restarts else told
+    return f"{text}; restarts: {restarts}" if restarts else text
 
 
 def _pubsub(pubsub: views.PubsubView | None) -> str | None:
@@ -215,10 +215,10 @@ def _values(values: views.ValuesView | None) -> str | None:
         return None
     room = f"{show.size(values.size_bytes)} of {show.size(values.room_bytes)}"
     voters = ", ".join(values.voters) or "none yet"
-    told = f"{values.keys:,} in the cluster, {room}; voters: {voters}"
+    text = f"{values.keys:,} in the cluster, {room}; voters: {voters}"
     if not values.written:
-        return f"{told}; cannot be saved, so this node does not vote: {values.reason}"
-    return told if values.in_sync else f"{told}; catching up"
+        return f"{text}; cannot be saved, so this node does not vote: {values.reason}"
+    return text if values.in_sync else f"{text}; catching up"
 
 
 @click.command()

@@ -228,8 +228,8 @@ def _stickiness(sessions: SessionsView | None) -> list[Text]:
 def whose_figures(nodes: CountedNodesView | None) -> list[Text]:
     """Return the lines that say which nodes a table of pools is about."""
     if nodes is None:
-        told = "figures are of all live nodes, states as this node sees them; it is too old to say"
-        return [Text(f"{told} which nodes are missing, or which connections are tunnels", "dim")]
+        text = "figures are of all live nodes, states as this node sees them; it is too old to say"
+        return [Text(f"{text} which nodes are missing, or which connections are tunnels", "dim")]
     counted, lines = nodes.counted, []
     if len(counted) > 1 or nodes.missing:
         whose = f"all {len(counted)} nodes" if not nodes.missing else ", ".join(counted)

@@ -10,11 +10,11 @@ def summary(split: SplitView) -> str:
             f"no route has it any more, but a new one would get {weights(split)};"
             f" run `meshlb split --reset {split.name}`"
         )
-    told = ", ".join(
+    text = ", ".join(
         f"{pool.name} {percent(pool.share)}" + (f" ({why})" if (why := remark(pool)) else "")
         for pool in split.pools
     )
-    return f"{told}; set at {split.override.by}" if split.override else told
+    return f"{text}; set at {split.override.by}" if split.override else text
 
 
 def weights(split: SplitView) -> str:

@@ -441,13 +441,13 @@ def _refuse_duplicate_name(
     """Refuse a name that a live member already has, as that member would reject this node."""
     for member, address in files.members:
         if member == name and address.rpartition(":")[0] != own:
-            told = (
+            text = (
                 f"{address} is already called {name}: give this machine a different name"
                 " (`hostnamectl hostname NAME`)"
             )
             if will_start:
-                raise NodeRefusedError(f"{told}, and run this command again. Nothing was written")
-            echo(f"meshlb: {told}, or set `node.name`", err=True)
+                raise NodeRefusedError(f"{text}, and run this command again. Nothing was written")
+            echo(f"meshlb: {text}, or set `node.name`", err=True)
 
 
 def _witness_files(
@@ -470,11 +470,11 @@ def _witness_files(
             lay_over(stated, tomllib.loads(text_of(Path(name), files.content[name][1])))
         cluster, port = stated["cluster"], str(stated["cluster"]["bind"]).rpartition(":")[2]
     except (ValueError, KeyError):
-        told = (
+        message = (
             f"{files.config} of the member at {files.own} is invalid: run `meshlb check` there for"
             " details"
         )
-        raise NodeRefusedError(f"{told}. Nothing was written") from None
+        raise NodeRefusedError(f"{message}. Nothing was written") from None
     seeds = [*cluster.get("join", ()), *_seeds(files, port)]
     text = LINK + WITNESS.format(
         data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=f"{own}:{port}"

@@ -270,7 +270,7 @@ class BackendWait:
 
     def _move(self, spread_s: float) -> None:
         """Move the sessions at an even pace, and put the backends into maintenance."""
-        self._say(
+        self._print(
             f"timed out; moving the remaining sessions within {plain_text.duration(spread_s)}"
         )
         for start, end in paced_shares(max(left.pins for left in self._left), spread_s):
@@ -290,7 +290,7 @@ class BackendWait:
 
     # Output
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         if not self._as_json:
             plain_text.line(text)
 
@@ -301,7 +301,7 @@ class BackendWait:
             self._printed = lines, time.monotonic()
             for left in self._left:
                 if not left.empty:
-                    self._say(self._describe(left))
+                    self._print(self._describe(left))
 
     def _end(self, outcome: str) -> int:
         """Print the last state, and return the exit code."""
@@ -309,9 +309,9 @@ class BackendWait:
             backends = [left.json for left in self._left]
             show_json({"outcome": outcome, "moved": self._moved, "backends": backends})
         for left in self._left:
-            self._say(self._describe(left))
+            self._print(self._describe(left))
         if self._moved:
-            self._say(f"{_count(self._moved, 'pin')} moved to other backends")
+            self._print(f"{_count(self._moved, 'pin')} moved to other backends")
         return EXIT_CODES.get(outcome, 1)
 
     def _what_follows(self) -> str:

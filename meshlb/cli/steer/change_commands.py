@@ -235,8 +235,8 @@ def _leave_for_good(client: AdminClient, as_json: bool) -> None:
         echo(REJOIN_HINT, err=True)
     elif not as_json:
         plain_text.line("the node has left, and its systemd unit is disabled")
-    told = f"{', '.join(answer['forgotten_by'])} will forget it"
-    show_json(answer) if as_json else plain_text.line(told)
+    message = f"{', '.join(answer['forgotten_by'])} will forget it"
+    show_json(answer) if as_json else plain_text.line(message)
     if has_unit and not is_disabled:
         raise IncompleteChangeError("the node is leaving, but its systemd unit is still enabled")
 

@@ -289,21 +289,21 @@ def _refuse_to_leave_out(client: AdminClient, beside: Collection[str]) -> None:
 
 
 def _summary(answer: PushView, *, upgrades: bool) -> str:
-    told = f"push {answer.number}: applied by {', '.join(answer.taken_by) or 'no node'}"
+    text = f"push {answer.number}: applied by {', '.join(answer.taken_by) or 'no node'}"
     if answer.to_upgrade and upgrades:
         saved = ", ".join(sorted({*answer.taken_by, *answer.to_upgrade}))
-        told = f"push {answer.number}: saved by {saved}"
+        text = f"push {answer.number}: saved by {saved}"
     elif answer.to_upgrade:
-        told += f"; {', '.join(answer.to_upgrade)} will apply it after `meshlb upgrade` there"
+        text += f"; {', '.join(answer.to_upgrade)} will apply it after `meshlb upgrade` there"
     if answer.waiting_for:
-        told += (
+        text += (
             f"; {', '.join(answer.waiting_for)} did not save and apply it yet, see the log there"
         )
     if answer.away:
-        told += f"; {', '.join(answer.away)} will apply it on returning"
+        text += f"; {', '.join(answer.away)} will apply it on returning"
     if answer.removed:
-        told += f"; no longer included: {', '.join(answer.removed)}"
-    return told
+        text += f"; no longer included: {', '.join(answer.removed)}"
+    return text
 
 
 def _user_at_host() -> str:
@@ -327,10 +327,10 @@ def _printing_progress(client: AdminClient) -> Iterator[None]:
                 waiting_for = ask_status(client).config.waiting_for or ()
             except NodeRefusedError:
                 continue
-            told = ", ".join(waiting_for)
-            if told and told != before and not has_ended.is_set():
-                echo(f"waiting for {told}", err=True)
-                before = told
+            names = ", ".join(waiting_for)
+            if names and names != before and not has_ended.is_set():
+                echo(f"waiting for {names}", err=True)
+                before = names
 
     reporter = threading.Thread(target=look, daemon=True)
     reporter.start()

@@ -98,12 +98,12 @@ class RollingUpgrade:
                 self.by_hand.append(name)
             elif name in due:
                 goal = f"from {each.version} to {each.installed}"
-                self._say(f"{name}: upgrading {goal if is_other else 'to apply its file'}")
+                self._print(f"{name}: upgrading {goal if is_other else 'to apply its file'}")
                 if (now := self._when_ready().get(name)) is None or now.pid != each.pid:
                     raise self._stopped(f"{name}: something else has just upgraded or stopped it")
                 self._upgrade_own(name) if each.is_self else self._upgrade_other(each)
             else:
-                self._say(f"{name}: already runs the installed meshlb {each.version}")
+                self._print(f"{name}: already runs the installed meshlb {each.version}")
 
     def finish(self) -> None:
         """Print the result, or raise `IncompleteChangeError` if members need a manual upgrade."""
@@ -112,7 +112,7 @@ class RollingUpgrade:
                 f"left out {', '.join(self.by_hand)}, because releases up to 0.4.1 do not upgrade"
                 " from another node. Run `meshlb upgrade` on each that needs it, one at a time"
             )
-        self._say(f"done: upgraded {', '.join(sorted(self.upgraded)) or 'no node'}")
+        self._print(f"done: upgraded {', '.join(sorted(self.upgraded)) or 'no node'}")
 
     def _upgrade_own(self, name: str) -> None:
         try:
@@ -146,7 +146,7 @@ class RollingUpgrade:
 
     def _when_ready(self) -> Members:
         """Return the members once all are ready: an upgrade needs the others to stand in."""
-        begun_at, said = time.monotonic(), set[str]()
+        begun_at, printed = time.monotonic(), set[str]()
         while True:
             members = self._ask()
             late = [each for each in members.values() if each.not_ready or not each.version]
@@ -160,9 +160,9 @@ class RollingUpgrade:
                     "all members must be ready. Start or `meshlb forget` a missing one; or do"
                     " without it, by `meshlb push --for-upgrade` and `meshlb upgrade` on each node",
                 )
-            for reason in sorted({*reasons} - said):
+            for reason in sorted({*reasons} - printed):
                 echo(f"waiting for {reason}", err=True)
-                said.add(reason)
+                printed.add(reason)
             time.sleep(POLL_S)
 
     def _ask(self, **query: str) -> Members:
@@ -171,14 +171,14 @@ class RollingUpgrade:
 
     def _done(self, name: str, process: str) -> None:
         self.upgraded.append(name)
-        self._say(f"{name}: upgraded: {process}")
+        self._print(f"{name}: upgraded: {process}")
 
     def _stopped(self, *reasons: str) -> NodeRefusedError:
         done = ", ".join(self.upgraded) or "no node"
         advice = f"stopped after upgrading {done}; to continue, run this command again"
         return NodeRefusedError("\nmeshlb: ".join([*reasons, advice]))
 
-    def _say(self, line: str) -> None:
+    def _print(self, line: str) -> None:
         echo(line, err=self._as_json)
 
 

@@ -94,7 +94,7 @@ class LostClients:
         self._telling: dict[str, trio.CancelScope] = {}
         self._turn = trio.Lock()
         self._fault = ""
-        self.reported = 0
+        self.told = 0
         addresses.on_taken = self.taken
         mesh.broadcasts.handle(CLIENTS, self._receive)
         mesh.best_effort.watch(opened=self.opened)
@@ -216,7 +216,7 @@ class LostClients:
                     continue
                 if not is_told:
                     is_told = True
-                    self.reported += count
+                    self.told += count
                     _log.info(
                         "prompted the clients of a failed node's floating address to reconnect",
                         address=address,

@@ -35,28 +35,6 @@ SAVING_S: Final = 3.0
 """
 
 
-class _OlderTable:
-    """Estimates whether the override table of a member that runs a release up to 0.4 is full.
-
-    Such a member never expires overrides, and also acknowledges those for which it has no room.
-    """
-
-    def __init__(self) -> None:
-        self._held: set[Subject] = set()
-        self._offered: set[Subject] = set()
-
-    def note(self, overrides: Iterable[Override], *, are_held: bool = False) -> None:
-        """Note overrides that the member has been sent, or has sent itself if `are_held`."""
-        for subject in map(subject_of, overrides):
-            for known in (self._offered, self._held) if are_held else (self._offered,):
-                if len(known) <= OVERRIDES_MAX:
-                    known.add(subject)
-
-    def may_lack(self, override: Override) -> bool:
-        """Return whether the member may have had no room for an override."""
-        return len(self._offered) > OVERRIDES_MAX and subject_of(override) not in self._held
-
-
 class OverrideGossip:
     """Brings overrides to every member of the cluster."""
 
@@ -79,12 +57,12 @@ class OverrideGossip:
         self._overrides = overrides
         self._broadcasts = broadcasts
         self._on_news = on_news
-        self._tell_all = send_to_all
-        self._older: dict[NodeName, _OlderTable] = {}
+        self._send_to_all = send_to_all
+        self._legacy_tables: dict[NodeName, _LegacyTable] = {}
         self._refused_by: dict[Payload, set[NodeName]] = {}
         broadcasts.handle(
             BACKEND_STATE,
-            self._receive_order,
+            self._receive_override,
             gone=self._forget_member,
             defer_ack=overrides.disk.after,
         )
@@ -96,39 +74,39 @@ class OverrideGossip:
         link.send(*(overrides := self._overrides.vouched()))
         self._forget_member(link.name)
         if not link.dialect.has(Feature.VOUCHING):
-            self._older[link.name] = _OlderTable()
-            self._older[link.name].note(overrides)
+            self._legacy_tables[link.name] = _LegacyTable()
+            self._legacy_tables[link.name].note(overrides)
 
     def _forget_member(self, name: NodeName) -> None:
-        self._older.pop(name, None)
+        self._legacy_tables.pop(name, None)
 
     def receive(
-        self, teller: NodeName, messages: Iterable[Message], *, is_vouched: bool = False
+        self, sender: NodeName, messages: Iterable[Message], *, is_vouched: bool = False
     ) -> None:
         """Apply the overrides among `messages`, and forward those that are new."""
         overrides = [message for message in messages if isinstance(message, Override)]
         if not overrides:
             return
-        if teller in self._older:  # It broadcasts its own override even if it has no room.
-            self._older[teller].note(overrides, are_held=not is_vouched)
+        if sender in self._legacy_tables:  # It broadcasts its own override even if it has no room.
+            self._legacy_tables[sender].note(overrides, are_held=not is_vouched)
         for override in self._overrides.merge(overrides, is_vouched=is_vouched):
             self._on_news(override)
-            self._tell_all(override, teller)
+            self._send_to_all(override, sender)
             self._note_sent(override)
         self._overrides.save()
 
     def _note_sent(self, override: Override) -> None:
-        for table in self._older.values():
+        for table in self._legacy_tables.values():
             table.note([override])
 
     def _receive_in_use(self, sender: NodeName, payload: Payload) -> None:
         self.receive(sender, decode(payload), is_vouched=True)
 
-    def _receive_order(self, sender: NodeName, payload: Payload) -> None:
+    def _receive_override(self, sender: NodeName, payload: Payload) -> None:
         known = self._overrides
-        orders = [message for message in decode(payload) if isinstance(message, Override)]
-        self.receive(sender, orders, is_vouched=True)
-        if any(known.of(subject_of(it)) is None and known.locate(it) is not None for it in orders):
+        new = [message for message in decode(payload) if isinstance(message, Override)]
+        self.receive(sender, new, is_vouched=True)
+        if any(known.of(subject_of(it)) is None and known.locate(it) is not None for it in new):
             self._broadcasts.send_once(REFUSED, payload)
 
     def _receive_refusal(self, sender: NodeName, payload: Payload) -> None:
@@ -157,6 +135,28 @@ class OverrideGossip:
             )
         finally:
             self._refused_by.pop(payload, None)
-        full.update(name for name, table in self._older.items() if table.may_lack(override))
+        full.update(name for name, table in self._legacy_tables.items() if table.may_lack(override))
         # A member that has no room for a reset has no override for it to undo, so that is no error.
         return receipt, set() if is_reset(override) else full
+
+
+class _LegacyTable:
+    """Estimates whether the override table of a member that runs a release up to 0.4 is full.
+
+    Such a member never expires overrides, and also acknowledges those for which it has no room.
+    """
+
+    def __init__(self) -> None:
+        self._held: set[Subject] = set()
+        self._offered: set[Subject] = set()
+
+    def note(self, overrides: Iterable[Override], *, are_held: bool = False) -> None:
+        """Note overrides that the member has been sent, or has sent itself if `are_held`."""
+        for subject in map(subject_of, overrides):
+            for known in (self._offered, self._held) if are_held else (self._offered,):
+                if len(known) <= OVERRIDES_MAX:
+                    known.add(subject)
+
+    def may_lack(self, override: Override) -> bool:
+        """Return whether the member may have had no room for an override."""
+        return len(self._offered) > OVERRIDES_MAX and subject_of(override) not in self._held

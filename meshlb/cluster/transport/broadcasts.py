@@ -146,7 +146,7 @@ class Broadcasts:
         handler: Handler[T],
         *,
         gone: OnPeer = lambda member: None,
-        refuse: Handler[T] = lambda member, said: None,
+        refuse: Handler[T] = lambda member, content: None,
         defer_ack: Deferral = lambda send: send(),
     ) -> None:
         """Call `handler` with messages of other members on `topic`.
@@ -158,21 +158,21 @@ class Broadcasts:
         self._handlers[topic.name] = topic, handler, refuse, defer_ack
         self._on_gone.append(gone)
 
-    def send_once(self, topic: Topic[T], said: T) -> None:
+    def send_once(self, topic: Topic[T], content: T) -> None:
         """Send a message to every live member, and do not wait for acknowledgements."""
         self._numbers += 1
-        message = Broadcast(self._numbers, topic.name, topic.pack(said))
+        message = Broadcast(self._numbers, topic.name, topic.pack(content))
         for member in self._members():
-            self._tell(member, topic, message)
+            self._send_to(member, topic, message)
 
-    def _tell(self, peer: NodeName, topic: Topic[T], message: Broadcast) -> None:
+    def _send_to(self, peer: NodeName, topic: Topic[T], message: Broadcast) -> None:
         if not self._is_refused(topic):
             self._send(peer, message)
 
     async def broadcast(
         self,
         topic: Topic[T],
-        said: T,
+        content: T,
         *,
         timeout_s: float = TIMEOUT_S,
         may_skip: MaySkip = lambda silent: False,
@@ -180,13 +180,13 @@ class Broadcasts:
     ) -> Receipt:
         """Send a message to every live member, to be handled by its handler for the topic.
 
-        The packed message `said` may have at most `PAYLOAD_BYTES_MAX`. Returns once every member
+        The packed message `content` may have at most `PAYLOAD_BYTES_MAX`. Returns once every member
         has acknowledged it, has died or has left, or after `timeout_s`. With a timeout of 0, it
         returns at once, and messages lost with a broken stream are not repeated. After each
         acknowledgement, `may_skip` says whether the members that are still silent can be left out.
         After `timeout_s`, `extra_s` says how much longer to wait for them.
         """
-        payload = topic.pack(said)
+        payload = topic.pack(content)
         if len(payload) > PAYLOAD_BYTES_MAX:
             raise ValueError(
                 f"a payload may have at most {PAYLOAD_BYTES_MAX} bytes, found {len(payload)}"
@@ -196,7 +196,7 @@ class Broadcasts:
             message = Broadcast(self._numbers, topic.name, payload)
             under_way = _UnderWay(topic, message, self._members(), may_skip)
             for member in sorted(under_way.waiting_for):
-                self._tell(member, topic, message)
+                self._send_to(member, topic, message)
             self._under_way[message.number] = under_way
             try:
                 if under_way.waiting_for:
@@ -214,7 +214,7 @@ class Broadcasts:
         self._streams.pop(peer, None)
         for under_way in self._under_way.values():
             if peer in under_way.waiting_for:
-                self._tell(peer, under_way.topic, under_way.message)
+                self._send_to(peer, under_way.topic, under_way.message)
 
     def gone(self, member: NodeName) -> None:
         """Stop waiting for `member`, which is dead or has left."""
@@ -318,7 +318,7 @@ class BestEffortBroadcasts:
         self._on_opened.append(opened)
         self._on_closed.append(closed)
 
-    def post(self, topic: Topic[T], *said: T, to: NodeName | None = None) -> None:
+    def post(self, topic: Topic[T], *items: T, to: NodeName | None = None) -> None:
         """Send messages to every member that has a stream, or only to `to`.
 
         Messages that belong together must be sent in one call: a member that falls behind between
@@ -326,7 +326,9 @@ class BestEffortBroadcasts:
         """
         if self._is_refused(topic):
             return
-        encoded = [encode_message(Broadcast(POSTED, topic.name, topic.pack(each))) for each in said]
+        encoded = [
+            encode_message(Broadcast(POSTED, topic.name, topic.pack(each))) for each in items
+        ]
         defer = self._batched.get(topic.name)
         for link in self._links():
             if to is not None and to != link.name:

@@ -115,7 +115,7 @@ class Link:
         self._unwritten = b""
         """The rest of a frame that the kernel has not accepted yet, as it goes on the wire."""
         self._now = trio.lowlevel.current_clock().current_time
-        self._heard_at = self._said_at = now
+        self._heard_at = self._sent_at = now
         self._stuck_since = math.inf
         self._nap = trio.CancelScope()
 
@@ -235,11 +235,11 @@ class Link:
         elif self._unwritten:
             if now >= self._stuck_since + STALL_S:
                 self.close("stalled")
-        elif now >= self._said_at + KEEPALIVE_S:
+        elif now >= self._sent_at + KEEPALIVE_S:
             self._write_frame(join(self._next_batch()))
             self.flush()
         waits_until = (
-            self._stuck_since + STALL_S if self._unwritten else self._said_at + KEEPALIVE_S
+            self._stuck_since + STALL_S if self._unwritten else self._sent_at + KEEPALIVE_S
         )
         due_at = min(self._heard_at + SILENCE_S, waits_until)
         # Check at an earlier tick, when the process is awake anyway; mostly the deadline has moved.
@@ -316,16 +316,16 @@ class Link:
         frame = self._established.sealer.seal(plain)
         if self._tls is not None:
             frame = self._tls.encrypt(frame)
-        self._said_at = self._now()
+        self._sent_at = self._now()
         if (written := write_some(self._descriptor, frame)) < len(frame):
-            self._unwritten, self._stuck_since = frame[written:], self._said_at
+            self._unwritten, self._stuck_since = frame[written:], self._sent_at
             self._nap.deadline = min(self._nap.deadline, self._stuck_since + STALL_S)
             if self._is_registered:
                 self._reactor.watch(self._descriptor, READ | WRITE)
 
     def _write_rest(self) -> None:
         """Write the rest of a frame, then everything queued, until the kernel accepts no more."""
-        self._said_at = self._now()
+        self._sent_at = self._now()
         self._unwritten = self._unwritten[write_some(self._descriptor, self._unwritten) :]
         self.flush()
         if not self._unwritten:

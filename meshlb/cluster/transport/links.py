@@ -599,15 +599,15 @@ class RefusalLog:
 
     def __init__(self, counters: MeshCounters) -> None:
         self._counters = counters
-        self._told: dict[Address, Refusal] = {}
+        self._logged: dict[Address, Refusal] = {}
         self._throttle = LogThrottle(REFUSAL_LOG_EVERY_S)
 
     def refused_by(self, address: Address, reason: Refusal, detail: str = "") -> None:
         """Note that the member at `address` has refused this node."""
         self._counters.refused_by_peers[reason.value] += 1
-        if reason not in _MEANING or self._told.get(address) is reason:
+        if reason not in _MEANING or self._logged.get(address) is reason:
             return
-        keep_newest(self._told, address, reason, REFUSING_ADDRESSES_MAX)
+        keep_newest(self._logged, address, reason, REFUSING_ADDRESSES_MAX)
         _log.error(
             "a member refused this node; retrying",
             member=str(address),
@@ -618,7 +618,7 @@ class RefusalLog:
 
     def admitted_by(self, address: Address) -> None:
         """Note that a handshake succeeded, so that a later refusal by `address` is logged."""
-        self._told.pop(address, None)
+        self._logged.pop(address, None)
 
     def refused(
         self,

@@ -32,52 +32,52 @@ class ValuePeers:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._tell: Callable[[Event], None] = lambda event: None
-        self._told: MembersChanged | None = None
+        self._emit: Callable[[Event], None] = lambda event: None
+        self._last_view: MembersChanged | None = None
         self.zone_of: Callable[[NodeName], str | None] = lambda name: None
         """Returns the zone of a member; empty if it has none, None if it has not reported one."""
 
-    def begin(self, tell: Callable[[Event], None]) -> None:
-        """Call `tell` with each event from now on; call this before there is any stream."""
-        self._tell, self._told = tell, None
+    def begin(self, emit: Callable[[Event], None]) -> None:
+        """Call `emit` with each event from now on; call this before there is any stream."""
+        self._emit, self._last_view = emit, None
         self.view_changed()
 
     @property
     def is_outdated(self) -> bool:
         """Whether this node has gained or lost the majority since the agreement was told."""
-        told = self._told
-        return told is not None and told.has_majority != self._membership.has_majority
+        last = self._last_view
+        return last is not None and last.has_majority != self._membership.has_majority
 
     def opened(self, link: Link) -> None:
         """Report a new stream."""
         if link.supports(VotersState):
             knows_packed = link.dialect.has(Feature.PACKED_BALLOTS)
-            self._tell(PeerConnected(link.name, link.supports(Abstention), knows_packed))
+            self._emit(PeerConnected(link.name, link.supports(Abstention), knows_packed))
 
     def closed(self, link: Link) -> None:
         """Report that a stream has closed."""
         if link.supports(VotersState):
-            self._tell(PeerLost(link.name))
+            self._emit(PeerLost(link.name))
 
     def heard(self, link: Link, messages: tuple[ValuesMessage, ...]) -> None:
         """Pass on the messages about values in a frame."""
-        self._tell(PeerMessages(link.name, messages))
+        self._emit(PeerMessages(link.name, messages))
 
     def view_changed(self) -> None:
         """Report the members again if this node's view of them has changed."""
         membership = self._membership
         live = [member for member in membership.members() if member.is_live]
-        said = {member.name: self.zone_of(member.name) for member in live}
-        zones = {name: zone for name, zone in said.items() if zone is not None}
-        now = MembersChanged(
-            live=frozenset(said),
+        reported_zones = {member.name: self.zone_of(member.name) for member in live}
+        zones = {name: zone for name, zone in reported_zones.items() if zone is not None}
+        view = MembersChanged(
+            live=frozenset(reported_zones),
             founders=membership.count,
             may_found=not (membership.voters or membership.me.is_witness)
             and membership.ownership.quorate,
             has_majority=membership.has_majority,
-            zones=zones if len(zones) == len(said) else {},
+            zones=zones if len(zones) == len(reported_zones) else {},
             witnesses=frozenset(member.name for member in live if member.is_witness),
         )
-        if now != self._told:
-            self._told = now
-            self._tell(now)
+        if view != self._last_view:
+            self._last_view = view
+            self._emit(view)

@@ -119,7 +119,7 @@ RETRY_S: Final = 1.0
 WALL_CLOCK_S: Final = 1.0
 """How often the agreement is told the time of the wall clock."""
 
-STOOD_STILL_S: Final = 1.5
+STALL_S: Final = 1.5
 """After this long without a round, the process was suspended: rounds come at least every second."""
 
 LAG_STEP_S: Final = 0.1
@@ -137,7 +137,7 @@ LASTING_AFTER_S: Final = 2.0
 """How long after the majority returns an answer that was given without it may still be in effect.
 """
 
-UNTOLD_MAX: Final = 65_536
+UNSENT_MAX: Final = 65_536
 UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
 """Limits for what waits for the disk: the number of effects plus their changed keys, and the bytes
 of values. Beyond them the node acts as if the disk were full."""
@@ -227,7 +227,7 @@ class ReplicatedValues(Machine[Effect]):
 
     _listed: tuple[trio.lowlevel.Task, ListedKeys] | None = None
     """The keys that a task has just got from the others, because this member abstains."""
-    _told_voters: VotersProven | None = None
+    _reported_voters: VotersProven | None = None
     """The voters as last reported while this member abstains."""
 
     def __init__(
@@ -270,7 +270,7 @@ class ReplicatedValues(Machine[Effect]):
         self._events: list[Event] = []
         self._untaken: dict[bytes, int] = {}
         """The last queued command's token for each key it may change: later reads must see that."""
-        self._untold = 0
+        self._unsent = 0
         """The number of effects that wait for the next commit, and of the changed keys in them."""
         self._flushing_since: float | None = None
         self._waiting: dict[int, _Command] = {}
@@ -280,7 +280,7 @@ class ReplicatedValues(Machine[Effect]):
         self._is_running = False
         self.now = self.clock()
         """When the latest round started."""
-        self.stood_still_s = 0.0
+        self.stalled_s = 0.0
         """The total time for which this process was suspended or late, as of the latest round."""
         self._goes_on_at = -math.inf
         """When the next round may start after a suspension."""
@@ -369,14 +369,14 @@ class ReplicatedValues(Machine[Effect]):
             has_come.set()
 
         self._listing[token] = take
-        ends_at = self.clock() - self.stood_still_s + CHANGE_TIMEOUT_S
+        ends_at = self.clock() - self.stalled_s + CHANGE_TIMEOUT_S
         try:
-            while not answers and self._note_time(self.clock()) - self.stood_still_s < ends_at:
+            while not answers and self._note_time(self.clock()) - self.stalled_s < ends_at:
                 self.receive(RangeAsked(token, after, limit))
                 with trio.move_on_after(ASK_AGAIN_S):
                     await has_come.wait()
             while self._lacks_keys:
-                if self._note_time(self.clock()) - self.stood_still_s >= ends_at:
+                if self._note_time(self.clock()) - self.stalled_s >= ends_at:
                     break
                 await trio.sleep(LACKS_POLL_S)
         finally:
@@ -566,16 +566,16 @@ class ReplicatedValues(Machine[Effect]):
     def _note_time(self, now: float, late_s: float = 0.0) -> float:
         """Return `now`; if this process was suspended or is late, extend all time limits."""
         previous, lag_s = self.now, min(late_s, now - self.now)
-        stood_still_s, self.now = now - previous, now
-        if stood_still_s > STOOD_STILL_S:
-            stood_still_s -= LAG_STEP_S  # Each round uses up some time, so that limits are reached.
-            self.stood_still_s += stood_still_s
-            self._events.insert(0, ProcessPaused(stood_still_s))
+        stalled_s, self.now = now - previous, now
+        if stalled_s > STALL_S:
+            stalled_s -= LAG_STEP_S  # Each round uses up some time, so that limits are reached.
+            self.stalled_s += stalled_s
+            self._events.insert(0, ProcessPaused(stalled_s))
             if previous >= self._goes_on_at:  # Else a starved process would never get a round.
                 self._goes_on_at = now + SIGNS_S
                 self._lane.wake_at(self._goes_on_at)
         elif lag_s > LAG_S_MIN:
-            self.stood_still_s += lag_s
+            self.stalled_s += lag_s
             self._events.insert(0, ProcessLagged(lag_s))
         return now
 
@@ -622,7 +622,7 @@ class ReplicatedValues(Machine[Effect]):
                 at_once.append(effect)
             else:
                 later.append(effect)
-                self._untold += 1 + len(effect.keys) if type(effect) is Stored else 1
+                self._unsent += 1 + len(effect.keys) if type(effect) is Stored else 1
         return at_once, later
 
     def _abstain_if_due(self, now: float) -> list[Effect]:
@@ -638,7 +638,7 @@ class ReplicatedValues(Machine[Effect]):
             return []
         effects: list[Effect] = []
         if not machine.abstains:
-            self._told_voters = None
+            self._reported_voters = None
             error = ValuesError("MISCONF", f"{reason}; the change may still take effect")
             withdrawn = self._lane.withdraw(_ends_with_vote)
             effects += [ChangeFailed(it.token, error) for it in withdrawn if type(it) is ChangeDone]
@@ -649,14 +649,14 @@ class ReplicatedValues(Machine[Effect]):
         machine = self.machine
         if machine.is_alone:  # The member that acts for this one may just have reported it.
             self._alone_at = now
-        if machine.voters is not self._told_voters and machine.is_vote_written:
-            self._told_voters = machine.voters
+        if machine.voters is not self._reported_voters and machine.is_vote_written:
+            self._reported_voters = machine.voters
             self.on_voters(machine.voters)
         return [each for each in effects if not isinstance(each, VotersProven)]
 
     def end_round(self, now: float) -> None:
         """Abstain if too much waits for the disk, and plan the next round."""
-        is_behind = self._untold > UNTOLD_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX
+        is_behind = self._unsent > UNSENT_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX
         if is_behind and self.degraded is None:
             self._fail("the disk is too slow")
         if self._events:
@@ -674,7 +674,7 @@ class ReplicatedValues(Machine[Effect]):
             while (write := self._store.begin_commit()) is not None:
                 began_at = self.clock()
                 if self._store.is_durable:
-                    self._untold, self._flushing_since = 0, began_at
+                    self._unsent, self._flushing_since = 0, began_at
                     self._thread.submit(
                         self.disk.timed(write, self._store.unflushed_bytes), self._flushed
                     )
@@ -686,7 +686,7 @@ class ReplicatedValues(Machine[Effect]):
         except StoreError as error:
             self._fail(str(error))
             return FAILED
-        self._untold = 0
+        self._unsent = 0
         if self.degraded is not None:
             self._recover()
         return DONE
@@ -752,7 +752,7 @@ class ReplicatedValues(Machine[Effect]):
             elif isinstance(effect, VotersProven):
                 self.on_voters(effect)
             elif isinstance(effect, VotersChanged):
-                self._tell_voters(effect)
+                self._report_voters(effect)
             elif isinstance(effect, DiskBehind):
                 self.on_behind(effect.is_behind or self.machine.is_disk_behind)
             elif isinstance(effect, DiskRestored):
@@ -780,7 +780,7 @@ class ReplicatedValues(Machine[Effect]):
             if waiting is not None:
                 waiting.end(answer.answer if isinstance(answer, ChangeDone) else answer.error)
 
-    def _tell_voters(self, change: VotersChanged) -> None:
+    def _report_voters(self, change: VotersChanged) -> None:
         names = [voter.name for voter in change.voters]
         _log.info(
             "voters changed; the new list has this serial number",
@@ -857,7 +857,7 @@ class _Command(ChangeAsked):
         self._began_at, self._frame = values.clock(), values.frame
         if self.waits_since_ms:
             self.waits_since_ms += self._frame.offset_ms
-        self._stood_still_s = values.stood_still_s
+        self._stalled_s = values.stalled_s
         """The total delay of this process when the command began; later delays extend its limit."""
         self._is_waited_for = ASKER.get()
         self._is_write = False
@@ -912,8 +912,8 @@ class _Command(ChangeAsked):
     def _is_late(self) -> bool:
         """Return whether the command timed out or its client left: it might undo later writes."""
         values = self._values
-        stood_still_s = values.stood_still_s - self._stood_still_s
-        if values.now >= self._began_at + stood_still_s + CHANGE_TIMEOUT_S:
+        stalled_s = values.stalled_s - self._stalled_s
+        if values.now >= self._began_at + stalled_s + CHANGE_TIMEOUT_S:
             return True
         return self._is_waited_for is not None and not self._is_waited_for()
 

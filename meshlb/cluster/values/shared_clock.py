@@ -56,7 +56,7 @@ REVIEW_EVERY_S: Final = 0.5
 STEP_MS_MIN: Final = 100
 """A smaller step of the wall clock waits for the next announcement."""
 
-CALM_AFTER_S: Final = CORRECT_AFTER_S + 2 * ANNOUNCE_EVERY_S
+STABLE_AFTER_S: Final = CORRECT_AFTER_S + 2 * ANNOUNCE_EVERY_S
 """For this long after a change, every clock reading and report triggers a review."""
 
 SAVE_EVERY_S: Final = 30.0
@@ -109,8 +109,8 @@ class SharedClock:
         self._clock = ClusterClock(mesh.name, stored, self._now(), wall_ms())
         self._clock.is_former = peers().has_former_clock
         self._changed = trio.Event()
-        self._announce_at = self._calm_at = 0.0
-        self._seen: dict[NodeName, tuple[object, float]] = {}
+        self._announce_at = self._stable_at = 0.0
+        self._last_facts: dict[NodeName, tuple[object, float]] = {}
         self.on_change: Callable[[TimeFrame, StoredTime, list[ClockStep]], None] = lambda *_: None
         mesh.broadcasts.handle(TIME, self._receive)
         mesh.broadcasts.handle(CLOCK, self._receive_legacy)
@@ -130,9 +130,9 @@ class SharedClock:
         self._review()
         began = self._now()
         while self.frame.is_guess and self._mesh.others():
-            if not (self._peers().voters or self.frame.is_disputed) and self._clock.has_heard(
-                self._mesh.others()
-            ):
+            if not (
+                self._peers().voters or self.frame.is_disputed
+            ) and self._clock.has_reports_from(self._mesh.others()):
                 return  # The cluster is new, and all guesses agree.
             if self._now() >= began + AGREED_S_MAX + DISPUTE_S * self.frame.is_disputed:
                 return
@@ -143,7 +143,7 @@ class SharedClock:
         """Review, broadcast and save the clock until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(keep_running, "the cluster's clock", self._keep_saved)
+                nursery.start_soon(keep_running, "the cluster's clock", self._save_periodically)
                 await keep_running("the cluster's clock", alarms.repeat, self._tick)
         finally:
             self._clock.review(self._now(), self._wall_ms(), self._peers())
@@ -161,25 +161,25 @@ class SharedClock:
         had_values, self._had_values = self._had_values, self._has_values()
         if self._had_values and not had_values:  # An empty store's time is not kept up to date.
             self.store()
-        is_calm = self._is_calm(self._mesh.name, self._had_values, self._wall_ms(), now)
+        is_stable = self._track_stability(self._mesh.name, self._had_values, self._wall_ms(), now)
         if now >= self._announce_at:
-            self._announce_at, is_calm = next_tick(now, ANNOUNCE_EVERY_S), False
+            self._announce_at, is_stable = next_tick(now, ANNOUNCE_EVERY_S), False
             self._announce()
-        if not is_calm:
+        if not is_stable:
             self._review()
         return REVIEW_EVERY_S
 
-    def _is_calm(self, member: NodeName, facts: object, wall_ms: float, now: float) -> bool:
+    def _track_stability(self, member: NodeName, facts: object, wall_ms: float, now: float) -> bool:
         """Note `facts` and the wall clock of `member`; return whether nothing changed lately."""
         ahead_ms = wall_ms - now * 1000
-        known, known_ahead_ms = self._seen.get(member, (None, 0.0))
+        known, known_ahead_ms = self._last_facts.get(member, (None, 0.0))
         if facts != known or abs(ahead_ms - known_ahead_ms) > STEP_MS_MIN or self.frame.is_guess:
-            self._seen[member], self._calm_at = (facts, ahead_ms), now + CALM_AFTER_S
-        return now >= self._calm_at
+            self._last_facts[member], self._stable_at = (facts, ahead_ms), now + STABLE_AFTER_S
+        return now >= self._stable_at
 
     def _forget(self, member: NodeName) -> None:
         self._clock.forget(member)
-        self._seen.clear()
+        self._last_facts.clear()
 
     def _announce(self, to: NodeName | None = None) -> None:
         now = self._now()
@@ -189,38 +189,38 @@ class SharedClock:
     def _receive(self, member: NodeName, report: TimeReport) -> None:
         self._clock.hear(member, report, now := self._now())
         facts = report.name, report.known.generation, report.known.offset_ms
-        if self._is_calm(member, facts, report.wall_ms, now):
+        if self._track_stability(member, facts, report.wall_ms, now):
             return
         if self.frame.is_guess or not report.known.generation or member in self._peers().voters:
             self._review()
 
     def _receive_legacy(self, member: NodeName, report: ClockReport) -> None:
-        self._clock.hear_legacy(member, report, self._now())
+        self._clock.receive_legacy(member, report, self._now())
         if self.frame.is_guess or self._clock.is_former:
             self._review()
 
     def clusters_changed(self) -> None:
         """Review the clock, because this member or a peer has another list of voters."""
-        self._seen.clear()
+        self._last_facts.clear()
         self._review()
 
     def _review(self) -> None:
         clock = self._clock
         before, rank = clock.frame, clock.rank
         if self._has_values():
-            clock.insist()
+            clock.outrank_standalone_peers()
         if not clock.review(self._now(), self._wall_ms(), self._peers()) and clock.rank == rank:
             return
         step_ms = clock.frame.stepped_ms - before.stepped_ms
         step_ms -= clock.frame.offset_ms - before.offset_ms
         if abs(step_ms) > DRIFT_MS:
             _log.warning("time of key-value data corrected", by_s=round(step_ms / 1000))
-        self._seen.clear()
+        self._last_facts.clear()
         self.store()
         self._announce()
         self._changed.set()
 
-    async def _keep_saved(self) -> None:
+    async def _save_periodically(self) -> None:
         write_at = store_at = self._now()
         changes = self._changes()
         while True:

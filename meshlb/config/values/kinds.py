@@ -581,8 +581,8 @@ def _fault(reason: str) -> PydanticCustomError:
 def entry_fault(key: str, reason: str) -> PydanticCustomError:
     """Return the fault of a table: it names the faulty entry."""
     place = key if re.fullmatch(r"[\w-]+", key, re.ASCII) else f'"{key}"'
-    told = {"place": place, "reason": reason}
-    return PydanticCustomError(FAULTY_ENTRY, ".{place}: {reason}", told)
+    context = {"place": place, "reason": reason}
+    return PydanticCustomError(FAULTY_ENTRY, ".{place}: {reason}", context)
 
 
 def _with_host_field(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -116,12 +116,10 @@ def pages(
     reports = []
     size = _CLIENTS_PER_PAYLOAD[version]
     while opened or closed or is_snapshot:
-        page_opened, opened = opened[:size], opened[size:]
-        room = size - len(page_opened)
-        page_closed, closed = closed[:room], closed[room:]
-        reports.append(
-            ClientReport(address, is_snapshot, b"".join(page_opened), b"".join(page_closed))
-        )
+        added, opened = opened[:size], opened[size:]
+        room = size - len(added)
+        removed, closed = closed[:room], closed[room:]
+        reports.append(ClientReport(address, is_snapshot, b"".join(added), b"".join(removed)))
         is_snapshot = False
     return reports
 
@@ -181,12 +179,12 @@ class OthersClients:
         self._client_bytes = {
             address: _CLIENT_BYTES[ip_address(address).version] for address in addresses
         }
-        self._by_holder: dict[tuple[NodeName, str], _ReportedClients] = {}
+        self._stored: dict[tuple[NodeName, str], _ReportedClients] = {}
 
     @property
     def count(self) -> int:
         """The number of clients; a connection reported twice may count twice for a while."""
-        return sum(stored.count for stored in self._by_holder.values())
+        return sum(stored.count for stored in self._stored.values())
 
     def receive(self, sender: NodeName, report: ClientReport, now: float) -> None:
         """Store a member's report on its clients; ignore addresses not configured here.
@@ -200,33 +198,31 @@ class OthersClients:
             return
         if len(opened) % client_bytes or len(closed) % client_bytes:
             raise ValueError("the list of clients is truncated")
-        if is_snapshot or (sender, address) not in self._by_holder:
-            self._by_holder[sender, address] = _ReportedClients(client_bytes)
-        stored = self._by_holder[sender, address]
+        if is_snapshot or (sender, address) not in self._stored:
+            self._stored[sender, address] = _ReportedClients(client_bytes)
+        stored = self._stored[sender, address]
         stored.expires_at = now + KEPT_S
         stored.add(opened, closed)
 
     def sweep(self, holders: Mapping[str, NodeName | None], now: float) -> None:
         """Forget clients that nobody will need; `holders` names the holder of each address."""
-        for (name, address), stored in [*self._by_holder.items()]:
+        for (name, address), stored in [*self._stored.items()]:
             holder = holders.get(address)
             if holder == name:
                 stored.expires_at = now + KEPT_S
             elif holder is not None:
                 stored.expires_at = min(stored.expires_at, now + TAKEN_S)
             if now >= stored.expires_at:
-                del self._by_holder[name, address]
+                del self._stored[name, address]
 
     def at(self, address: str) -> set[bytes]:
         """Return the clients that others have, or had, at an address."""
         found: set[bytes] = set()
-        for (_, held), stored in self._by_holder.items():
+        for (_, held), stored in self._stored.items():
             if held == address:
                 found |= stored.clients()
         return found
 
     def forget(self, address: str) -> None:
         """Forget the clients of an address, because they have been notified."""
-        self._by_holder = {
-            key: stored for key, stored in self._by_holder.items() if key[1] != address
-        }
+        self._stored = {key: stored for key, stored in self._stored.items() if key[1] != address}

@@ -65,7 +65,7 @@ class ClockReport(NamedTuple):
 
     name: float
     age_s: float
-    shown_ms: float
+    clock_ms: float
 
 
 class ClockPeers(NamedTuple):
@@ -88,11 +88,11 @@ class _Reading(NamedTuple):
     def wall_ms(self, now: float) -> float:
         return self.report.wall_ms + (now - self.at) * 1000
 
-    def shown_ms(self, now: float) -> float:
+    def clock_ms(self, now: float) -> float:
         """Return what the member's clock or its guess shows."""
-        name, known, wall_ms = self.report
+        clock_id, known, wall_ms = self.report
         guess_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
-        return (known.last_ms if name else guess_ms) + (now - self.at) * 1000
+        return (known.last_ms if clock_id else guess_ms) + (now - self.at) * 1000
 
     def wall_only(self) -> "_Reading":
         """Return the reading without its clock, which is that of another cluster."""
@@ -120,15 +120,15 @@ class ClusterClock:
             self._steps.append(ClockStep(StepCause.NEW_GUESS, by_ms, int(guess_ms), doubt_ms))
         self.is_former = False
         """Whether this is the clock of a cluster that the member has left."""
-        self._generation, self._name = saved.generation, 0
-        self._heard: dict[NodeName, _Reading] = {}
+        self._generation, self._id = saved.generation, 0  # The id is 0 until the clock is set.
+        self._readings: dict[NodeName, _Reading] = {}
         self._disputed_since = self._wrong_since = math.inf
         self._confirmed_offset_ms: int | None = None
         """The latest offset on which the wall clocks of a majority have agreed."""
         self._lowest_offset_ms = saved.offset_ms
         """The lowest offset that may be right, as of the last time that a majority was heard."""
         self.frame = TimeFrame(
-            offset_ms=_nearest(guess_ms - wall_ms, (0, saved.offset_ms)),
+            offset_ms=_snap(guess_ms - wall_ms, (0, saved.offset_ms)),
             doubt_ms=doubt_ms,
             is_guess=True,
         )
@@ -137,16 +137,16 @@ class ClusterClock:
         """Return the date in milliseconds since 1970."""
         return int(now * 1000 + self._ahead_ms) - self.frame.offset_ms
 
-    def _shown_ms(self, now: float) -> int:
+    def _clock_ms(self, now: float) -> int:
         return int(now * 1000 + self._ahead_ms)
 
     def known(self, now: float) -> SavedClock:
         """Return what is certain about the clock now."""
-        if self._name:
-            return SavedClock(self._generation, self._shown_ms(now), max(0, self.date_ms(now)))
+        if self._id:
+            return SavedClock(self._generation, self._clock_ms(now), max(0, self.date_ms(now)))
         if not self._saved.last_ms:
             return self._saved
-        last_ms = self._shown_ms(now) - self.frame.doubt_ms
+        last_ms = self._clock_ms(now) - self.frame.doubt_ms
         return SavedClock(self._generation, last_ms, max(0, last_ms - self._saved.offset_ms))
 
     def to_save(self, now: float) -> StoredTime:
@@ -155,11 +155,11 @@ class ClusterClock:
         If the date came from a slow clock, its correction would otherwise look like a pause.
         """
         known = self.known(now)
-        if self._name and known.offset_ms != self._confirmed_offset_ms:
+        if self._id and known.offset_ms != self._confirmed_offset_ms:
             known = known._replace(
                 date_ms=max(known.date_ms, known.last_ms - self._lowest_offset_ms)
             )
-        return StoredTime(known, self._shown_ms(now) - self.frame.doubt_ms, self.frame.doubt_ms)
+        return StoredTime(known, self._clock_ms(now) - self.frame.doubt_ms, self.frame.doubt_ms)
 
     def take_steps(self) -> list[ClockStep]:
         """Return the steps since the last call; they have to be stored together with the time."""
@@ -169,65 +169,29 @@ class ClusterClock:
     @property
     def rank(self) -> tuple[int, int]:
         """The precedence of the clock: a later generation wins, and within one the first clock."""
-        return self._generation, -self._name
+        return self._generation, -self._id
 
     # Reports -----------------------------------------------------------------------------
 
     def report(self, now: float, wall_ms: float) -> TimeReport:
         if self.is_former:
             return TimeReport(0, SavedClock(), int(wall_ms))
-        return TimeReport(self._name, self.known(now), int(wall_ms))
-
-    def legacy_report(self, now: float) -> ClockReport:
-        """Return a report for releases up to 0.3.1, which answer a guess and adopt all else."""
-        shown_ms = self._shown_ms(now)
-        if self.is_former or not self._name:
-            return ClockReport(2**53, -GENERATION_S, shown_ms)
-        age_s = self._generation * GENERATION_S + (shown_ms - self._name) / 1000
-        return ClockReport(self._name, age_s, shown_ms)
+        return TimeReport(self._id, self.known(now), int(wall_ms))
 
     def hear(self, member: NodeName, report: TimeReport, now: float) -> None:
         """Note the report of `member`; raise `ValueError` if it is impossible."""
         if max(map(abs, (report.name, *report.known, report.wall_ms))) > READING_MAX:
             raise ValueError("a number in the time report is out of range")
-        self._heard[member] = _Reading(report, now)
+        self._readings[member] = _Reading(report, now)
 
-    def hear_legacy(self, member: NodeName, report: ClockReport, now: float) -> None:
-        """Note the clock of a release up to 0.3.1; raise `ValueError` if it is impossible."""
-        if not all(map(math.isfinite, report)):
-            raise ValueError("a time in the clock report is not a finite number")
-        if member in self._heard and not self._heard[member].is_legacy:
-            return
-        shown_ms, offset_ms = int(report.shown_ms), self.known(now).offset_ms
-        is_proven = report.age_s >= PROVEN_AFTER_S and not (self._name and self._generation)
-        if self.is_former:
-            offset_ms, is_proven = 0, True
-        generation, name = max(0, round(report.age_s / GENERATION_S)), 0
-        if generation or report.name == self._name:  # It has adopted a clock that was set.
-            name = int(report.name)
-        elif is_proven:
-            generation, name = max(1, self._generation), max(1, shown_ms)
-        known = SavedClock(generation, shown_ms, shown_ms - offset_ms) if name else SavedClock()
-        self.hear(member, TimeReport(name, known, shown_ms - offset_ms), now)
-        self._heard[member] = self._heard[member]._replace(is_legacy=True)
-
-    def has_heard(self, members: Iterable[NodeName]) -> bool:
-        return all(member in self._heard for member in members)
+    def has_reports_from(self, members: Iterable[NodeName]) -> bool:
+        return all(member in self._readings for member in members)
 
     def forget(self, member: NodeName) -> None:
         """Drop the report of a member whose stream has closed."""
-        self._heard.pop(member, None)
+        self._readings.pop(member, None)
 
     # Conclusions -------------------------------------------------------------------------
-
-    def insist(self) -> None:
-        """Outrank the clock of another standalone node; call this if values expire by ours.
-
-        Releases up to 0.4.0 bring their clock with them when they join, unless it is outranked.
-        """
-        others = (each.report for each in self._heard.values())
-        if self._name and any(each.name and not each.known.generation for each in others):
-            self._generation = max(1, self._generation)
 
     def review(self, now: float, wall_ms: float, peers: ClockPeers) -> bool:
         """Adopt or set the clock, and correct the date; return whether anything has changed.
@@ -241,111 +205,114 @@ class ClusterClock:
 
     def _review(self, now: float, wall_ms: float, peers: ClockPeers) -> None:
         voters, related, self.is_former = peers
-        fresh = {n: each for n, each in self._heard.items() if now < each.at + REPORT_VALID_S}
-        heard = {n: e if related[n] else e.wall_only() for n, e in fresh.items() if n in related}
+        fresh = {n: each for n, each in self._readings.items() if now < each.at + REPORT_VALID_S}
+        readings = {n: e if related[n] else e.wall_only() for n, e in fresh.items() if n in related}
         if self.is_former:
             present = sum(name == self._me or related.get(name, False) for name in voters)
-            self._switch(heard.values(), now, has_majority=present > len(voters) // 2)
+            self._switch(readings.values(), now, has_majority=present > len(voters) // 2)
             return
-        own = heard[self._me] = _Reading(self.report(now, wall_ms), now)
-        votes = [heard[name] for name in sorted(voters) if name in heard]
-        needed, is_sole = len(voters) // 2 + 1, tuple(voters) == (self._me,)
-        for name, each in heard.items():
+        own = readings[self._me] = _Reading(self.report(now, wall_ms), now)
+        votes = [readings[name] for name in sorted(voters) if name in readings]
+        quorum, is_sole = len(voters) // 2 + 1, tuple(voters) == (self._me,)
+        for name, each in readings.items():
             is_trusted = each.report.known.generation or name in voters
             if each is not own and each.report.name and is_trusted:
-                self._follow(each, votes, needed, now)
-        if not self._name and is_sole:
-            self._decide_alone(now, wall_ms, has_company=len(heard) > 1)
-        elif not self._name and len(voters) > 1:
-            self._decide(votes, needed, now, has_all=len(votes) == len(voters))
-        if self._name:
+                self._adopt(each, votes, quorum, now)
+        if not self._id and is_sole:
+            self._set_alone(now, wall_ms, has_peers=len(readings) > 1)
+        elif not self._id and len(voters) > 1:
+            self._set_by_vote(votes, quorum, now, has_all=len(votes) == len(voters))
+        if self._id:
             if len(voters) == 1:  # The others are about to become voters.
-                votes, needed = [heard[name] for name in sorted(heard)], len(heard) // 2 + 1
-            self._correct_date(votes, needed, now)
+                votes = [readings[name] for name in sorted(readings)]
+                quorum = len(readings) // 2 + 1
+            self._correct_date(votes, quorum, now)
             return
-        if not is_sole and abs(own.shown_ms(now) - self._shown_ms(now)) > DRIFT_MS:
-            self._step(own.shown_ms(now) - now * 1000, StepCause.NEW_GUESS, now)
+        if not is_sole and abs(own.clock_ms(now) - self._clock_ms(now)) > DRIFT_MS:
+            self._step(own.clock_ms(now) - now * 1000, StepCause.NEW_GUESS, now)
         self._correct_date([own], 1, now)
-        apart_ms = (abs(each.shown_ms(now) - self._shown_ms(now)) for each in fresh.values())
-        self.frame = self.frame._replace(is_disputed=max(apart_ms, default=0) > DRIFT_MS)
+        skews_ms = (abs(each.clock_ms(now) - self._clock_ms(now)) for each in fresh.values())
+        self.frame = self.frame._replace(is_disputed=max(skews_ms, default=0) > DRIFT_MS)
 
-    def _switch(self, heard: Iterable[_Reading], now: float, *, has_majority: bool) -> None:
+    def _switch(self, readings: Iterable[_Reading], now: float, *, has_majority: bool) -> None:
         """Take the clock of the cluster that this member has joined, once that is heard.
 
         If a majority names no clock, dates are used: the first builds of 0.1.0 have none, and the
         members that had one may be lost.
         """
-        reading = next((each for each in heard if each.report.name), None)
+        reading = next((each for each in readings if each.report.name), None)
         self._disputed_since = min(self._disputed_since, now) if has_majority else math.inf
         if reading is None and now < self._disputed_since + 2 * DISPUTE_S:
             return
         if reading is None:
             date_ms = self.date_ms(now)
             reading = _Reading(TimeReport(date_ms, SavedClock(1, date_ms, date_ms), date_ms), now)
-        name, theirs, _ = reading.report
-        if not self._name:  # Of the two dates, the earlier one says how long this member was off.
-            mine, their_date_ms = self.known(now), reading.shown_ms(now) - theirs.offset_ms
-            shown_ms = resumed_ms(their_date_ms, last_ms=mine.last_ms, offset_ms=mine.offset_ms)
-            self._use(min(shown_ms - now * 1000, self._ahead_ms), mine.offset_ms, now)
+        clock_id, theirs, _ = reading.report
+        if not self._id:  # Of the two dates, the earlier one says how long this member was off.
+            mine, their_date_ms = self.known(now), reading.clock_ms(now) - theirs.offset_ms
+            clock_ms = resumed_ms(their_date_ms, last_ms=mine.last_ms, offset_ms=mine.offset_ms)
+            self._set(min(clock_ms - now * 1000, self._ahead_ms), mine.offset_ms, now)
         self._step(theirs.last_ms - reading.at * 1000, StepCause.OTHER_CLUSTER, now)
-        self._use(self._ahead_ms, theirs.offset_ms, now)
-        self._generation, self._name, self.is_former = max(1, theirs.generation), name, False
+        self._set(self._ahead_ms, theirs.offset_ms, now)
+        self._generation, self._id, self.is_former = max(1, theirs.generation), clock_id, False
         self._confirmed_offset_ms, self._lowest_offset_ms = None, theirs.offset_ms
 
-    def _follow(self, reading: _Reading, votes: list[_Reading], needed: int, now: float) -> None:
+    def _adopt(self, reading: _Reading, votes: list[_Reading], quorum: int, now: float) -> None:
         """Adopt the clock of another member, unless a majority's or a later one is known."""
-        name, (generation, shown_ms, date_ms), _ = reading.report
-        ahead_ms = shown_ms - reading.at * 1000
+        clock_id, (generation, clock_ms, date_ms), _ = reading.report
+        ahead_ms = clock_ms - reading.at * 1000
         used = [each.report.name for each in votes]
-        users, own_users = used.count(name), used.count(self._name)
+        users, own_users = used.count(clock_id), used.count(self._id)
         is_far = abs(ahead_ms - self._ahead_ms) > DRIFT_MS
-        if not self._name:
-            is_better = max(1, generation) >= self._generation or users >= needed
-        elif is_far and max(users, own_users) >= needed > 1:
+        if not self._id:
+            is_better = max(1, generation) >= self._generation or users >= quorum
+        elif is_far and max(users, own_users) >= quorum > 1:
             is_better = users > own_users  # A newcomer's generation may be of another cluster.
         else:
-            is_better = (generation, -name) > self.rank
+            is_better = (generation, -clock_id) > self.rank
         if is_better:
-            self._generation, self._name = max(1, generation), name
-            self._use(ahead_ms, shown_ms - date_ms, now)
-        elif name == self._name and max(1, generation) >= self._generation:
+            self._generation, self._id = max(1, generation), clock_id
+            self._set(ahead_ms, clock_ms - date_ms, now)
+        elif clock_id == self._id and max(1, generation) >= self._generation:
             # Reports are delayed, and machines suspended, so the latest time is the most accurate.
             self._generation = max(1, generation)
-            self._use(max(ahead_ms, self._ahead_ms), self.frame.offset_ms, now)
+            self._set(max(ahead_ms, self._ahead_ms), self.frame.offset_ms, now)
 
-    def _decide(self, votes: list[_Reading], needed: int, now: float, *, has_all: bool) -> None:
+    def _set_by_vote(
+        self, votes: list[_Reading], quorum: int, now: float, *, has_all: bool
+    ) -> None:
         """Set the clock to the latest time that the wall clocks of a majority have reached."""
-        if len(votes) < needed:
+        if len(votes) < quorum:
             self._disputed_since = math.inf
             return
         walls = sorted(each.wall_ms(now) for each in votes)
-        earliest_ms, latest_ms = majority_range(walls, needed)
+        earliest_ms, latest_ms = majority_range(walls, quorum)
         known = max(each.report.known for each in votes)
         generation, last_ms, offset_ms = known.generation, known.last_ms, known.offset_ms
-        is_agreed = sum(abs(each - earliest_ms) <= DRIFT_MS for each in walls) >= needed
+        is_agreed = sum(abs(each - earliest_ms) <= DRIFT_MS for each in walls) >= quorum
         self._disputed_since = min(self._disputed_since, now)
         if not (is_agreed or has_all or now >= self._disputed_since + DISPUTE_S):
             return
-        shown_ms = resumed_ms(earliest_ms, last_ms=last_ms, offset_ms=offset_ms)
+        clock_ms = resumed_ms(earliest_ms, last_ms=last_ms, offset_ms=offset_ms)
         is_possible = earliest_ms >= min(last_ms, known.date_ms) - DRIFT_MS
         date_ms = earliest_ms if is_possible else latest_ms
-        self._generation, self._name = generation + 1, max(1, int(shown_ms))
-        self._use(shown_ms - now * 1000, _nearest(shown_ms - date_ms, (0, offset_ms)), now)
+        self._generation, self._id = generation + 1, max(1, int(clock_ms))
+        self._set(clock_ms - now * 1000, _snap(clock_ms - date_ms, (0, offset_ms)), now)
 
-    def _decide_alone(self, now: float, wall_ms: float, *, has_company: bool) -> None:
+    def _set_alone(self, now: float, wall_ms: float, *, has_peers: bool) -> None:
         """Set the clock as the only voter, unless the guess may yet turn out to be wrong."""
         known, guess_ms, up_s = self.known(now), now * 1000 + self._ahead_ms, now - self._started_at
-        shown_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
-        is_suspect = self.frame.doubt_ms > LONG_PAUSE_MS and shown_ms > guess_ms - DRIFT_MS
+        clock_ms = resumed_ms(wall_ms, last_ms=known.last_ms, offset_ms=known.offset_ms)
+        is_suspect = self.frame.doubt_ms > LONG_PAUSE_MS and clock_ms > guess_ms - DRIFT_MS
         if self._generation and up_s < DISPUTE_S:
             return  # It has shared its clock with members that may still be running.
-        if is_suspect and known.last_ms and up_s < PROBATION_S and not has_company:
+        if is_suspect and known.last_ms and up_s < PROBATION_S and not has_peers:
             return
-        shown_ms = min(shown_ms, guess_ms)
-        self._name = max(1, int(shown_ms))
-        self._use(shown_ms - now * 1000, _nearest(shown_ms - wall_ms, (0, known.offset_ms)), now)
+        clock_ms = min(clock_ms, guess_ms)
+        self._id = max(1, int(clock_ms))
+        self._set(clock_ms - now * 1000, _snap(clock_ms - wall_ms, (0, known.offset_ms)), now)
 
-    def _use(self, ahead_ms: float, offset_ms: int, now: float) -> None:
+    def _set(self, ahead_ms: float, offset_ms: int, now: float) -> None:
         """Continue with a clock that is set."""
         self._step(ahead_ms, StepCause.CLOCK_SET if self.frame.is_guess else None, now)
         self.frame = TimeFrame(offset_ms=offset_ms, stepped_ms=self.frame.stepped_ms)
@@ -357,37 +324,75 @@ class ClusterClock:
         doubt_ms = frame.doubt_ms + step_ms
         self.frame = frame._replace(stepped_ms=frame.stepped_ms + step_ms, doubt_ms=doubt_ms)
         if cause is not None:
-            self._steps.append(ClockStep(cause, step_ms, self._shown_ms(now), doubt_ms))
+            self._steps.append(ClockStep(cause, step_ms, self._clock_ms(now), doubt_ms))
 
-    def _correct_date(self, votes: list[_Reading], needed: int, now: float) -> None:
+    def _correct_date(self, votes: list[_Reading], quorum: int, now: float) -> None:
         """Move the date if a majority says that it is too early, or a majority that it is late."""
-        if len(votes) < needed:
+        if len(votes) < quorum:
             self._wrong_since = math.inf
             return
-        earliest_ms, latest_ms = majority_range(sorted(v.wall_ms(now) for v in votes), needed)
+        earliest_ms, latest_ms = majority_range(sorted(v.wall_ms(now) for v in votes), quorum)
         date_ms = min(max(self.date_ms(now), earliest_ms), latest_ms)
         # All members take the same offset, so that a client reads back the date that it has set.
         usual = [v.report.known.offset_ms for v in votes if v.report.name and not v.is_legacy]
-        offset_ms = _nearest(self._shown_ms(now) - date_ms, (0, *usual, self.frame.offset_ms))
-        if self._name:
-            self._lowest_offset_ms = _nearest(self._shown_ms(now) - latest_ms, (offset_ms,))
+        offset_ms = _snap(self._clock_ms(now) - date_ms, (0, *usual, self.frame.offset_ms))
+        if self._id:
+            self._lowest_offset_ms = _snap(self._clock_ms(now) - latest_ms, (offset_ms,))
             if latest_ms - earliest_ms <= DRIFT_MS:
                 self._confirmed_offset_ms = offset_ms
         self._wrong_since = min(self._wrong_since, now)
-        is_certain = needed == 1 or now >= self._wrong_since + CORRECT_AFTER_S
+        is_certain = quorum == 1 or now >= self._wrong_since + CORRECT_AFTER_S
         if is_certain or abs(offset_ms - self.frame.offset_ms) <= DATE_OFF_MS:
             self._wrong_since, self.frame = math.inf, self.frame._replace(offset_ms=offset_ms)
 
+    # Only for releases up to 0.4.0 -------------------------------------------------------
 
-def majority_range(walls: list[float], needed: int) -> tuple[float, float]:
-    """Return the times between which the truth lies, if fewer than `needed` `walls` are wrong.
+    def legacy_report(self, now: float) -> ClockReport:
+        """Return a report for releases up to 0.3.1, which answer a guess and adopt all else."""
+        clock_ms = self._clock_ms(now)
+        if self.is_former or not self._id:
+            return ClockReport(2**53, -GENERATION_S, clock_ms)
+        age_s = self._generation * GENERATION_S + (clock_ms - self._id) / 1000
+        return ClockReport(self._id, age_s, clock_ms)
+
+    def receive_legacy(self, member: NodeName, report: ClockReport, now: float) -> None:
+        """Note the clock of a release up to 0.3.1; raise `ValueError` if it is impossible."""
+        if not all(map(math.isfinite, report)):
+            raise ValueError("a time in the clock report is not a finite number")
+        if member in self._readings and not self._readings[member].is_legacy:
+            return
+        clock_ms, offset_ms = int(report.clock_ms), self.known(now).offset_ms
+        is_proven = report.age_s >= PROVEN_AFTER_S and not (self._id and self._generation)
+        if self.is_former:
+            offset_ms, is_proven = 0, True
+        generation, clock_id = max(0, round(report.age_s / GENERATION_S)), 0
+        if generation or report.name == self._id:  # It has adopted a clock that was set.
+            clock_id = int(report.name)
+        elif is_proven:
+            generation, clock_id = max(1, self._generation), max(1, clock_ms)
+        known = SavedClock(generation, clock_ms, clock_ms - offset_ms) if clock_id else SavedClock()
+        self.hear(member, TimeReport(clock_id, known, clock_ms - offset_ms), now)
+        self._readings[member] = self._readings[member]._replace(is_legacy=True)
+
+    def outrank_standalone_peers(self) -> None:
+        """Outrank the clock of another standalone node; call this if values expire by ours.
+
+        Releases up to 0.4.0 bring their clock with them when they join, unless it is outranked.
+        """
+        others = (each.report for each in self._readings.values())
+        if self._id and any(each.name and not each.known.generation for each in others):
+            self._generation = max(1, self._generation)
+
+
+def majority_range(walls: list[float], quorum: int) -> tuple[float, float]:
+    """Return the times between which the truth lies, if fewer than `quorum` `walls` are wrong.
 
     `walls` are sorted. If they are those of all of an odd number of voters, both are the median.
     """
-    return walls[-needed], walls[needed - 1]
+    return walls[-quorum], walls[quorum - 1]
 
 
-def _nearest(offset_ms: float, preferred: Iterable[int]) -> int:
+def _snap(offset_ms: float, preferred: Iterable[int]) -> int:
     """Return the first of the `preferred` offsets that is accurate enough, or else `offset_ms`."""
     near = (each for each in preferred if abs(each - offset_ms) <= DATE_OFF_MS)
     return next(near, round(offset_ms))

@@ -68,7 +68,7 @@ The authority may choose the pause within these limits. The usual one applies if
 that can be understood (RFC 9773 4.3).
 """
 
-HASTE_PAUSES_S: Final = (0, 3_600, 21_600, 86_400)
+EARLY_RENEWAL_PAUSES_S: Final = (0, 3_600, 21_600, 86_400)
 """The least time until the next order, by how many certificates in a row were replaced early.
 
 A faulty authority may want every certificate replaced at once, while it allows only some each week.
@@ -80,10 +80,10 @@ EARLY_PART: Final = 1 / 3
 KEPT_MS: Final = 90 * DAY_MS
 """How long the value is kept after it was last written, or after its certificate has expired."""
 
-APART_MS: Final = SECOND_MS
+SPLIT_PAUSE_MS: Final = SECOND_MS
 """The pause between an order that has failed for some names and the order for the others."""
 
-SOONER_S: Final = PAUSES_S[:4]
+RETRY_PAUSES_S: Final = PAUSES_S[:4]
 """The pauses after which an operator may have a failure retried, by the number of failures."""
 
 PERSISTENT_FAILURES: Final = 6
@@ -224,13 +224,13 @@ def shares(hosts: Sequence[str], issuance: Issuance) -> list[tuple[str, ...]]:
     IP addresses are not ordered together with DNS names, because public authorities only issue
     certificates for them that are valid for days.
     """
-    apart = [frozenset(line.split()) for line in issuance.apart.splitlines()]
-    # A release up to 0.2.0.dev0 also writes the value, and drops `apart`.
-    if issuance.chain and not apart:
-        apart.append(frozenset(hosts).difference(issuance.names.split()))
-    apart.append(frozenset(host for host in hosts if as_ip(host) is not None))
+    split_off = [frozenset(line.split()) for line in issuance.apart.splitlines()]
+    # A release up to 0.2.0.dev0 also writes the value, and drops `split_off`.
+    if issuance.chain and not split_off:
+        split_off.append(frozenset(hosts).difference(issuance.names.split()))
+    split_off.append(frozenset(host for host in hosts if as_ip(host) is not None))
     own, others = tuple(hosts), []
-    for names in apart:
+    for names in split_off:
         share = tuple(host for host in own if host in names)
         if 0 < len(share) < len(own):
             others.append(share)
@@ -262,9 +262,9 @@ def issued(
     """
     life_ms = ends_ms - begins_ms
     part = RENEWED_AT if life_ms >= SHORT_LIFE_MS else 1 / 2
-    grown_up_ms = issuance.begins_ms + EARLY_PART * (issuance.ends_ms - issuance.begins_ms)
-    haste = issuance.haste + 1 if issuance.chain and now_ms < grown_up_ms else 0
-    pause_s = HASTE_PAUSES_S[min(haste, len(HASTE_PAUSES_S) - 1)]
+    early_until_ms = issuance.begins_ms + EARLY_PART * (issuance.ends_ms - issuance.begins_ms)
+    early_renewals = issuance.haste + 1 if issuance.chain and now_ms < early_until_ms else 0
+    pause_s = EARLY_RENEWAL_PAUSES_S[min(early_renewals, len(EARLY_RENEWAL_PAUSES_S) - 1)]
     return replace(
         released(issuance),
         chain=pair.chain,
@@ -280,7 +280,7 @@ def issued(
         failures=0,
         retry_ms=now_ms + pause_s * SECOND_MS if pause_s else 0,
         fault="",
-        haste=haste,
+        haste=early_renewals,
     )
 
 
@@ -342,7 +342,7 @@ def hastened(issuance: Issuance, now_ms: int, *, at_once: bool) -> Issuance:
     """
     if not issuance.failures:
         return issuance
-    pause_s = 0 if at_once else SOONER_S[min(issuance.failures, len(SOONER_S)) - 1]
+    pause_s = 0 if at_once else RETRY_PAUSES_S[min(issuance.failures, len(RETRY_PAUSES_S)) - 1]
     return replace(issuance, retry_ms=min(issuance.retry_ms, now_ms + pause_s * SECOND_MS))
 
 
@@ -364,11 +364,11 @@ def without(issuance: Issuance, names: Sequence[str], *, soon_ms: int | None = N
     """Leave `names` out of the next order, since they have a certificate of their own.
 
     Pass the current time as `soon_ms` only if nothing else speaks against ordering the rest; the
-    same node then does so after `APART_MS`. See also `inherited`.
+    same node then does so after `SPLIT_PAUSE_MS`. See also `inherited`.
     """
-    apart = "\n".join(filter(None, [issuance.apart, " ".join(names)]))
-    after = replace(issuance, order="", order_key=b"", digests={}, apart=apart)
-    return after if soon_ms is None else replace(after, retry_ms=soon_ms + APART_MS)
+    split_off = "\n".join(filter(None, [issuance.apart, " ".join(names)]))
+    after = replace(issuance, order="", order_key=b"", digests={}, apart=split_off)
+    return after if soon_ms is None else replace(after, retry_ms=soon_ms + SPLIT_PAUSE_MS)
 
 
 def inherited(issuance: Issuance, parent: Issuance, names: Sequence[str]) -> Issuance:
@@ -396,14 +396,14 @@ def stand_ins(names: Iterable[str], others: Iterable[Issuance]) -> list[Issuance
 
     So adding a name to the configuration does not leave the other names without a certificate.
     """
-    lacking, found = {*names}, []
-    left = [(frozenset(each.names.split()), each) for each in others if each.chain]
-    while left:
-        best = max(left, key=lambda each: (len(lacking & each[0]), each[1].ends_ms))
-        if not lacking & best[0]:
+    uncovered, found = {*names}, []
+    candidates = [(frozenset(each.names.split()), each) for each in others if each.chain]
+    while candidates:
+        best = max(candidates, key=lambda each: (len(uncovered & each[0]), each[1].ends_ms))
+        if not uncovered & best[0]:
             break
         found.append(best[1])
-        lacking -= best[0]
+        uncovered -= best[0]
     return found
 
 

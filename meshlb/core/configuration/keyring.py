@@ -108,13 +108,13 @@ class KeyBook:
         """
         removed = {record.key_id: record for record in reversed(self.removed)}
         around = dict.fromkeys(kid for kid in (*self.stale(), *held_elsewhere) if kid in removed)
-        told = dict.fromkeys([*islice(around, KEY_OVERRIDES_MAX // 2), *removed])
+        key_ids = dict.fromkeys([*islice(around, KEY_OVERRIDES_MAX // 2), *removed])
         keyring = self.keyring()
         assert keyring is not None, "a node without a secret has no peers"
         return KeyringState(
             installed=self.installed,
             removed=tuple(
-                sorted((removed[kid] for kid in islice(told, KEY_OVERRIDES_MAX)), key=_rank)
+                sorted((removed[kid] for kid in islice(key_ids, KEY_OVERRIDES_MAX)), key=_rank)
             ),
             use=self.use,
             held=keyring.key_ids,

@@ -20,7 +20,7 @@ LONG_S: Final = 0.25
 TURNS_PER_LOSS: Final = 8
 """How many turns go to the newest clients for each client that has given up."""
 
-OWED_TURNS_MAX: Final = 64
+LIFO_TURNS_MAX: Final = 64
 """The most such turns that are saved up, so that the oldest are served soon after the losses end.
 The queue counts as losing clients while at least half of this number is saved up."""
 
@@ -30,19 +30,19 @@ PREFERRED_TURNS: Final = 3
 T = TypeVar("T")
 
 
-class _Line(Generic[T]):
+class _Lane(Generic[T]):
     """Waiting clients of one kind, with the time at which each has joined."""
 
-    __slots__ = ("since", "took_newest")
+    __slots__ = ("joined_at", "took_newest")
 
     def __init__(self) -> None:
-        self.since: OrderedDict[T, float] = OrderedDict()
+        self.joined_at: OrderedDict[T, float] = OrderedDict()
         self.took_newest = False
 
     def overdue(self, waited_s: float, now: float) -> T | None:
         """Return the oldest client if it has waited for `waited_s`."""
-        for client, since in self.since.items():
-            return client if now >= since + waited_s else None
+        for client, joined_at in self.joined_at.items():
+            return client if now >= joined_at + waited_s else None
         return None
 
 
@@ -50,9 +50,9 @@ class AdaptiveQueue(Generic[T]):
     """Clients that wait for a turn. The owner limits their number, which is `size`."""
 
     def __init__(self) -> None:
-        self._preferred: _Line[T] = _Line()
-        self._others: _Line[T] = _Line()
-        self.size = self._turns = self._owed_turns = 0
+        self._preferred: _Lane[T] = _Lane()
+        self._others: _Lane[T] = _Lane()
+        self.size = self._turns = self._lifo_turns = 0
 
     def __len__(self) -> int:
         """Return the number of clients that wait."""
@@ -60,37 +60,37 @@ class AdaptiveQueue(Generic[T]):
 
     def join(self, client: T, now: float, *, is_preferred: bool = False) -> None:
         """Add a client."""
-        (self._preferred if is_preferred else self._others).since[client] = now
+        (self._preferred if is_preferred else self._others).joined_at[client] = now
         self.size += 1
 
     def leave(self, client: T) -> float | None:
         """Remove a client; return when it has joined, or None if it does not wait."""
-        since = self._others.since.pop(client, None)
-        if since is None:
-            since = self._preferred.since.pop(client, None)
-        self.size -= since is not None
+        joined_at = self._others.joined_at.pop(client, None)
+        if joined_at is None:
+            joined_at = self._preferred.joined_at.pop(client, None)
+        self.size -= joined_at is not None
         if not self.size:
-            self._owed_turns = 0
-        return since
+            self._lifo_turns = 0
+        return joined_at
 
     def note_loss(self) -> None:
         """Note that a client has given up during its wait, or soon after it."""
         if self:
-            self._owed_turns = min(self._owed_turns + TURNS_PER_LOSS, OWED_TURNS_MAX)
+            self._lifo_turns = min(self._lifo_turns + TURNS_PER_LOSS, LIFO_TURNS_MAX)
 
     def choose(self, now: float) -> T:
         """Return the next client to serve; then call `leave`. The queue must not be empty."""
         self._turns += 1
-        is_for_others = not self._turns % (PREFERRED_TURNS + 1) and self._others.since
-        line = self._others if is_for_others or not self._preferred.since else self._preferred
-        is_long = line.overdue(LONG_S, now) is not None
-        line.took_newest = is_long and (self._owed_turns > 0 or not line.took_newest)
-        self._owed_turns = max(0, self._owed_turns - 1)
-        return next(reversed(line.since) if line.took_newest else iter(line.since))
+        is_for_others = not self._turns % (PREFERRED_TURNS + 1) and self._others.joined_at
+        lane = self._others if is_for_others or not self._preferred.joined_at else self._preferred
+        is_long = lane.overdue(LONG_S, now) is not None
+        lane.took_newest = is_long and (self._lifo_turns > 0 or not lane.took_newest)
+        self._lifo_turns = max(0, self._lifo_turns - 1)
+        return next(reversed(lane.joined_at) if lane.took_newest else iter(lane.joined_at))
 
-    def hopeless(self, waited_s: float, now: float) -> T | None:
+    def next_to_shed(self, waited_s: float, now: float) -> T | None:
         """Return a client that has waited for `waited_s`, but only while others are giving up."""
-        if 2 * self._owed_turns < OWED_TURNS_MAX:
+        if 2 * self._lifo_turns < LIFO_TURNS_MAX:
             return None
         client = self._others.overdue(waited_s, now)
         return self._preferred.overdue(waited_s, now) if client is None else client

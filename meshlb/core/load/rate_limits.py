@@ -29,7 +29,7 @@ from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import PayloadCodec
 
-TELL_EVERY_S: Final = 0.1
+REPORT_EVERY_S: Final = 0.1
 """How often processes tell each other what they have admitted."""
 
 LATE_S: Final = 0.3
@@ -46,7 +46,7 @@ Beyond it, clients are forgotten that have asked for nothing lately and are far 
 they start again. So the last 100,000 are known in any case.
 """
 
-KEYS_LEAST: Final = 1_024
+KEYS_MIN: Final = 1_024
 """How many clients each limit can count in any case."""
 
 AGE_S_MAX: Final = 60.0
@@ -118,9 +118,12 @@ class Limit:
     _buckets: dict[bytes, Bucket]
     _rate_per_s: float
     _brim: float
+    """The highest level at which another request still fits."""
     _credit_max: float
     _calm: float
+    """The fraction of the rate at which `Bucket.heat` falls."""
     _warm: float
+    """The heat above which a client is reported; 0 if there is no other process."""
     _heat_max: float
 
     __slots__ = (
@@ -142,7 +145,7 @@ class Limit:
         self._buckets = {}
         self._older: dict[bytes, Bucket] = {}
         self._rotate_at = -math.inf
-        self._news: dict[bytes, Bucket] = {}
+        self._to_report: dict[bytes, Bucket] = {}
 
     def configure(self, *, requests_per_s: float, burst: int) -> bool:
         """Change the rate and the burst, and keep counting; return whether they have changed."""
@@ -176,9 +179,9 @@ class Limit:
         bucket.level += 1
         if self._warm:
             bucket.untold += 1
-            if self._heat(bucket, 1) and not bucket.is_news:
+            if self._add_heat(bucket, 1) and not bucket.is_news:
                 bucket.is_news = True
-                self._news[key] = bucket
+                self._to_report[key] = bucket
         return True
 
     def take_back(self, key: bytes) -> None:
@@ -201,7 +204,7 @@ class Limit:
         leaked = min(bucket.credit, count)
         bucket.credit -= leaked
         bucket.level += count - leaked
-        self._heat(bucket, count)
+        self._add_heat(bucket, count)
 
     def raise_to(self, key: bytes, level: float, now: float) -> None:
         """Count the requests of the client by which `level` exceeds those that are known here."""
@@ -210,7 +213,7 @@ class Limit:
         if level > bucket.level:
             self.add(key, level - bucket.level, now)
 
-    def add_unheard(self, seconds: float) -> None:
+    def add_unreported(self, seconds: float) -> None:
         """Add what leaks in `seconds` to each client that is close to its limit.
 
         Others have admitted that much without this process hearing of it.
@@ -223,18 +226,18 @@ class Limit:
     @property
     def has_news(self) -> bool:
         """Whether `drain_news` has anything to look at."""
-        return bool(self._news)
+        return bool(self._to_report)
 
     def drain_news(self) -> dict[bytes, int]:
         """Return what to report to the others, by client, and consider it reported."""
         news: dict[bytes, int] = {}
-        for key, bucket in self._news.items():
+        for key, bucket in self._to_report.items():
             count = min(int(bucket.untold), COUNT_MAX)
             bucket.untold -= count
             bucket.is_news = False
             if count:
                 news[key] = count
-        self._news.clear()
+        self._to_report.clear()
         return news
 
     def known(self, now: float, *, is_exact: bool) -> dict[bytes, float]:
@@ -255,24 +258,24 @@ class Limit:
         return len(self._buckets) + len(self._older)
 
     def _leak(self, bucket: Bucket, now: float) -> None:
-        leaks = (now - bucket.at) * self._rate_per_s
-        if leaks <= 0:
+        leaked = (now - bucket.at) * self._rate_per_s
+        if leaked <= 0:
             return
         bucket.at = now
-        level = bucket.level - leaks
+        level = bucket.level - leaked
         if level < 0:
             credit = bucket.credit - level
             bucket.credit = credit if credit < self._credit_max else self._credit_max
             level = 0.0
         bucket.level = level
         if self._warm:
-            heat = bucket.heat - leaks * self._calm
+            heat = bucket.heat - leaked * self._calm
             bucket.heat = heat if heat > 0 else 0.0
             if not bucket.is_news:
-                untold = bucket.untold - leaks
+                untold = bucket.untold - leaked
                 bucket.untold = untold if untold > 0 else 0.0
 
-    def _heat(self, bucket: Bucket, count: float) -> bool:
+    def _add_heat(self, bucket: Bucket, count: float) -> bool:
         """Count requests of the client; return whether to report its next ones to the others.
 
         A refused client adds no heat, and cools down. That takes as long as it takes to empty a
@@ -387,13 +390,13 @@ class Limits:
         """
         if (processes, part) != self.side:
             for limit in list(self._limits.values()) if owed_s else ():
-                limit.add_unheard(owed_s)
+                limit.add_unreported(owed_s)
             self.side = LimitSharing(processes, part)
             self._share()
 
     def _share(self) -> None:
         limits = list(self._limits.values())
-        keys_max = max(KEYS_LEAST, KEYS_MAX // max(1, len(limits)))
+        keys_max = max(KEYS_MIN, KEYS_MAX // max(1, len(limits)))
         for limit in limits:
             limit.share(part=self.side.part, processes=self.side.processes, keys_max=keys_max)
 

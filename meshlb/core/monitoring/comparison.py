@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple
 from meshlb.outcomes import Blame, Reason
 from meshlb.text.durations import duration
 
-SURE: Final = 3.0
+Z_SCORE: Final = 3.0
 """The standard deviations that rule out chance, even though the test is repeated many times."""
 
 FAILURES_MIN: Final = 3
@@ -174,11 +174,11 @@ def is_slow(took_s: float, usual_s: float) -> bool:
 
 
 def exceeds(
-    ours: tuple[float, float], theirs: tuple[float, float], margin: float, factor: int = 1
+    new: tuple[float, float], old: tuple[float, float], margin: float, factor: int = 1
 ) -> bool:
     """Return whether one share is significantly above another by `margin`; each is (hits, all)."""
-    ceiling = factor * _bound(*theirs, SURE / 2) + margin
-    return ours[0] >= FAILURES_MIN and _bound(*ours, -SURE) > ceiling
+    ceiling = factor * _wilson_bound(*old, Z_SCORE / 2) + margin
+    return new[0] >= FAILURES_MIN and _wilson_bound(*new, -Z_SCORE) > ceiling
 
 
 def summed(tallies: Iterable[Tally]) -> Tally:
@@ -204,64 +204,66 @@ def handicap_of(own: Tally, others: Tally) -> float:
 
 
 def compare(
-    new: Sequence[Tally], old: Sequence[Tally], limits: Thresholds, *, handicap: float = 1.0
+    new_periods: Sequence[Tally],
+    old_periods: Sequence[Tally],
+    limits: Thresholds,
+    *,
+    handicap: float = 1.0,
 ) -> Comparison:
     """Compare the new release's counts per period with the old one's; see also `handicap_of`."""
-    ours, theirs = summed(new), summed(old)
-    errors = (
-        f"{ours.failed:,} of {ours.clients:,} failed (old: {theirs.failed:,} of {theirs.clients:,})"
-    )
-    if exceeds((ours.failed, ours.clients), (theirs.failed, theirs.clients), limits.errors_max):
+    new, old = summed(new_periods), summed(old_periods)
+    errors = f"{new.failed:,} of {new.clients:,} failed (old: {old.failed:,} of {old.clients:,})"
+    if exceeds((new.failed, new.clients), (old.failed, old.clients), limits.errors_max):
         return Comparison("broken", errors)
-    new_s, old_s = typical_s(new), typical_s(old) * handicap
+    new_s, old_s = typical_s(new_periods), typical_s(old_periods) * handicap
     limit_s = max(old_s * limits.slowdown_max, old_s + limits.noise_s) if old_s else math.inf
     times = f"responses took {duration(new_s)} (old: {duration(old_s or None)})"
-    excesses = list(_excesses(ours, theirs, limits))
+    excesses = list(_excesses(new, old, limits))
     if new_s > limit_s:
-        are_slow = [batch.mean_s > limit_s for batch in _batches(new)]
-        is_sure = _bound(sum(are_slow), len(are_slow), -SURE) > 0.5
-        excesses.insert(0, Comparison("worse" if is_sure else "unclear", times))
+        are_slow = [batch.mean_s > limit_s for batch in _batches(new_periods)]
+        is_significant = _wilson_bound(sum(are_slow), len(are_slow), -Z_SCORE) > 0.5
+        excesses.insert(0, Comparison("worse" if is_significant else "unclear", times))
     # A broken old release is no baseline: its errors are quick, and hide the usual refusals.
-    is_repair = theirs.bad_share > ours.bad_share + DETOUR_MARGIN and not ours.waiting
+    is_repair = old.bad_share > new.bad_share + DETOUR_MARGIN and not new.waiting
     if excesses and not is_repair:
         return max(excesses, key=lambda excess: excess.result == "worse")
-    if ours.failed > ours.clients * (_bound(theirs.failed, theirs.clients, 0) + limits.errors_max):
+    if new.failed > new.clients * (_share(old.failed, old.clients) + limits.errors_max):
         return Comparison("unclear", errors)
-    if ours.traffic < limits.requests_min:
-        found = f"only {ours.traffic:,} of the {limits.requests_min:,} clients needed were served"
-        return Comparison("scarce", f"{found}, and {errors}" if ours.failed else found)
+    if new.traffic < limits.requests_min:
+        found = f"only {new.traffic:,} of the {limits.requests_min:,} clients needed were served"
+        return Comparison("scarce", f"{found}, and {errors}" if new.failed else found)
     return Comparison("good", f"{errors}, {times}" if new_s else errors)
 
 
-def _excesses(ours: Tally, theirs: Tally, limits: Thresholds) -> Iterator[Comparison]:
+def _excesses(new: Tally, old: Tally, limits: Thresholds) -> Iterator[Comparison]:
     """Yield the outcomes that can be normal, but are too common next to the old release's."""
-    count, old_count = ours.clients + ours.waiting, theirs.clients + theirs.waiting
+    count, old_count = new.clients + new.waiting, old.clients + old.waiting
     detours_max = max(DETOUR_MARGIN, limits.doubtful_max)
-    for words, hits, old_hits, factor, margin in (
+    for symptom, hits, old_hits, factor, margin in (
         # A long poll is counted again when it ends, which halves the old release's share at most.
-        ("had no answer for seconds", ours.waiting, theirs.waiting, 2, limits.errors_max),
-        ("got a 4xx status or no reply", ours.doubtful, theirs.doubtful, 1, limits.doubtful_max),
+        ("had no answer for seconds", new.waiting, old.waiting, 2, limits.errors_max),
+        ("got a 4xx status or no reply", new.doubtful, old.doubtful, 1, limits.doubtful_max),
         (
             "got status 401 or 403",
-            ours.denied,
-            theirs.denied,
+            new.denied,
+            old.denied,
             1,
             max(DENIED_MARGIN, limits.doubtful_max),
         ),
-        ("got a redirect", ours.redirected, theirs.redirected, 1, detours_max),
-        ("were closed at once by the backend", ours.brief, theirs.brief, 1, detours_max),
+        ("got a redirect", new.redirected, old.redirected, 1, detours_max),
+        ("were closed at once by the backend", new.brief, old.brief, 1, detours_max),
     ):
-        if _bound(hits, count, 0) > factor * _bound(old_hits, old_count, 0) + margin:
-            is_sure = exceeds((hits, count), (old_hits, old_count), margin, factor)
-            found = f"{hits:,} of {count:,} {words} (old: {old_hits:,} of {old_count:,})"
-            yield Comparison("worse" if is_sure else "unclear", found)
-    drops, old_drops = (ours.dropped, ours.websockets), (theirs.dropped, theirs.websockets)
+        if _share(hits, count) > factor * _share(old_hits, old_count) + margin:
+            is_significant = exceeds((hits, count), (old_hits, old_count), margin, factor)
+            found = f"{hits:,} of {count:,} {symptom} (old: {old_hits:,} of {old_count:,})"
+            yield Comparison("worse" if is_significant else "unclear", found)
+    drops, old_drops = (new.dropped, new.websockets), (old.dropped, old.websockets)
     margin = max(DROPPED_MARGIN, limits.doubtful_max)
-    are_many = ours.dropped >= FAILURES_MIN or 2 * ours.dropped > max(2, ours.websockets)
-    if are_many and min(1, _bound(*drops, 0)) > _bound(*old_drops, 0) + margin:
+    are_many = new.dropped >= FAILURES_MIN or 2 * new.dropped > max(2, new.websockets)
+    if are_many and min(1, _share(*drops)) > _share(*old_drops) + margin:
         found = (
-            f"the backend ended {ours.dropped:,} of {ours.websockets:,} WebSockets"
-            f" (old: {theirs.dropped:,} of {theirs.websockets:,})"
+            f"the backend ended {new.dropped:,} of {new.websockets:,} WebSockets"
+            f" (old: {old.dropped:,} of {old.websockets:,})"
         )
         yield Comparison("worse" if exceeds(drops, old_drops, margin) else "unclear", found)
 
@@ -276,8 +278,12 @@ def _batches(periods: Sequence[Tally]) -> list[Tally]:
     return batches
 
 
-def _bound(hits: float, count: float, deviations: float) -> float:
-    """Return an end of Wilson's interval for a share; with 0 deviations, the share itself."""
+def _share(hits: float, count: float) -> float:
+    return hits / count if count else 0.0
+
+
+def _wilson_bound(hits: float, count: float, deviations: float) -> float:
+    """Return an end of Wilson's interval for a share; the lower one for negative `deviations`."""
     if not count:
         return 0.0
     spread = deviations * math.sqrt(max(0, hits * (count - hits)) / count + deviations**2 / 4)

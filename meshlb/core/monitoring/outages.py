@@ -18,7 +18,7 @@ request a minute and thousands a second. An outage is only a warning while the u
 still get what they came for: if only images are missing, a lost page has had only two requests, or
 one part of a quiet TCP or UDP pool ignores what may be a scanner's junk.
 
-A *habit* is a scope's baseline. protocol/guarantees.md, "Alarms", lists what goes unnoticed.
+protocol/guarantees.md, "Alarms", lists what goes unnoticed.
 """
 
 import math
@@ -56,7 +56,7 @@ HOLD_S: Final = 90.0
 UNVISITED_S: Final = 86_400.0
 """How long a whole service's outage stays open without clients; a quiet night proves no repair."""
 
-GAPS: Final = 2.5
+OVERDUE_GAPS: Final = 2.5
 """Clients are overdue after this many of the longest recent gaps between them."""
 
 SILENCE_S: Final = 12.0
@@ -90,7 +90,7 @@ MISMATCHED: Final = labels(
 )
 """All clients get one of these if a balancer in front, or a backend, expects another protocol."""
 
-LUCK_MAX: Final = 16
+CHANCE_MISSES_MAX: Final = 16
 """This many clients of a service in a row may miss one of its backends or nodes by chance."""
 
 UNPROVOKED: Final = MISSING | {Remark.SLOW, Remark.IMAGE}
@@ -105,7 +105,7 @@ RETURN_S: Final = 300.0
 PROOF_S: Final = 600.0
 """How long the evidence counts that refused clients are not at fault (`ClientCounts.proofs`)."""
 
-THRONG: Final = 50
+MASS_REFUSALS_MIN: Final = 50
 """This many proven refusals are an outage at once, if no client was served since the start."""
 
 PARTIAL_S: Final = 20.0
@@ -125,19 +125,19 @@ WAITING: Final = Reason.STILL_WAITING.label
 FORGET_S: Final = 3_900.0
 """A scope without clients is forgotten after this long, which allows for hourly ones."""
 
-FADING: Final = 0.9
+DECAY: Final = 0.9
 """The weight that the past keeps in each step with clients."""
 
 WIDESPREAD: Final = 4
 """If this many services of a listener fail for one reason, the outage is the listener's."""
 
-ALIKE: Final = 0.75
+NEAR_RATIO: Final = 0.75
 """A wider scope is named if its share of failures is at least this part of a narrower one's."""
 
 SCOPES_MAX: Final = 100_000
 """The most scopes that are watched, at some 300 bytes each; further ones are ignored."""
 
-HABITS_SAVED_MAX: Final = 2_000
+BASELINES_SAVED_MAX: Final = 2_000
 """The most services and routes that are remembered through a restart."""
 
 PLACES_MAX: Final = 32
@@ -227,13 +227,13 @@ class Episode:
         for place, reason, count in failures:
             reasons[reason] += count
             places[place] += count
-        self.reasons, self.places = _faded(self.reasons, reasons), _faded(self.places, places)
+        self.reasons, self.places = _decayed(self.reasons, reasons), _decayed(self.places, places)
         if self.steps:  # Those of the first step may have been served before it began.
             served += self.served_since
             self.served += served
             share = reasons.total() / (reasons.total() + served)
-            self.share += (share - self.share) * max(1 / self.steps, 1 - FADING)
-        self.gap_s = max(self.gap_s * FADING, now - self.last)
+            self.share += (share - self.share) * max(1 / self.steps, 1 - DECAY)
+        self.gap_s = max(self.gap_s * DECAY, now - self.last)
         self.failed += reasons.total()
         self.peak = max(self.peak, reasons.total())
         self.steps += 1
@@ -259,15 +259,15 @@ class Episode:
             return is_rare or is_past or quiet_s >= FORGET_S
         is_partial = self.served > SHARE_MIN * self.failed
         if self.served_since >= expected:
-            return quiet_s >= max(RECOVERY_S, GAPS * self.gap_s * is_partial)
+            return quiet_s >= max(RECOVERY_S, OVERDUE_GAPS * self.gap_s * is_partial)
         if not self.served_since:
             return quiet_s >= unvisited_s
-        return quiet_s >= (FORGET_S if is_partial else max(HOLD_S, GAPS * self.gap_s))
+        return quiet_s >= (FORGET_S if is_partial else max(HOLD_S, OVERDUE_GAPS * self.gap_s))
 
 
-def _faded(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, float]:
-    """Return the largest sums of `more` and the faded `past`, in descending order."""
-    sums = {key: FADING * past.get(key, 0) + more.get(key, 0) for key in {*past, *more}}
+def _decayed(past: Mapping[Any, float], more: Mapping[Any, float]) -> dict[Any, float]:
+    """Return the largest sums of `more` and the decayed `past`, in descending order."""
+    sums = {key: DECAY * past.get(key, 0) + more.get(key, 0) for key in {*past, *more}}
     return dict(sorted(sums.items(), key=lambda each: (-each[1], each[0]))[:PLACES_MAX])
 
 
@@ -277,7 +277,7 @@ def _common(weights: Mapping[Any, float]) -> tuple[Any, ...]:
 
 
 @dataclass(slots=True)
-class _Habit:
+class _Baseline:
     """How the clients of one scope are usually served."""
 
     served_at: float
@@ -290,19 +290,19 @@ class _Habit:
     def add(self, refusals: Episode | None, now: float) -> None:
         """Add a step with served clients, and the refusals since the previous one."""
         if refusals is None or not refusals.is_outage:
-            self.gap_s = max(self.gap_s * FADING, now - self.served_at) if self.steps else 0.0
-            self.period_s = self.period_s * FADING + now - self.served_at
+            self.gap_s = max(self.gap_s * DECAY, now - self.served_at) if self.steps else 0.0
+            self.period_s = self.period_s * DECAY + now - self.served_at
             if refusals or self.refused:
-                self.refused = _faded(self.refused, _by_reason(refusals) if refusals else {})
+                self.refused = _decayed(self.refused, _by_reason(refusals) if refusals else {})
         elif refusals.failed < STEPS_MIN and WAITING in refusals.reasons:  # It was only slow.
-            self.refused = _faded(self.refused, refusals.reasons)
+            self.refused = _decayed(self.refused, refusals.reasons)
         self.served_at = now
         self.steps += 1
 
     @property
     def overdue_s(self) -> float:
         """The time after which the next client should have been served."""
-        return max(SILENCE_S, GAPS * self.gap_s)
+        return max(SILENCE_S, OVERDUE_GAPS * self.gap_s)
 
     def alarming_reasons(
         self, refusals: Episode, proven: Collection[str], *, reloaded_at: float, started_at: float
@@ -310,11 +310,11 @@ class _Habit:
         """Return the reasons for which new refusals have taken the place of served clients."""
         overdue_s, silent_s = self.overdue_s, refusals.last - self.served_at
         is_untried = not self.steps or self.served_at == started_at
-        is_throng = is_untried and proven and refusals.failed >= THRONG
-        if not is_throng and (not refusals.is_sustained or silent_s < overdue_s):
+        is_mass_refusal = is_untried and proven and refusals.failed >= MASS_REFUSALS_MIN
+        if not is_mass_refusal and (not refusals.is_sustained or silent_s < overdue_s):
             return []
         return_s = max(overdue_s, RETURN_S * is_untried)
-        is_successor = (
+        follows_served_clients = (
             self.steps > 0
             and refusals.first - self.served_at <= return_s
             and silent_s <= STEPS_MIN * return_s
@@ -326,23 +326,22 @@ class _Habit:
         counts, periods = _by_reason(refusals), silent_s / (self.period_s or 1.0)
         ended = refusals.failed - counts.get(WAITING, 0)
         is_steady = refusals.steps >= STEADY_STEPS and refusals.gap_s <= SILENCE_S
-        telling = NEVER_ROUTINE
+        conclusive = NEVER_ROUTINE
         if is_untried and is_steady:
-            telling |= MISMATCHED.difference(BY_SETTINGS if self.steps else ())
-        return [
-            reason
-            for reason, count in counts.items()
-            if round(count) >= STEPS_MIN + 2 * periods * self.refused.get(reason, 0)
-            and (
-                (
-                    is_successor
-                    and reason not in never_served
-                    and (is_regular or reason in UNLIKE_SCANNERS)
-                )
-                or (reason in proven and (self.steps or count >= ALIKE * ended))
-                or (reason in telling and count >= ALIKE * ended)
+            conclusive |= MISMATCHED.difference(BY_SETTINGS if self.steps else ())
+
+        def is_alarming(reason: str, count: float) -> bool:
+            if round(count) < STEPS_MIN + 2 * periods * self.refused.get(reason, 0):
+                return False  # So many are usual.
+            is_dominant = count >= NEAR_RATIO * ended
+            replaces_clients = follows_served_clients and reason not in never_served
+            return (
+                (replaces_clients and (is_regular or reason in UNLIKE_SCANNERS))
+                or (reason in proven and (self.steps > 0 or is_dominant))
+                or (reason in conclusive and is_dominant)
             )
-        ]
+
+        return [reason for reason, count in counts.items() if is_alarming(reason, count)]
 
     def has_lost_pages(self, refusals: Episode, proven: set[str]) -> bool:
         """Return whether served pages were missing twice, and served clients are overdue.
@@ -370,7 +369,7 @@ class _Habit:
         )
 
 
-class _Mix(NamedTuple):
+class _RefusalRate(NamedTuple):
     """A service's served and refused clients in the `period_s` before `at`, as decaying sums."""
 
     at: float
@@ -378,17 +377,19 @@ class _Mix(NamedTuple):
     served: float = 0.0
     refused: float = 0.0
 
-    def plus(self, served: int, refused: int, now: float) -> "_Mix":
+    def plus(self, served: int, refused: int, now: float) -> "_RefusalRate":
         kept = 1 - 1 / PARTIAL_STEPS_MAX
         period_s = kept * self.period_s + now - self.at
-        return _Mix(now, period_s, kept * self.served + served, kept * self.refused + refused)
+        return _RefusalRate(
+            now, period_s, kept * self.served + served, kept * self.refused + refused
+        )
 
     def allows(self, served: int, refused: int, margin: float) -> bool:
         """Return whether the share of these refusals is within `margin` of the usual one."""
         usual = self.refused / (self.served + self.refused or 1)
         return refused <= (usual + margin) * (served + refused)
 
-    def is_outdone_by(self, episode: Episode, *, is_proven: bool) -> bool:
+    def is_exceeded_by(self, episode: Episode, *, is_proven: bool) -> bool:
         """Return whether refusals have surely become more common, at the cost of served clients."""
         span_s, clients = episode.last - episode.first, episode.failed + episode.served
         if span_s < PARTIAL_S or min(episode.steps, episode.served, self.served) < STEPS_MIN:
@@ -396,9 +397,9 @@ class _Mix(NamedTuple):
         # A scanner adds to the clients, whereas an outage turns served ones into refused ones.
         scale = span_s / (self.period_s or span_s)
         missing, added = scale * self.served - episode.served, episode.failed - scale * self.refused
-        is_missed = missing >= max(2 * math.sqrt(scale * self.served), ALIKE * added)
+        is_missed = missing >= max(2 * math.sqrt(scale * self.served), NEAR_RATIO * added)
         return (
-            (is_proven or (is_missed and added >= ALIKE * missing))
+            (is_proven or (is_missed and added >= NEAR_RATIO * missing))
             and not self.allows(episode.served, episode.failed - episode.peak, REFUSED_MARGIN)
             and exceeds((episode.failed, clients), (self.refused, self.served + self.refused), 0)
         )
@@ -441,13 +442,13 @@ class OutageDetector:
     """Follows the counts of a cluster; a step costs nothing for places without clients."""
 
     def __init__(self) -> None:
-        self._habits: dict[Scope, _Habit] = {}
+        self._baselines: dict[Scope, _Baseline] = {}
         self._failures: dict[Scope, Episode] = {}
         self._refusals: dict[Scope, Episode] = {}
         self._partial: dict[Scope, Episode] = {}
-        self._mixes: dict[Scope, _Mix] = {}
-        self._mixes_before: dict[Scope, _Mix] = {}
-        """The mix with which each episode in `_partial` has begun."""
+        self._rates: dict[Scope, _RefusalRate] = {}
+        self._rates_before: dict[Scope, _RefusalRate] = {}
+        """The rate with which each episode in `_partial` has begun."""
         self._proofs: dict[tuple[TrafficScope, str], list[float]] = {}
         self._reloaded_at = self._started_at = -math.inf
 
@@ -458,8 +459,8 @@ class OutageDetector:
     def are_settings_tried(self) -> bool:
         """Return whether each listener that had clients has served some since the last reload."""
         return not self.outages() and all(
-            habit.served_at - LINGER_S > self._reloaded_at
-            for scope, habit in self._habits.items()
+            baseline.served_at - LINGER_S > self._reloaded_at
+            for scope, baseline in self._baselines.items()
             if scope[2] == EVERY_ROUTE
         )
 
@@ -478,24 +479,26 @@ class OutageDetector:
                 for scope in (*_scopes_of_failure(place), whole):
                     failed.setdefault(scope, []).append((place, reason, count))
             for reason, count in each.refused.items():
-                is_telling = each.proofs or reason in NEVER_ROUTINE
-                if not is_telling and self._was_never_open(place):
+                is_conclusive = each.proofs or reason in NEVER_ROUTINE
+                if not is_conclusive and self._was_never_open(place):
                     continue
                 is_first = reason in MISMATCHED and not self._scopes_of_refusal(place)
-                needs_habit = is_telling or is_first or not any(place[2:])
-                if needs_habit and len(self._habits) < SCOPES_MAX:
-                    self._habits.setdefault(place.service, _Habit(now, steps=0))
+                needs_baseline = is_conclusive or is_first or not any(place[2:])
+                if needs_baseline and len(self._baselines) < SCOPES_MAX:
+                    self._baselines.setdefault(place.service, _Baseline(now, steps=0))
                 proofs[place.service, reason] = max(proofs[place.service, reason], each.proofs)
                 for scope in self._scopes_of_refusal(place):
                     refused.setdefault(scope, []).append((place, reason, count))
         for key, weight in proofs.items():
-            if weight and key[0] in self._habits:
+            if weight and key[0] in self._baselines:
                 self._proofs[key] = [*self._proofs.get(key, ()), *[now] * weight][-STEPS_MIN:]
         tables = self._failures, self._refusals, self._partial
         before = [_total_outages(episodes) for episodes in tables]
         for scope in served.keys() | refused.keys():
-            if not (scope[0] or scope[4] or (scope[1] and scope[3])) and scope in self._habits:
-                self._add_to_mix(scope, served[scope], refused.get(scope, ()), now)
+            node, listener, _, pool, backend = scope
+            is_service = not (node or backend or (listener and pool))
+            if is_service and scope in self._baselines:
+                self._detect_partial_outage(scope, served[scope], refused.get(scope, ()), now)
         self._add_refusals(served, refused, now)
         self._add_failures(served, failed, now)
         for episodes, total in zip(tables, before, strict=True):
@@ -503,11 +506,11 @@ class OutageDetector:
 
     def _was_never_open(self, place: TrafficScope) -> bool:
         """Return whether a route has served nobody, and has not just got the clients of another."""
-        listener = self._habits.get(("", place.listener, "", "", ""))
+        listener = self._baselines.get(("", place.listener, "", "", ""))
         return (
             listener is not None
             and listener.steps > 0
-            and ("", place.listener, place.route, "", "") not in self._habits
+            and ("", place.listener, place.route, "", "") not in self._baselines
             and self._reloaded_at < listener.served_at - LINGER_S
         )
 
@@ -520,7 +523,7 @@ class OutageDetector:
             if sum(at >= since for at in self._proofs.get((service, reason), ())) >= needed
         }
 
-    def _add_to_mix(
+    def _detect_partial_outage(
         self,
         service: Scope,
         served: int,
@@ -530,49 +533,49 @@ class OutageDetector:
         """Compare a step's share of refusals with the service's baseline, which omits outages."""
         refusals = [each for each in refusals if each[1] != WAITING]  # Counted when they end.
         refused = sum(count for _, _, count in refusals)
-        mix = self._mixes.get(service) or _Mix(self._habits[service].served_at)
+        rate = self._rates.get(service) or _RefusalRate(self._baselines[service].served_at)
         episode, total = self._partial.get(service), self._refusals.get(service)
-        before = self._mixes_before[service] if episode else mix
+        before = self._rates_before[service] if episode else rate
         if total and total.is_outage and not (episode and episode.is_outage):
             self._partial.pop(service, None)
-            self._mixes[service] = before._replace(at=now)
+            self._rates[service] = before._replace(at=now)
             return
-        self._mixes[service] = mix.plus(served, refused, now)
+        self._rates[service] = rate.plus(served, refused, now)
         if not before.allows(served, refused, REFUSED_MARGIN / 2):
             episode = self._partial.setdefault(service, Episode(now, now))
-            self._mixes_before[service] = before
+            self._rates_before[service] = before
             episode.add(refusals, served, now)
             is_proven = next(iter(episode.reasons)) in self._proven(service, episode) & UNPROVOKED
-            episode.is_outage |= before.is_outdone_by(episode, is_proven=is_proven)
+            episode.is_outage |= before.is_exceeded_by(episode, is_proven=is_proven)
         elif episode:
             episode.served_since += served
         if episode and episode.is_outage:
-            self._mixes[service] = before._replace(at=now)
+            self._rates[service] = before._replace(at=now)
         elif episode and (episode.steps > PARTIAL_STEPS_MAX or before.served < STEPS_MIN):
             del self._partial[service]
 
     def _scopes_of_refusal(self, place: TrafficScope) -> set[Scope]:
         """Return the scopes of `place`; for a new pool or route, those of its route or listener."""
         for each in (place, TrafficScope(*place[:3]), TrafficScope(*place[:2])):
-            if each.service in self._habits:
+            if each.service in self._baselines:
                 return _scopes_of_failure(each)
         return set()
 
     def _add_refusals(self, served: Counter[Scope], refused: Failures, now: float) -> None:
         for scope in served:
-            if (habit := self._habits.get(scope)) is not None:
-                habit.add(self._refusals.pop(scope, None), now)
-            elif len(self._habits) < SCOPES_MAX:
-                self._habits[scope] = _Habit(now)
+            if (baseline := self._baselines.get(scope)) is not None:
+                baseline.add(self._refusals.pop(scope, None), now)
+            elif len(self._baselines) < SCOPES_MAX:
+                self._baselines[scope] = _Baseline(now)
         for scope, refusals in refused.items():
-            if (habit := self._habits.get(scope)) is not None:
+            if (baseline := self._baselines.get(scope)) is not None:
                 episode = self._refusals.setdefault(scope, Episode(now, now))
                 if episode.is_outage:  # The usual scanners neither explain nor prolong it.
-                    if alike := [each for each in refusals if each[1] in episode.reasons]:
-                        episode.add(alike, 0, now)
+                    if similar := [each for each in refusals if each[1] in episode.reasons]:
+                        episode.add(similar, 0, now)
                     continue
                 episode.add(refusals, 0, now)
-                if reasons := habit.alarming_reasons(
+                if reasons := baseline.alarming_reasons(
                     episode,
                     self._proven(scope, episode),
                     reloaded_at=self._reloaded_at,
@@ -582,9 +585,9 @@ class OutageDetector:
                     episode.reasons = {reason: episode.reasons[reason] for reason in reasons}
                 elif scope == TrafficScope(*scope).service:
                     proven = self._proven(scope, episode, STEPS_MIN - 1)
-                    episode.is_outage = habit.has_lost_pages(episode, proven)
+                    episode.is_outage = baseline.has_lost_pages(episode, proven)
         for scope, episode in self._refusals.items():
-            if (habit := self._habits.get(scope)) is not None and habit.is_stuck(episode, now):
+            if (baseline := self._baselines.get(scope)) and baseline.is_stuck(episode, now):
                 episode.is_outage |= scope == TrafficScope(*scope).service
 
     def _add_failures(self, served: Counter[Scope], failed: Failures, now: float) -> None:
@@ -615,7 +618,7 @@ class OutageDetector:
     def _is_bypassed(self, episode: Episode, now: float) -> bool:
         """Return whether the clients of a failing scope are now served elsewhere on their route."""
         # A canary gets its clients at random, so its gaps vary much more than an agent's.
-        overdue_s = max(SUSPICION_S, 2 * GAPS * episode.gap_s)
+        overdue_s = max(SUSPICION_S, 2 * OVERDUE_GAPS * episode.gap_s)
         if not episode.is_outage or episode.served_since or now - episode.last < overdue_s:
             return False
         # A reload may have removed the route, so that only its listener can show a repair.
@@ -624,20 +627,20 @@ class OutageDetector:
         return all(self._is_served_after(route, episode.last) for route in routes)
 
     def _is_served_after(self, scope: Scope, time: float) -> bool:
-        habit = self._habits.get(scope)
-        return habit is not None and habit.steps > 0 and habit.served_at > time
+        baseline = self._baselines.get(scope)
+        return baseline is not None and baseline.steps > 0 and baseline.served_at > time
 
     def forget_idle(self, now: float) -> None:
         """Forget the scopes that have had no clients for long."""
-        self._habits = {
-            scope: habit
-            for scope, habit in self._habits.items()
-            if now - habit.served_at < FORGET_S
+        self._baselines = {
+            scope: baseline
+            for scope, baseline in self._baselines.items()
+            if now - baseline.served_at < FORGET_S
             or (scope in self._refusals and self._refusals[scope].is_outage)
             or scope in self._partial
         }
-        self._mixes = {scope: mix for scope, mix in self._mixes.items() if scope in self._habits}
-        self._mixes_before = {scope: self._mixes_before[scope] for scope in self._partial}
+        self._rates = {scope: it for scope, it in self._rates.items() if scope in self._baselines}
+        self._rates_before = {scope: self._rates_before[scope] for scope in self._partial}
         self._proofs = {key: at for key, at in self._proofs.items() if now - at[-1] < PROOF_S}
 
     def suspects(self) -> set[TrafficScope]:
@@ -648,18 +651,18 @@ class OutageDetector:
         """Return whether the usual clients may still get what they came for, despite an outage."""
         service, reasons = TrafficScope(*scope).service, set(_common(episode.reasons))
         if reasons <= MISSING:
-            return episode.steps < STEPS_MIN and episode.failed < THRONG
-        habit, mix = self._habits.get(service), self._mixes.get(service)
-        if habit and reasons <= MISMATCHED:
-            is_late = episode.first - habit.served_at > max(RETURN_S, habit.overdue_s)
-            if not habit.steps or is_late:  # It may be one persistent scanner.
+            return episode.steps < STEPS_MIN and episode.failed < MASS_REFUSALS_MIN
+        baseline, rate = self._baselines.get(service), self._rates.get(service)
+        if baseline and reasons <= MISMATCHED:
+            is_late = episode.first - baseline.served_at > max(RETURN_S, baseline.overdue_s)
+            if not baseline.steps or is_late:  # It may be one persistent scanner.
                 return not self._proven(scope, episode)
-        if not (habit and mix) or episode.last - habit.served_at >= habit.overdue_s:
+        if not (baseline and rate) or episode.last - baseline.served_at >= baseline.overdue_s:
             return False
         if reasons <= IGNORED and scope != service:
             # If one part ignores far more clients than the service usually has, they are strangers.
-            usual = mix.served * (episode.last - episode.first) / (mix.period_s or 1.0)
-            return usual < min(LUCK_MAX, episode.failed / GAPS)
+            usual = rate.served * (episode.last - episode.first) / (rate.period_s or 1.0)
+            return usual < min(CHANCE_MISSES_MAX, episode.failed / OVERDUE_GAPS)
         return reasons == {Remark.IMAGE}
 
     def outages(self) -> list[Outage]:
@@ -679,7 +682,7 @@ class OutageDetector:
                 if whole is not None and whole.is_sustained and not whole.is_outage:
                     by_service[service].append((service, replace(whole, reasons=episode.reasons)))
         found = [
-            _most_telling(service, failing)._replace(is_minor=service not in serious)
+            _locate(service, failing)._replace(is_minor=service not in serious)
             for service, failing in sorted(by_service.items())
         ]
         return list(_joined_by_listener(found))
@@ -687,7 +690,7 @@ class OutageDetector:
     def pack(self) -> dict[str, Any]:
         """Return the state as plain values, for another process with the same clock."""
         tables: dict[str, Mapping[Scope, Any]] = {
-            "habits": self._habits,
+            "habits": self._baselines,
             "failures": self._failures,
             "refusals": self._refusals,
             "partial": self._partial,
@@ -695,14 +698,16 @@ class OutageDetector:
         return {
             name: [[scope, *_packed(each)] for scope, each in table.items()]
             for name, table in tables.items()
-        } | {"mixes": [[scope, *self._mixes_before[scope]] for scope in self._partial]}
+        } | {"mixes": [[scope, *self._rates_before[scope]] for scope in self._partial]}
 
     def restore(self, packed: Mapping[str, Any]) -> None:
         """Load the result of `pack`. A table whose format changes needs a new name there."""
         for scope, *plain, refused in packed.get("habits", ()):
-            habit = self._habits[tuple(scope)] = _Habit(*plain)
-            habit.refused = dict(refused)
-        self._mixes_before |= {tuple(scope): _Mix(*mix) for scope, *mix in packed.get("mixes", ())}
+            baseline = self._baselines[tuple(scope)] = _Baseline(*plain)
+            baseline.refused = dict(refused)
+        self._rates_before |= {
+            tuple(scope): _RefusalRate(*rate) for scope, *rate in packed.get("mixes", ())
+        }
         tables = {"failures": self._failures, "refusals": self._refusals, "partial": self._partial}
         for name, table in tables.items():
             for scope, *plain, reasons, places in packed.get(name, ()):
@@ -712,21 +717,23 @@ class OutageDetector:
 
     def habits(self) -> list[Any]:
         """Return how services and routes are usually served, for a process with another clock."""
-        wide = (each for each in self._habits.items() if each[0] == TrafficScope(*each[0]).service)
+        wide = (it for it in self._baselines.items() if it[0] == TrafficScope(*it[0]).service)
         return [
-            [scope, *_packed(habit)[1:], *self._mixes.get(scope, _Mix(0))[1:]]
-            for scope, habit in islice(wide, HABITS_SAVED_MAX)
+            [scope, *_packed(baseline)[1:], *self._rates.get(scope, _RefusalRate(0))[1:]]
+            for scope, baseline in islice(wide, BASELINES_SAVED_MAX)
         ]
 
     def resume(self, habits: Iterable[Any], now: float, *, has_same_settings: bool = False) -> None:
         """Load the baselines saved by `habits` before a start, perhaps under other settings."""
-        if is_restart := not self._habits:  # An upgrade has handed over newer baselines.
+        if is_restart := not self._baselines:  # An upgrade has handed over newer baselines.
             self._started_at = now
-        for scope, steps, gap_s, period_s, refused, *mix in habits:
-            self._mixes.setdefault(tuple(scope), _Mix(now, *mix))
+        for scope, steps, gap_s, period_s, refused, *rate in habits:
+            self._rates.setdefault(tuple(scope), _RefusalRate(now, *rate))
             if is_restart:
-                self._habits[tuple(scope)] = _Habit(now, steps, gap_s, period_s, dict(refused))
-        if self._habits and not has_same_settings:
+                self._baselines[tuple(scope)] = _Baseline(
+                    now, steps, gap_s, period_s, dict(refused)
+                )
+        if self._baselines and not has_same_settings:
             self.note_reload(now)
 
 
@@ -734,7 +741,9 @@ def _total_outages(episodes: Mapping[Scope, Episode]) -> dict[Scope, Episode]:
     return {
         scope: episode
         for scope, episode in episodes.items()
-        if episode.is_outage and episode.share >= ALIKE and scope == TrafficScope(*scope).service
+        if episode.is_outage
+        and episode.share >= NEAR_RATIO
+        and scope == TrafficScope(*scope).service
     }
 
 
@@ -747,12 +756,12 @@ def _narrowness(scope: TrafficScope) -> tuple[bool, ...]:
     return bool(scope.node), bool(scope.listener), bool(scope.backend)
 
 
-def _most_telling(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode]]) -> Outage:
+def _locate(service: TrafficScope, failing: Sequence[tuple[TrafficScope, Episode]]) -> Outage:
     """Return the outage of the widest scopes that fail about as badly as the worst one."""
     worst = max(episode.share for _, episode in failing)
-    alike = {scope: episode for scope, episode in failing if episode.share >= ALIKE * worst}
-    widest = min(map(_narrowness, alike))
-    chosen = {scope: each for scope, each in alike.items() if _narrowness(scope) == widest}
+    similar = {scope: episode for scope, episode in failing if episode.share >= NEAR_RATIO * worst}
+    widest = min(map(_narrowness, similar))
+    chosen = {scope: each for scope, each in similar.items() if _narrowness(scope) == widest}
     reasons, places = Counter[str](), Counter[TrafficScope]()
     for episode in chosen.values():
         reasons.update(episode.reasons)

@@ -24,7 +24,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from meshlb.core.monitoring.comparison import is_slow
-from meshlb.core.monitoring.outages import FADING, MISSING, TrafficScope
+from meshlb.core.monitoring.outages import DECAY, MISSING, TrafficScope
 from meshlb.outcomes import PROVOKABLE, Blame, ClientSample, Reason, Remark, labels
 from meshlb.records import dataclass
 
@@ -69,6 +69,10 @@ ABOUT_CERTIFICATES: Final = labels(
     *(Reason.CLIENT_CERT_EXPIRED, Reason.CLIENT_CERT_REVOKED, Reason.CLIENT_CERT_UNTRUSTED),
 )
 
+_ANY: Final = 0
+"""The checksum of an entry which says that a listener has served any page, or any address. The
+`good` of that page counts the new pages that were served in a row."""
+
 RowKey = tuple[str, str, str, str, str]
 """A listener, a route, a pool, a backend and an outcome."""
 
@@ -81,25 +85,25 @@ class _Page:
 
     good: int = 0
     usual_s: float = 0.0
-    lapses: dict[str, int] = field(default_factory=dict)
+    symptoms: dict[str, int] = field(default_factory=dict)
     """How often each symptom, such as `Remark.SLOW`, has set in."""
     pool: str = ""
     worse_since: float | None = None
 
     def add_good(self, took_s: float = 0.0, times: int = 1) -> None:
         self.good, self.worse_since = self.good + times, None
-        self.usual_s += (took_s - self.usual_s) * max(1 / self.good, 1 - FADING)
+        self.usual_s += (took_s - self.usual_s) * max(1 / self.good, 1 - DECAY)
         while self.good > GOOD_MAX:
             self.good //= 2
-            self.lapses = {symptom: count // 2 for symptom, count in self.lapses.items()}
+            self.symptoms = {symptom: count // 2 for symptom, count in self.symptoms.items()}
 
-    def add_lapse(self, symptom: Remark, now: float, *, learns: bool, times: int = 1) -> bool:
+    def add_symptom(self, symptom: Remark, now: float, *, learns: bool, times: int = 1) -> bool:
         """Add a response with a symptom, and return whether that is unusual for this page."""
         if learns and (self.worse_since is None or not self.good):
-            self.lapses[symptom] = min(GOOD_MAX, self.lapses.get(symptom, 0) + times)
+            self.symptoms[symptom] = min(GOOD_MAX, self.symptoms.get(symptom, 0) + times)
         if self.worse_since is None:
             self.worse_since = now
-        return self.lapses.get(symptom, 1) - 1 < ROUTINE_SHARE * self.good
+        return self.symptoms.get(symptom, 1) - 1 < ROUTINE_SHARE * self.good
 
 
 @dataclass(slots=True)
@@ -114,16 +118,16 @@ class _Streak:
 
 def _looping(samples: Iterable[ClientSample]) -> set[tuple[str, int]]:
     """Return the pools and addresses whose redirects lead to nothing but the same redirects."""
-    turns, arrived = Counter[tuple[str, int, int, int]](), set()
+    redirects, arrived = Counter[tuple[str, int, int, int]](), set()
     for each in samples:
         if each.redirects:
-            turns[each.pool, each.address, each.page, each.query] += 1
+            redirects[each.pool, each.address, each.page, each.query] += 1
         else:
             arrived.add((each.pool, each.address))
-    return {key[:2] for key, count in turns.items() if count >= LOOP_MIN} - arrived
+    return {key[:2] for key, count in redirects.items() if count >= LOOP_MIN} - arrived
 
 
-def _used(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
+def _lru_entry(table: OrderedDict[Any, Any], key: object, default: Any) -> Any:
     """Return the entry for `key` in an LRU table, inserting `default` if there is none."""
     value = table.setdefault(key, default)
     table.move_to_end(key)
@@ -136,12 +140,11 @@ class ServedBefore:
     """What the listeners of one node have served, and to whom."""
 
     def __init__(self) -> None:
-        # Both are by listener and checksum; the checksum 0 says that the listener has any.
-        # The `good` of that page counts the new pages that were served in a row.
+        # Both are by listener and checksum.
         self._pages = OrderedDict[tuple[str, int], _Page]()
         self._addresses = OrderedDict[tuple[str, int], None]()
         self._queries = OrderedDict[tuple[int, int], None]()
-        self._crowds = OrderedDict[tuple[str, str, int], dict[int, float]]()
+        self._affected = OrderedDict[tuple[str, str, int], dict[int, float]]()
         self._symptoms = OrderedDict[TrafficScope, set[Remark]]()
         self._users = OrderedDict[TrafficScope, set[int]]()
         """Up to two addresses that each service has served."""
@@ -174,39 +177,50 @@ class ServedBefore:
             place = TrafficScope("", listener, sample.route, sample.pool, sample.backend)
             if sample.outcome == SERVED:
                 loops = (sample.pool, sample.address) in looping
-                remarks = self._of_served(place, sample, loops=loops)
+                remarks = self._judge_served(place, sample, loops=loops)
             elif sample.outcome in REFUSALS:
-                remarks = self._of_refused(place, sample, is_false=sample.outcome in false_claims)
-                if Remark.STRANGER not in remarks and self._is_alone(place, sample, sample.outcome):
+                remarks = self._judge_refused(place, sample, lies=sample.outcome in false_claims)
+                if Remark.STRANGER not in remarks and self._is_outlier(
+                    place, sample, sample.outcome
+                ):
                     remarks = (Remark.STRANGER,)
                 elif sample.wants_image and sample.outcome in MISSING:
                     remarks += (Remark.IMAGE,)
             elif sample.outcome in PROVOKABLE:
-                remarks = (Remark.STRANGER,) * self._is_alone(place, sample, sample.outcome)
+                remarks = (Remark.STRANGER,) * self._is_outlier(place, sample, sample.outcome)
             else:
                 continue
             by_row[place, sample.outcome].append(remarks)
             by_service[place.service, sample.outcome].append(remarks)
         self._latest = {key: it for key, it in self._latest.items() if now - it[0] < CARRY_S}
         self._latest |= {key: (now, each) for key, each in by_service.items()}
-        found = Counter[RowKey]()
+        return self._extrapolate(counts, by_row, false_claims)
+
+    def _extrapolate(
+        self,
+        counts: Mapping[RowKey, int],
+        by_row: Mapping[tuple[TrafficScope, str], list[Remarks]],
+        false_claims: Collection[str],
+    ) -> Counter[RowKey]:
+        """Divide the clients of each row evenly among the remarks of its samples."""
+        found, now = Counter[RowKey](), self._now
         for key, count in counts.items():
             place, outcome, rest = TrafficScope("", *key[:4]), key[4], count
             if outcome == Remark.BRIEF:
                 continue
             _, of_service = self._latest.get((place.service, outcome), (now, []))
-            votes = by_row.get((place, outcome), of_service)
+            sampled = by_row.get((place, outcome), of_service)
             if outcome == SERVED:
-                _used(self._addresses, (place.listener, 0), None)
+                _lru_entry(self._addresses, (place.listener, _ANY), None)
                 brief = min(count, counts.get((*key[:4], Remark.BRIEF), 0))
-                if (brief or not votes) and self._are_cut_short(place, count - brief, brief):
+                if (brief or not sampled) and self._are_cut_short(place, count - brief, brief):
                     found[*key[:4], f"{SERVED}:{Remark.BRIEF}"], rest = brief, count - brief
-            votes = votes or [(Remark.STRANGER,) * (outcome in false_claims)]
-            for turn, remarks in enumerate(votes):
-                found[*key[:4], ":".join((outcome, *remarks))] += (rest + turn) // len(votes)
+            sampled = sampled or [(Remark.STRANGER,) * (outcome in false_claims)]
+            for index, remarks in enumerate(sampled):
+                found[*key[:4], ":".join((outcome, *remarks))] += (rest + index) // len(sampled)
         return +found
 
-    def _known(self, place: TrafficScope, checksum: int) -> _Page | None:
+    def _known_page(self, place: TrafficScope, checksum: int) -> _Page | None:
         """Return a page, unless it was never served, or has been worse for long."""
         page = self._pages.get((place.listener, checksum))
         settled_s = SETTLED_IN_OUTAGE_S if place.service in self._in_outage else SETTLED_S
@@ -214,9 +228,9 @@ class ServedBefore:
             del self._pages[place.listener, checksum]
             self._symptoms.pop(place.service, None)
             return None
-        return page and self._page(place, checksum)
+        return page and self._touch(place, checksum)
 
-    def _page(self, place: TrafficScope, checksum: int) -> _Page:
+    def _touch(self, place: TrafficScope, checksum: int) -> _Page:
         page = self._pages.setdefault((place.listener, checksum), _Page(pool=place.pool))
         self._pages.move_to_end((place.listener, checksum))
         if len(self._pages) > REMEMBERED_MAX:
@@ -233,18 +247,18 @@ class ServedBefore:
             del self._pages[key]
 
     def _family(self, place: TrafficScope, sample: ClientSample) -> _Page | None:
-        family = self._known(place, sample.family)
+        family = self._known_page(place, sample.family)
         return family if family and family.good >= FAMILY_MIN else None
 
-    def _are_cut_short(self, place: TrafficScope, lasting: int, brief: int) -> bool:
+    def _are_cut_short(self, place: TrafficScope, long_lived: int, brief: int) -> bool:
         checksum = crc32(f"{place.pool}/{place.route}".encode())
-        page = self._known(place, checksum) or self._page(place, checksum)
-        if lasting:
-            page.add_good(times=lasting)
-        learns, times = place.service not in self._in_outage, max(1, min(lasting, brief))
-        return brief > 0 and page.add_lapse(Remark.BRIEF, self._now, learns=learns, times=times)
+        page = self._known_page(place, checksum) or self._touch(place, checksum)
+        if long_lived:
+            page.add_good(times=long_lived)
+        learns, times = place.service not in self._in_outage, max(1, min(long_lived, brief))
+        return brief > 0 and page.add_symptom(Remark.BRIEF, self._now, learns=learns, times=times)
 
-    def _is_alone(self, place: TrafficScope, sample: ClientSample, trouble: str) -> bool:
+    def _is_outlier(self, place: TrafficScope, sample: ClientSample, problem: str) -> bool:
         """Return whether one odd client repeats a trouble that no other has; it counts once.
 
         An address may be many clients. So it is not a stranger if no other one was served, if it
@@ -254,14 +268,14 @@ class ServedBefore:
         """
         if not sample.page:
             return False
-        page = self._known(place, sample.page) or self._family(place, sample)
+        page = self._known_page(place, sample.page) or self._family(place, sample)
         known = sample.page if page and page.good else 0
-        novelty = self._pages.get((place.listener, 0))
-        is_usual = known or (novelty and novelty.good >= NEW_PAGES_MIN)
+        listener_wide = self._pages.get((place.listener, _ANY))
+        is_usual = known or (listener_wide and listener_wide.good >= NEW_PAGES_MIN)
         if sample.is_crawler and not is_usual and place.service in self._users:
             return True
-        key, fresh = (place.service, trouble), _Streak(sample.address, self._now, known)
-        streak: _Streak = _used(self._streaks, key, fresh)
+        key, fresh = (place.service, problem), _Streak(sample.address, self._now, known)
+        streak: _Streak = _lru_entry(self._streaks, key, fresh)
         streak.page = streak.page or known
         if streak.address != sample.address or known not in (0, streak.page):
             streak = self._streaks[key] = fresh
@@ -271,90 +285,92 @@ class ServedBefore:
             and not (is_usual and (place.listener, sample.address) in self._addresses)
         )
 
-    def _of_served(self, place: TrafficScope, sample: ClientSample, *, loops: bool) -> Remarks:
-        own, took_s = self._known(place, sample.page), sample.took_ms / 1000
+    def _judge_served(self, place: TrafficScope, sample: ClientSample, *, loops: bool) -> Remarks:
+        own, took_s = self._known_page(place, sample.page), sample.took_ms / 1000
         page = own or self._family(place, sample)
-        symptoms = _used(self._symptoms, place.service, set())
+        symptoms = _lru_entry(self._symptoms, place.service, set())
         symptom = Remark.REDIRECTED if sample.redirects else None
         # A new page has no past, so it is judged like the latest page that has one.
         has_past = page.good if page else Remark.SLOW in symptoms
         if has_past and not symptom and is_slow(took_s, page.usual_s if page else 0.0):
             symptom = Remark.SLOW
-        self._page(place, 0).add_good()
+        self._touch(place, _ANY).add_good()
         if page and page.good:
-            self._page(place, 0).good = 0
+            self._touch(place, _ANY).good = 0
         if symptom is None:
             symptoms.clear()
-            self._page(place, sample.page).add_good(took_s)
+            self._touch(place, sample.page).add_good(took_s)
             if own is None:
-                self._page(place, sample.family).add_good(took_s)
-            _used(self._addresses, (place.listener, sample.address), None)
-            if len(users := _used(self._users, place.service, set())) <= 1:
+                self._touch(place, sample.family).add_good(took_s)
+            _lru_entry(self._addresses, (place.listener, sample.address), None)
+            if len(users := _lru_entry(self._users, place.service, set())) <= 1:
                 users.add(sample.address)
             if sample.query:
-                _used(self._queries, (sample.page, sample.query), None)
+                _lru_entry(self._queries, (sample.page, sample.query), None)
             return ()
-        is_new = not page or (not page.good and page.lapses.get(symptom, 0) < LOOP_MIN)
+        is_new = not page or (not page.good and page.symptoms.get(symptom, 0) < LOOP_MIN)
         if loops and is_new and place.pool and place.service in self._users:
             symptoms.add(symptom)
         if page or symptom not in symptoms:
-            page = page or self._page(place, sample.page)
-            if page.add_lapse(symptom, self._now, learns=place.service not in self._in_outage):
+            page = page or self._touch(place, sample.page)
+            if page.add_symptom(symptom, self._now, learns=place.service not in self._in_outage):
                 symptoms.add(symptom)
         if symptom not in symptoms:
             return ()
-        if self._is_alone(place, sample, symptom):
+        if self._is_outlier(place, sample, symptom):
             return (Remark.STRANGER,)
         if symptom is Remark.SLOW:
             return symptom, Remark.LOST
-        if self._crowd(place, sample) >= CROWD_MIN:
+        if self._count_affected(place, sample) >= CROWD_MIN:
             return symptom, Remark.CROWD
         is_lost = (
             loops or (page and page.good) or (place.listener, sample.address) in self._addresses
         )
         return (symptom, Remark.LOST) if is_lost else (symptom,)
 
-    def _of_refused(self, place: TrafficScope, sample: ClientSample, *, is_false: bool) -> Remarks:
-        outcome, has_pages = sample.outcome, (place.listener, 0) in self._pages
-        page = self._known(place, sample.page) if sample.page else None
+    def _judge_refused(self, place: TrafficScope, sample: ClientSample, *, lies: bool) -> Remarks:
+        outcome, has_pages = sample.outcome, (place.listener, _ANY) in self._pages
+        page = self._known_page(place, sample.page) if sample.page else None
         if sample.page and has_pages and not (page or self._family(place, sample)):
             # A backend has to answer even if it does not have the page.
             is_unanswered = outcome == Reason.GAVE_UP.label
-            are_all_new = self._page(place, 0).good >= NEW_PAGES_MIN and outcome not in MISSING
+            are_all_new = self._touch(place, _ANY).good >= NEW_PAGES_MIN and outcome not in MISSING
             return () if is_unanswered or are_all_new else (Remark.STRANGER,)
         if outcome in MISSING and sample.query and (sample.page, sample.query) not in self._queries:
             page = None  # Like an id in the path, a value may name something that never existed.
         if page and page.worse_since is None:
             page.worse_since = self._now
-        crowd, has_served = self._crowd(place, sample), (place.listener, 0) in self._addresses
-        if outcome in ABOUT_CERTIFICATES and crowd >= CERTIFICATE_CROWD_MIN:
+        affected = self._count_affected(place, sample)
+        has_served = (place.listener, _ANY) in self._addresses
+        if outcome in ABOUT_CERTIFICATES and affected >= CERTIFICATE_CROWD_MIN:
             return (Remark.CROWD,)
-        if crowd >= CROWD_MIN and (page or not has_served):
+        if affected >= CROWD_MIN and (page or not has_served):
             return (Remark.CROWD,)
         is_regular = (place.listener, sample.address) in self._addresses
-        is_at_door = not sample.page or outcome == Reason.LOGIN_REFUSED.label
+        is_login_or_tls = not sample.page or outcome == Reason.LOGIN_REFUSED.label
         # Only requests show which addresses are served.
-        if is_false or (is_at_door and has_pages and has_served and crowd == 1 and not is_regular):
+        is_lone_newcomer = has_pages and has_served and affected == 1 and not is_regular
+        if lies or (is_login_or_tls and is_lone_newcomer):
             return (Remark.STRANGER,)
         is_lost = page and (outcome in MISSING or (is_regular and outcome not in LOGINS))
         return (Remark.LOST,) if is_lost else ()
 
-    def _crowd(self, place: TrafficScope, sample: ClientSample) -> int:
+    def _count_affected(self, place: TrafficScope, sample: ClientSample) -> int:
         """Add a client; return how many addresses have lately had its outcome at the same page."""
-        crowd = _used(self._crowds, (place.listener, sample.outcome, sample.page), {})
-        crowd[sample.address] = self._now
-        if len(crowd) > CROWD_MIN:
-            del crowd[min(crowd, key=crowd.get)]
-        return sum(self._now - at < CROWD_S for at in crowd.values())
+        affected = _lru_entry(self._affected, (place.listener, sample.outcome, sample.page), {})
+        affected[sample.address] = self._now
+        if len(affected) > CROWD_MIN:
+            del affected[min(affected, key=affected.get)]
+        return sum(self._now - at < CROWD_S for at in affected.values())
 
     def pack(self) -> list[Any]:
         """Return the pages as plain values, for the node's next start; addresses are left out."""
         return [
-            [*key, page.good, round(page.usual_s, 3), dict(page.lapses), page.pool]
+            [*key, page.good, round(page.usual_s, 3), dict(page.symptoms), page.pool]
             for key, page in self._pages.items()
         ]
 
     def restore(self, packed: Sequence[Any]) -> None:
         """Continue with what `pack` has returned."""
-        for listener, checksum, good, usual_s, lapses, pool in islice(packed, REMEMBERED_MAX):
-            self._pages[listener, checksum] = _Page(int(good), float(usual_s), dict(lapses), pool)
+        for listener, checksum, good, usual_s, symptoms, pool in islice(packed, REMEMBERED_MAX):
+            self._pages[listener, checksum] = _Page(int(good), float(usual_s), dict(symptoms), pool)

@@ -666,9 +666,9 @@ class ListenerRoutes:
     def _buffers_requests(self, section: ProxySection) -> bool:
         """Return whether `option http-buffer-request` is in force; `no option` undoes a default."""
         option = ("option", "http-buffer-request")
-        said = [line for line in section.lines if line.words in (option, ("no", *option))]
-        self.known.used.mark(*said)
-        return bool(said) and said[-1].words == option
+        matching = [line for line in section.lines if line.words in (option, ("no", *option))]
+        self.known.used.mark(*matching)
+        return bool(matching) and matching[-1].words == option
 
     # Paths -----------------------------------------------------------------------------------
 

@@ -14,8 +14,8 @@ from meshlb.foreign_config.draft import Options
 from meshlb.foreign_config.nginx.conditions import (
     ADDRESSES,
     addresses,
+    is_per_client,
     names_login,
-    tells_who,
     unknown,
 )
 from meshlb.foreign_config.nginx.directives import loss_of
@@ -138,7 +138,7 @@ def _sends_away(test: Directive, surely: bool) -> bool:
     """Return whether a directive is an `if` that may answer clients because of who they are."""
     is_answer = test.name == "if" and any(test.all("return", "rewrite"))
     variable = test.text.removeprefix("if").strip("( !$)").partition(" ")[0]
-    is_personal = is_answer and tells_who(unknown(variable), surely=surely)
+    is_personal = is_answer and is_per_client(unknown(variable), surely=surely)
     return is_personal and variable not in ("https", "scheme")
 
 

@@ -73,12 +73,12 @@ _PATHS: Final = ("request_uri", "uri")
 ADDRESSES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
 """Variables that have the address of the client."""
 
-_is_impersonal = re.compile(
+_describes_request = re.compile(
     r"args|is_args|query_string|(?:document_|request_)?uri|request(?:_filename|_method)?|\d|-\w"
     r"|(?:http_)?host|(?:ssl_)?server_\w+|(?:arg|cookie|http)_\w+"
 ).fullmatch
 _is_of_module = re.compile(r"geoip|invalid_referer|jwt_|secure_link").match
-_is_personal = re.compile(r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client").search
+_names_client = re.compile(r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client").search
 names_login: Final = re.compile(
     r"(?i)auth(?!or\b)|block|denied|forbid|key\b|log-?in|passw|role|secret|sess|sign.?in|sso\b|token"
     r"|user(?!_agent)|\b40[13]\b"
@@ -120,13 +120,13 @@ def possible(condition: Condition) -> Condition:
     return any_of((frozenset(e for e in case if e.option != "unknown"),) for case in condition)
 
 
-def tells_who(condition: Condition, *, surely: bool = False) -> bool:
+def is_per_client(condition: Condition, *, surely: bool = False) -> bool:
     """Return whether a condition may depend on who the client is, or `surely` does."""
     return any(
         each.option.startswith(("from", "certificate"))
         or names_login(each.name.replace("-", "_"))
-        or (each.option == "unknown" and not (surely or _is_impersonal(each.name)))
-        or (surely and _is_personal(each.name if each.option == "unknown" else each.option))
+        or (each.option == "unknown" and not (surely or _describes_request(each.name)))
+        or (surely and _names_client(each.name if each.option == "unknown" else each.option))
         for case in condition
         for each in case
     )
@@ -215,56 +215,58 @@ class Variables:
         `known` has the variables with the same value for all requests, and `hidden` those for which
         meshlb sees another value than nginx did. No `set` settles the value of those in `written`.
         """
-        self._made = {
+        self._maps = {
             each.words[-1].lstrip("$").lower(): each
             for each in http.all("geo", "map")
             if each.words
         }
         self._hidden, self._written = hidden, written
-        self._first: dict[str, Values] = {}
+        self._cached: dict[str, Values] = {}
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._texts: dict[str, frozenset[str]] = {}
         """What is assigned to each variable that is taken to be empty at first."""
         self._work_left = [work]  # All branches share it.
-        self._set: dict[tuple[str, bool], Values] = {
+        self._assigned: dict[tuple[str, bool], Values] = {
             (name, strictly): [(ALWAYS, known[name])]
             for name in known
             for strictly in (False, True)
         }
         if version := known.get("ssl_protocol"):
             older = unknown("ssl_protocol"), "TLSv1.2"
-            self._set["ssl_protocol", True] = [older, (ALWAYS, version)]
+            self._assigned["ssl_protocol", True] = [older, (ALWAYS, version)]
 
     def branch(self, hidden: Container[str]) -> "Variables":
         """Return a copy for the requests of one location."""
         other = copy.copy(self)
-        other._set, other._texts, other._hidden = dict(self._set), dict(self._texts), hidden
-        other._first = dict(self._first)
+        other._assigned = dict(self._assigned)
+        other._texts = dict(self._texts)
+        other._hidden = hidden
+        other._cached = dict(self._cached)
         return other
 
     def assign(self, name: str, text: str, where: IfCondition) -> None:
         """Do what `set` does, for the requests that meet `where`."""
         name = name.strip("${}").lower()
-        has_value = name in self._made or _is_impersonal(name) or _is_of_module(name)
+        has_value = name in self._maps or _describes_request(name) or _is_of_module(name)
         if where.strict == ALWAYS:
             self._texts.pop(name, None)
-        elif name in self._texts or not (has_value or (name, True) in self._set):
+        elif name in self._texts or not (has_value or (name, True) in self._assigned):
             self._texts[name] = self._texts.get(name, frozenset([""])) | {text}
-        for strictly, there in ((False, where.routed), (True, where.strict)):
+        for strictly, condition in ((False, where.routed), (True, where.strict)):
             try:
-                new = [(all_of([there, at]), each) for at, each in self._values(text, strictly)]
-                if there != ALWAYS and (has_value or (name, strictly) in self._set):
+                new = [(all_of([condition, at]), each) for at, each in self._values(text, strictly)]
+                if condition != ALWAYS and (has_value or (name, strictly) in self._assigned):
                     new += self._values(f"${name}", strictly)
-                elif there != ALWAYS:
+                elif condition != ALWAYS:
                     new.append((ALWAYS, ""))
             except TooManyCasesError:
                 new = [(ALWAYS, "${unknown}")]
-            self._set[name, strictly] = new
+            self._assigned[name, strictly] = new
 
     def constants(self) -> dict[str, str]:
         """Return the variables that have the same text for all requests."""
         single = (
-            (name, values[0]) for (name, strictly), values in self._set.items() if not strictly
+            (name, values[0]) for (name, strictly), values in self._assigned.items() if not strictly
         )
         return {name: text for name, (where, text) in single if where == ALWAYS and "$" not in text}
 
@@ -275,7 +277,7 @@ class Variables:
         words[-1:] = filter(None, ["".join(words[-1:]).removesuffix(")")])
         text, operator, value = (*words, "", "", "")[:3]
         found = [unknown(text.lstrip("!$"), test.text)] * 2
-        for name in filter(_is_personal, re.findall(r"\$\{?(\w+)", operator + value)):
+        for name in filter(_names_client, re.findall(r"\$\{?(\w+)", operator + value)):
             found = [unknown(name, test.text)] * 2  # As in `-f /banned/$remote_addr`.
         if _VARIABLE.fullmatch(text) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
             for strictly in (False, True):
@@ -286,7 +288,7 @@ class Variables:
 
     def may_read_raw_path(self, lines: Iterable[Directive]) -> bool:
         """Return whether one of these lines, or any map, reads `$request_uri`."""
-        readers = (*lines, *self._made.values())
+        readers = (*lines, *self._maps.values())
         return any("request_uri" in word.lower() for each in readers for word in each.words)
 
     def _is_set_elsewhere(self, variable: str, operator: str, value: str) -> bool:
@@ -317,50 +319,50 @@ class Variables:
             values: Values = [(ALWAYS, piece)]
             if _VARIABLE.fullmatch(piece):
                 name = piece.strip("${}").replace("document_uri", "uri")
-                values = self._known(name.lower(), strictly, steps) or [(ALWAYS, f"${{{name}}}")]
+                values = self._resolve(name.lower(), strictly, steps) or [(ALWAYS, f"${{{name}}}")]
             self._spend(len(found) * len(values))
             if len(found) * len(values) > CASES_MAX + 1:
                 raise TooManyCasesError
-            pairs = ((all_of([a, b]), begun + rest) for a, begun in found for b, rest in values)
+            pairs = ((all_of([a, b]), prefix + rest) for a, prefix in found for b, rest in values)
             found = [each for each in pairs if each[0]]
             if any(len(value) > TEXT_CHARACTERS_MAX for _, value in found):
                 raise TooManyCasesError
         return found
 
-    def _known(self, name: str, strictly: bool, steps: int) -> Values | None:
+    def _resolve(self, name: str, strictly: bool, steps: int) -> Values | None:
         """Return the values of a variable; None if only the running nginx knows them."""
         if strictly and name in self._written:
             return None
-        if name not in self._made or (name, strictly) in self._set:
-            return self._set.get((name, strictly))
-        values = [*self._looked_up(self._made[name], strictly, steps + 1), (ALWAYS, "")]
+        if name not in self._maps or (name, strictly) in self._assigned:
+            return self._assigned.get((name, strictly))
+        values = [*self._map_values(self._maps[name], strictly, steps + 1), (ALWAYS, "")]
         values = values[: [where for where, _ in values].index(ALWAYS) + 1]
-        return None if strictly and self._first.setdefault(name, values) != values else values
+        return None if strictly and self._cached.setdefault(name, values) != values else values
 
-    def _looked_up(
-        self, made: Directive, strictly: bool, steps: int
+    def _map_values(
+        self, block: Directive, strictly: bool, steps: int
     ) -> Iterator[tuple[Condition, str]]:
         """Yield the values of a `geo` or a `map`."""
         if steps > STEPS_MAX:
             raise TooManyCasesError
-        source = made.value if made.words[1:] else "$remote_addr"
-        if made.name == "geo":
-            is_plain = all(network(name) or name == "default" for name in made.names)
+        source = block.value if block.words[1:] else "$remote_addr"
+        if block.name == "geo":
+            is_plain = all(network(name) or name == "default" for name in block.names)
             is_hidden = strictly and source[1:] in self._hidden
             if is_hidden or not is_plain or source[1:] not in ADDRESSES[1:]:
                 yield ALWAYS, "${geo}"
-            for value, lines in _networks(made):
+            for value, lines in _networks(block):
                 yield addresses(name for name, _ in lines) or NEVER, value
             return
-        if made.last("include"):
-            yield unknown(source[1:], made.text), "${0}"
-        for operator, key, text in _entries(made):
+        if block.last("include"):
+            yield unknown(source[1:], block.text), "${0}"
+        for operator, key, text in _entries(block):
             where = self._test(source, operator, key, strictly, steps) if operator else ALWAYS
             if operator.startswith("~") and self._test("", operator, key, strictly) == ALWAYS:
                 # nginx tries no expression on an empty value.
                 where = all_of([where, self._test(source, "!=", "", strictly, steps)])
-            for there, value in self._values(text, strictly, steps):
-                yield all_of([where, there]), value
+            for condition, value in self._values(text, strictly, steps):
+                yield all_of([where, condition]), value
 
     def _test(
         self, text: str, operator: str, value: str, strictly: bool, steps: int = 0
@@ -386,7 +388,7 @@ class Variables:
 
     def _passes(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
         names = [braced or bare for braced, bare in _VARIABLE.findall(actual)] or ["0"]
-        doubt = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
+        undecided = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
         kind, _, rest = names[0].partition("_")
         name = f"{kind}_{rest}" if kind in ("arg", "cookie") else names[0].lower()
         try:
@@ -396,26 +398,26 @@ class Variables:
             if strictly and actual == "${http_host}" and operator != _HOST_PATTERN:
                 found = _field("header", "Host", operator, value)
         except ExpressionError:
-            return doubt
+            return undecided
         if found is None or (strictly and name in self._hidden):
-            return doubt
-        return _with_doubt(found, doubt, name, operator, value) if strictly else found
+            return undecided
+        return _strict_comparison(found, undecided, name, operator, value) if strictly else found
 
 
-def _with_doubt(
-    found: Condition, doubt: Condition, name: str, operator: str, value: str
+def _strict_comparison(
+    found: Condition, undecided: Condition, name: str, operator: str, value: str
 ) -> Condition:
     """Make a comparison unknown for the requests in which nginx may have read something else."""
     is_expression, unusual = operator.startswith("~"), NEVER
     if name.startswith("arg_") or name == "ssl_server_name":
-        return doubt  # nginx takes the first parameter, in either case, and does not decode it.
+        return undecided  # nginx takes the first parameter, in either case, and does not decode it.
     if name == "request_uri":
         pattern = _ANY_REST.sub("", value)
         if not is_expression or "$" in pattern:  # It does not match if there is a query.
             found = all_of([found, unknown(name)])
-        ways = re.sub(r"\([^()]*\)", "", pattern).split("|")
-        if is_expression and any(map(_may_match_query, (pattern, *ways))):
-            return any_of([found, doubt])
+        alternatives = re.sub(r"\([^()]*\)", "", pattern).split("|")
+        if is_expression and any(map(_may_match_query, (pattern, *alternatives))):
+            return any_of([found, undecided])
     elif name.startswith("cookie_"):  # nginx takes the first cookie, in either case.
         cookie = name.removeprefix("cookie_")
         odd = [
@@ -430,8 +432,8 @@ def _with_doubt(
     elif name == "http_host" and operator == _HOST_PATTERN:
         unusual = one_of([Criterion("header_regex", ":", "Host")])
     elif name == "host" and operator == "~" and re.search(r"(?<![\\?])[A-Z]", value):
-        return all_of([found, doubt])
-    return any_of([all_of([found, negated(unusual)]), all_of([unusual, doubt])])
+        return all_of([found, undecided])
+    return any_of([all_of([found, negated(unusual)]), all_of([unusual, undecided])])
 
 
 def _holds(operator: str, value: str, actual: str) -> bool:
@@ -469,7 +471,7 @@ def _comparison(name: str, operator: str, value: str) -> Condition | None:
     if name == "request_method":
         return _methods(partial(_holds, operator, value), value)
     if name in _PATHS:
-        pattern = value if is_expression else _whole(value)
+        pattern = value if is_expression else _anchored(value)
         if not operator or (name == "request_uri" and _is_about_spelling(pattern)):
             return None
         if not is_expression and value[:1] != "/":
@@ -497,28 +499,28 @@ def _field(option: str, name: str, operator: str, value: str) -> Condition | Non
         return one_of([Criterion(option, value, name)])
     if operator.startswith("=") and not value:
         return negated(one_of([Criterion(f"{option}_regex", ".", name)]))
-    pattern = value if operator.startswith("~") else _whole(value) if operator else "[^0]|.."
+    pattern = value if operator.startswith("~") else _anchored(value) if operator else "[^0]|.."
     found = values_of(option, name, pattern, ignores_case="*" in operator)
     if found and is_found(pattern, ""):  # For nginx, a missing value is empty.
         return any_of([found, negated(one_of([Criterion(option, "*", name)]))])
     return found
 
 
-def _whole(text: str) -> str:
+def _anchored(text: str) -> str:
     return "^" + re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text) + "$"
 
 
-def _entries(made: Directive) -> Iterator[tuple[str, str, str]]:
+def _entries(block: Directive) -> Iterator[tuple[str, str, str]]:
     """Yield (operator, key, result) for each line of a `map`, in nginx's order.
 
     The line `~^/api 1;` gives `("~", "^/api", "1")`, and `default 0;` gives `("", "", "0")`.
     """
-    lines = [(each.name, each.value) for each in made.block or () if each.words]
+    lines = [(each.name, each.value) for each in block.block or () if each.words]
     hosts = []
     for name, value in lines:
         if name in ("default", "include") or name.startswith("~"):
             continue
-        if made.last("hostnames") and (name.startswith(".") or "*" in name):
+        if block.last("hostnames") and (name.startswith(".") or "*" in name):
             hosts += [(_HOST_PATTERN, each, value) for each in host_patterns(name)]
         else:
             yield _ANY_CASE, name.removeprefix("\\"), value
@@ -529,19 +531,19 @@ def _entries(made: Directive) -> Iterator[tuple[str, str, str]]:
     yield from (("", "", value) for name, value in lines if name == "default")
 
 
-def _networks(made: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
+def _networks(block: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
     """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value.
 
     If two lines name the same network, the later one is in force.
     """
 
-    def addresses_left_out(line: tuple[str, str]) -> int:
+    def prefix_length(line: tuple[str, str]) -> int:
         known = network(line[0])
         return 0 if known is None else ipaddress.ip_network(known).prefixlen
 
-    lines = [(each.name, each.value) for each in made.block or ()]
+    lines = [(each.name, each.value) for each in block.block or ()]
     lines = [(name if name != "default" else ALL, value) for name, value in reversed(lines)]
-    return groupby(sorted(lines, key=addresses_left_out, reverse=True), itemgetter(1))
+    return groupby(sorted(lines, key=prefix_length, reverse=True), itemgetter(1))
 
 
 def addresses(networks: Iterable[str]) -> Condition | None:

@@ -38,15 +38,15 @@ Gates = Sequence[tuple[Condition, Options]]
 _ALL_LOG_IN: Final = (
     "everybody has to log in now: write a route with `from` for clients that did not have to"
 )
-_NOT_TOLD: Final = (
+_SUBREQUEST_DIFFERS: Final = (
     "the login service would get another request, and may let others in: set this in the service, "
     "in the query of `auth.path`, or in the listener's `set_request`, which all backends get too"
 )
-_CHANGE_QUESTION: Final = ("proxy_method", "proxy_pass_request_headers", "proxy_set_body")
-_OF_REQUEST: Final = ("$host", "$http_host", "$remote_addr")
+_SUBREQUEST_DIRECTIVES: Final = ("proxy_method", "proxy_pass_request_headers", "proxy_set_body")
+_SHAREABLE: Final = ("$host", "$http_host", "$remote_addr")
 """Values that backends may get as well. A login service gets only the headers of its listener."""
 
-_is_sent_anyway = re.compile(
+_is_sent_by_default = re.compile(
     r"(?:connection|content-(?:length|type)|expect|transfer-encoding|upgrade) .*|host \$proxy_host"
     r"|(?:x-forwarded-)?host \{host\}(?::\$server_port)?|x-forwarded-proto \{scheme\}"
     r"|x-(?:forwarded|original)-(?:method \{method\}|uri \{target\})"
@@ -77,13 +77,13 @@ _TARGET: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
 _IN_BRACES: Final = re.compile(r"\$\{(\w+)\}(?!\w)")
 _SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
 _HOST: Final = r"\$(?:(?:best_http_|http_)?host|server_name)\b"
-_ASKED: Final = r"\$(?:request_uri|uri\$is_args\$args)\b"
-_HERE: Final = re.compile(r"^\{scheme\}://\{host\}(?=/)")
+_REQUEST_URI: Final = r"\$(?:request_uri|uri\$is_args\$args)\b"
+_OWN_ORIGIN: Final = re.compile(r"^\{scheme\}://\{host\}(?=/)")
 
 _PLACEHOLDERS: Final = {
-    rf"(?<==){_SCHEME}://{_HOST}(?:{_ASKED}|\$escaped_request_uri\b)": "{url}",
-    rf"(?<==){_ASKED}|\$escaped_request_uri\b": "{path}",
-    _ASKED: "{target}",
+    rf"(?<==){_SCHEME}://{_HOST}(?:{_REQUEST_URI}|\$escaped_request_uri\b)": "{url}",
+    rf"(?<==){_REQUEST_URI}|\$escaped_request_uri\b": "{path}",
+    _REQUEST_URI: "{target}",
     _SCHEME: "{scheme}",
     _HOST: "{host}",
     r"\$request_method\b": "{method}",
@@ -113,10 +113,10 @@ class ServerAccess:
         for scope in scopes:
             own, both = self._by_method(scope), []
             for where, first in found if own != found else ():
-                for there, second in [(ALWAYS, first)] if "refuse" in first else own:
+                for inner_where, second in [(ALWAYS, first)] if "refuse" in first else own:
                     if first and second and first != second and "refuse" not in second:
                         self.http.lose(scope.blocks[0], _ONE_LOGIN)
-                    both.append((all_of([where, there]), second or first))
+                    both.append((all_of([where, inner_where]), second or first))
             found = both or found
         return [each for each in found if each[0]]
 
@@ -166,15 +166,15 @@ class ServerAccess:
         return options
 
 
-def _read_users(scope: Scope, asking: Directive, http: HttpBlock) -> Options:
+def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
     """Return the options for a file of users; if it cannot be read, the route refuses everybody."""
-    realm, file = asking.value, scope.value("auth_basic_user_file")
+    realm, file = directive.value, scope.value("auth_basic_user_file")
     if not file or "$" in realm + file:
-        http.lose(asking, _NO_FILE)
+        http.lose(directive, _NO_FILE)
         return {}
     if http.is_snippet:  # The author of an Ingress must not make the node open a file.
         instead = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
-        http.notes.about(asking, instead)
+        http.notes.about(directive, instead)
         return refusal(403)
     path = http.directory / file
     try:
@@ -184,7 +184,7 @@ def _read_users(scope: Scope, asking: Directive, http: HttpBlock) -> Options:
             f"refuses everybody, because its file cannot be read: {error}. Put it there, and "
             "import again"
         )
-        http.notes.about(asking, CLOSED + instead)
+        http.notes.about(directive, CLOSED + instead)
         return refusal(403)
     # nginx passes the password on to the application.
     options: Options = {"users_file": str(path), "pass_password": True}
@@ -193,49 +193,53 @@ def _read_users(scope: Scope, asking: Directive, http: HttpBlock) -> Options:
     return options
 
 
-def _read_service(scope: Scope, asking: Directive, server: ServerAccess) -> Options:
+def _read_service(scope: Scope, directive: Directive, server: ServerAccess) -> Options:
     """Return the options for the service to which an `auth_request` leads."""
-    http, there = server.http, server.find(asking.value)
-    passed = None if there is None else there.blocks[0].last("proxy_pass")
-    match = _TARGET.fullmatch(_filled(passed.value, there, server) if there and passed else "")
-    if there is None or passed is None or match is None or "$" in asking.text:
-        http.lose(asking, _NO_SERVICE)
+    http, location = server.http, server.find(directive.value)
+    proxy_pass = None if location is None else location.blocks[0].last("proxy_pass")
+    match = _TARGET.fullmatch(
+        _expand(proxy_pass.value, location, server) if location and proxy_pass else ""
+    )
+    if location is None or proxy_pass is None or match is None or "$" in directive.text:
+        http.lose(directive, _NO_SERVICE)
         return {}
-    tls = http.tls_for(there, "proxy_", match[2]) if match[1] == "https" else None
-    pool = http.pool_for(passed.place, match[2], tls, http2=False)
-    path = asking.words[0]
-    if "$" in passed.value:  # A path next to a variable replaces all of the old one.
+    tls = http.tls_for(location, "proxy_", match[2]) if match[1] == "https" else None
+    pool = http.pool_for(proxy_pass.place, match[2], tls, http2=False)
+    path = directive.words[0]
+    if "$" in proxy_pass.value:  # A path next to a variable replaces all of the old one.
         path = match[3] or path
     elif match[3] is not None:
-        path = match[3] + path.removeprefix("".join(there.blocks[0].words[-1:]))
+        path = match[3] + path.removeprefix("".join(location.blocks[0].words[-1:]))
     if pool is None or not fits("listener.*.routes.*.auth.path", path):
-        http.lose(asking, _NO_SERVICE)
+        http.lose(directive, _NO_SERVICE)
         return {}
-    location = there.blocks[0]
-    if _is_diverted(location, asking.words[0], path):
-        http.lose(asking, _REWRITTEN)
-    for each in (each for each in location.all("if") if each.last("return")):
+    block = location.blocks[0]
+    if _is_diverted(block, directive.words[0], path):
+        http.lose(directive, _REWRITTEN)
+    for each in (each for each in block.all("if") if each.last("return")):
         http.notes.about(each, "the login service is asked about these requests too")
     auth: Options = {"pool": pool.name, "path": path}
-    told = (each for each in there.peek("proxy_set_header") if "$proxy_host" not in each.words)
-    has_host = any(each.value.lower() == "host" for each in told)
+    headers = (
+        each for each in location.peek("proxy_set_header") if "$proxy_host" not in each.words
+    )
+    has_host = any(each.value.lower() == "host" for each in headers)
     if not has_host and fits("listener.*.routes.*.auth.host", match[2]):
         auth["host"] = match[2]
-    _read_question(there, auth, http, server.listener)
+    _read_subrequest(location, auth, http, server.listener)
     fields = [field for _, field in granted(scope)]
     if fields:
         auth["fields"] = fields
     return {"auth": auth}
 
 
-def _filled(text: str, there: Scope, server: ServerAccess) -> str:
-    """Return the value of a text in a subrequest to `there`; empty if it has several."""
+def _expand(text: str, location: Scope, server: ServerAccess) -> str:
+    """Return the value of a text in a subrequest to `location`; empty if it has several."""
     if "$" not in text:
         return text
     variables = server.variables.branch(())
     for name in ("args", "request_method", "uri"):  # A subrequest has its own.
         variables.assign(name, "$unknown", IfCondition(ALWAYS, ALWAYS))
-    for block in (there.blocks[-2], there.blocks[0]):
+    for block in (location.blocks[-2], location.blocks[0]):
         for each in block.all("if", "set"):
             for line in each.all("set") if each.name == "if" else [each]:
                 value = "".join(line.words[1:]) if line is each else "$unknown"
@@ -244,47 +248,49 @@ def _filled(text: str, there: Scope, server: ServerAccess) -> str:
     return "" if others else value
 
 
-def _tell_all(header: Directive, listener: Options) -> bool:
+def _set_for_listener(header: Directive, listener: Options) -> bool:
     """Set a header for the whole listener; return False if backends may rely on its value."""
     own: Options = {}
     if not header.value.lower().startswith("x-") or edit_by_nginx(own, header) or not own:
         return False
     ((name, value),) = own["headers"]["set_request"].items()
-    told = listener.get("headers", {}).get("set_request", {})
-    if any(each.lower() == name.lower() and told[each] != value for each in told):
+    headers = listener.get("headers", {}).get("set_request", {})
+    if any(each.lower() == name.lower() and headers[each] != value for each in headers):
         return False
-    if name.lower() not in map(str.lower, told):
+    if name.lower() not in map(str.lower, headers):
         merge(listener, own["headers"])
     return True
 
 
-def _read_question(there: Scope, auth: Options, http: HttpBlock, listener: Options) -> None:
-    """Convert what the location `there` changes in the request to the service."""
-    for each in there.group("proxy_set_header"):
+def _read_subrequest(location: Scope, auth: Options, http: HttpBlock, listener: Options) -> None:
+    """Convert what `location` changes in the request to the service."""
+    for each in location.group("proxy_set_header"):
         name, value = each.value.lower(), "".join(each.words[1:])
         is_passed = value.lower() == f"$http_{name}".replace("-", "_")
         if name == "host" and fits("listener.*.routes.*.auth.host", value):
             auth["host"] = value
-        elif is_passed or _is_sent_anyway(f"{name} {with_placeholders(value)}"):
+        elif is_passed or _is_sent_by_default(f"{name} {with_placeholders(value)}"):
             continue
         elif _decides_nothing(name):
             http.notes.about(each, "the login service does not get this header")
-        elif value in _OF_REQUEST and not http.is_snippet and _tell_all(each, listener):
+        elif value in _SHAREABLE and not http.is_snippet and _set_for_listener(each, listener):
             http.notes.about(each, "all backends of the listener get this header too")
         else:  # The value may be a password, which no note should show.
-            http.lose(replace(each, words=each.words[:1]), _NOT_TOLD)
-    for each in filter(None, map(there.last, _CHANGE_QUESTION)):
+            http.lose(replace(each, words=each.words[:1]), _SUBREQUEST_DIFFERS)
+    for each in filter(None, map(location.last, _SUBREQUEST_DIRECTIVES)):
         if each.name == "proxy_method" and fits("listener.*.routes.*.auth.method", each.value):
             auth["method"] = each.value
         elif each.value not in ("on", ""):
-            http.lose(each, _NOT_TOLD)
+            http.lose(each, _SUBREQUEST_DIFFERS)
     # nginx skips the access phase of a subrequest, and `_is_diverted` has seen the rest.
     skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGINS}
-    http.losses += filter(None, map(loss_of, there.blocks[0].all(*there.blocks[0].names - skipped)))
-    for block in (there.blocks[0], *there.blocks[0].all("if")):
+    http.losses += filter(
+        None, map(loss_of, location.blocks[0].all(*location.blocks[0].names - skipped))
+    )
+    for block in (location.blocks[0], *location.blocks[0].all("if")):
         for each in block.all("more_clear_input_headers", "more_set_input_headers", "set"):
             if each.name != "set" or each.value == "$args":
-                http.lose(replace(each, words=(each.value.partition(":")[0],)), _NOT_TOLD)
+                http.lose(replace(each, words=(each.value.partition(":")[0],)), _SUBREQUEST_DIFFERS)
 
 
 def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
@@ -356,8 +362,8 @@ def _read_sign_in(scope: Scope, auth: Options, notes: Notes, named: Mapping[str,
     if page is None:
         return
     target = page.words[-1]
-    if (there := named.get(target)) is not None:
-        answer = there.blocks[0].last("return")
+    if (location := named.get(target)) is not None:
+        answer = location.blocks[0].last("return")
         target = "" if answer is None else answer.words[-1]
     elif target.startswith("/") and "$" not in target:
         target += ("&" if "?" in target else "?") + "rd={path}"
@@ -380,6 +386,6 @@ def sign_in_of(address: str) -> str:
     address = with_placeholders(address)
     if "://" in address.partition("?")[0] and address.partition("?")[0].count("/") == 2:
         address = address.replace("?", "/?", 1) if "?" in address else f"{address}/"
-    address = _HERE.sub("", address)
+    address = _OWN_ORIGIN.sub("", address)
     is_good = fits("listener.*.routes.*.auth.sign_in", address)
     return address if is_good and "$" not in address else ""

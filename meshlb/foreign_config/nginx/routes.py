@@ -47,10 +47,10 @@ from meshlb.foreign_config.nginx.conditions import (
     escaped,
     host_criterion,
     host_patterns,
+    is_per_client,
     known_at,
     names_login,
     possible,
-    tells_who,
     unknown,
     written_in,
 )
@@ -501,7 +501,7 @@ class ServerRoutes:
             paths, target = self._paths_of(line), "".join(line.words[1:2])
             where = possible(all_of([where, paths]))
             names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
-            if tells_who(any_of(unknown(name) for name in names if "_" in name), surely=True):
+            if is_per_client(any_of(unknown(name) for name in names if "_" in name), surely=True):
                 self._close(where, Loss(line, _STAYS, is_doubt=True))  # It confines each client.
             if line.words[2:] != ("break",) or scope.place is None:
                 self._search_again(line, target, scope if scope.place else self.scope, where)
@@ -514,7 +514,7 @@ class ServerRoutes:
         if line.name not in _SCRIPT and (loss := loss_of(line)):
             self._close(where, loss)
         elif is_guard:
-            self._close(where, Loss(block, REFUSED, not tells_who(test.strict, surely=True)))
+            self._close(where, Loss(block, REFUSED, not is_per_client(test.strict, surely=True)))
         elif not (line.name in _ADD_HEADERS and _succeeds(block)):  # Its answer has them.
             self.http.notes.about(block, _UNKNOWN)
         return False
@@ -522,7 +522,7 @@ class ServerRoutes:
     def _is_guard(self, line: Directive, scope: Scope, test: IfCondition) -> bool:
         """Return whether a line may keep clients out, rather than merely route them."""
         text = " ".join(scope.blocks[0].words)
-        is_personal = tells_who(test.strict, surely=True)
+        is_personal = is_per_client(test.strict, surely=True)
         if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(text) and not is_personal:
             # A page for maintenance, or a 404 for missing files, restricts nobody.
             file = (
@@ -535,7 +535,9 @@ class ServerRoutes:
             return line.value != "503" or os.path.exists(file)
         steers = line.name in ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
         is_kept = _answers(line) and certain(test.routed) == test.routed
-        return steers and (refuses(line) or tells_who(test.strict) or (is_personal and not is_kept))
+        return steers and (
+            refuses(line) or is_per_client(test.strict) or (is_personal and not is_kept)
+        )
 
     def _respond(self, line: Directive, scope: Scope, test: IfCondition, *, is_guard: bool) -> bool:
         """Convert a `return`, or a `rewrite` that redirects; see `_run`."""
@@ -550,8 +552,8 @@ class ServerRoutes:
         paths = self._paths_of(line) if line.name == "rewrite" else ALWAYS
         if line.name == "rewrite" and is_guard and self._has_new_path:
             answers = []
-        is_sure = is_error(line) or tells_who(test.strict, surely=True)
-        is_personal = is_sure or tells_who(test.strict)
+        is_sure = is_error(line) or is_per_client(test.strict, surely=True)
+        is_personal = is_sure or is_per_client(test.strict)
         if not answers and line.name == "rewrite" and (is_guard or is_for_tls(line)):
             loss = Loss(line, _NO_ANSWER, is_doubt=not (is_sure or is_for_tls(line)))
             self._close(possible(all_of([test.routed, paths])), loss)
@@ -852,7 +854,7 @@ class ServerRoutes:
         self._distrust_headers(scope, tested, here)
         if certain(tested) != tested:
             targets = [(ALWAYS, passed.value)]
-        elif strict != targets and tells_who(tested):
+        elif strict != targets and is_per_client(tested):
             self._close(here, Loss(passed, _APPROXIMATE, is_doubt=True))
         elif strict != targets:
             self.http.notes.about(passed, _APPROXIMATE)
@@ -1088,12 +1090,12 @@ class ServerRoutes:
 def _behind(gate: Options, options: Options, gates: Gates) -> Options:
     """Return a route with the login in `gate`. A client that skips it must not name a user."""
     options = copy.deepcopy(options) | gate
-    told = options.get("headers", {}).get("set_request", {})
-    names = [name for name in told if "{user}" in told[name] and "users_file" not in gate]
+    headers = options.get("headers", {}).get("set_request", {})
+    names = [name for name in headers if "{user}" in headers[name] and "users_file" not in gate]
     for _, other in () if "auth" in gate else gates:
         names += [each.partition("=")[0] for each in other.get("auth", {}).get("fields", ())]
     for name in names:
-        told.pop(name, None)
+        headers.pop(name, None)
         header_fields.edit(options, "remove_request", name)
     return options
 

@@ -67,8 +67,8 @@ class GatewaySummary:
                 summary._add_route(about, route)
         for about, uses in policies_in(findings).items():
             worst = max(uses.values(), key=lambda each: each.refused or ())
-            told = _messages([worst.refused, worst.unresolved])
-            summary._add(about, worst.kept, told, is_served=not worst.refused)
+            texts = _messages([worst.refused, worst.unresolved])
+            summary._add(about, worst.kept, texts, is_served=not worst.refused)
         return summary
 
     def log_changes(self, old: "GatewaySummary") -> None:
@@ -85,25 +85,25 @@ class GatewaySummary:
             log.info("serving Gateway API objects", gateways=self.gateways, routes=self.routes)
 
     def _add_gateway(self, about: ObjectId, gateway: Gateway) -> None:
-        told = _messages(gateway.faults.values())
+        texts = _messages(gateway.faults.values())
         for listener in gateway.listeners:
             own = _messages(listener.faults.values())
-            told += [f"listener {listener.name}: {each}" for each in own if each not in told]
+            texts += [f"listener {listener.name}: {each}" for each in own if each not in texts]
         is_served = any(each.scope is not None for each in gateway.listeners)
         self.gateways += is_served
-        self._add(about, gateway.kept, told, is_served=is_served)
+        self._add(about, gateway.kept, texts, is_served=is_served)
 
     def _add_route(self, about: ObjectId, route: RouteFindings) -> None:
-        told = [f"Gateway {p.gateway}: {p.refused.message}" for p in route.parents if p.refused]
-        is_served = len(told) < len(route.parents)
+        texts = [f"Gateway {p.gateway}: {p.refused.message}" for p in route.parents if p.refused]
+        is_served = len(texts) < len(route.parents)
         self.routes += is_served
-        if told or route.unresolved or route.partly_invalid or route.notes:
+        if texts or route.unresolved or route.partly_invalid or route.notes:
             if is_served:
-                told += [*_messages([route.unresolved, route.partly_invalid]), *route.notes]
-            self._add(about, route.kept, told, is_served=is_served)
+                texts += [*_messages([route.unresolved, route.partly_invalid]), *route.notes]
+            self._add(about, route.kept, texts, is_served=is_served)
 
-    def _add(self, about: ObjectId, kept: Object, told: list[str], *, is_served: bool) -> None:
-        if different := list(dict.fromkeys(told)):
+    def _add(self, about: ObjectId, kept: Object, texts: list[str], *, is_served: bool) -> None:
+        if different := list(dict.fromkeys(texts)):
             self.uids[about] = kept["uid"]
             if is_served:
                 self.notes[about] = different

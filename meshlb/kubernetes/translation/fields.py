@@ -25,17 +25,17 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
     Args:
         is_fronted: a proxy in front may have used another scheme and port than the listener.
     """
-    told, removed = {"X-Real-IP": "{client}"}, ["Proxy"]
+    added, removed = {"X-Real-IP": "{client}"}, ["Proxy"]
     if is_fronted:  # Applications behind a cloud's load balancer look for their clients there.
-        told |= _ORIGINAL
+        added |= _ORIGINAL
     else:
         removed += _ORIGINAL
     if is_fronted and not has_tls:
-        headers: Options = {"set_request": told, "remove_request": [*removed, *_OF_THE_SCHEME]}
+        headers: Options = {"set_request": added, "remove_request": [*removed, *_OF_THE_SCHEME]}
     else:
-        told |= dict.fromkeys(_OF_THE_SCHEME, "https" if has_tls else "http")
-        told["X-Forwarded-Port"] = "443" if has_tls else "80"
-        headers = {"set_request": told, "remove_request": [*removed]}
+        added |= dict.fromkeys(_OF_THE_SCHEME, "https" if has_tls else "http")
+        added["X-Forwarded-Port"] = "443" if has_tls else "80"
+        headers = {"set_request": added, "remove_request": [*removed]}
     if config.flag("generate-request-id", default=True):
         headers["default_request"] = {"X-Request-ID": "{request_id}"}
     if has_tls and config.flag("hsts", default=True):

@@ -15,7 +15,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.core.monitoring.outages import OutageDetector, TrafficScope
 from meshlb.core.monitoring.served_before import RowKey
 from meshlb.model import NodeName
-from meshlb.monitoring.facts.response_statistics import LATELY_S
+from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.monitoring.rules.blame import SERVED, counts_of, is_failure
 from meshlb.views import ClientsView
 from meshlb.wire.paging import paginate
@@ -84,7 +84,7 @@ class RecentClients:
             rows = list(self._take_due())
             self._mesh.best_effort.post(OUTCOMES, *paginate(rows))
             self._arrived += [(self._mesh.name, row) for row in rows]
-        if now - self._rotated_at >= LATELY_S:
+        if now - self._rotated_at >= WINDOW_S:
             self._rotated_at = now
             self._periods.append(Counter())
             self._detector.forget_idle(now)

@@ -33,7 +33,7 @@ class AnswersReport(NamedTuple):
 
 ANSWERS: Final = Topic("answers", AnswersReport, in_lockdown=True)
 
-LATELY_S: Final = 300.0
+WINDOW_S: Final = 300.0
 """The minimum period that the totals cover, in seconds; they cover at most twice as much."""
 
 _NUMBERS: Final = 2 + len(BUCKETS_S)
@@ -79,7 +79,7 @@ class ClusterResponseStatistics:
         """`counters` returns the cumulative counters of all processes of this node."""
         self._mesh, self._counters = mesh, counters
         self._snapshots: deque[tuple[float, ByBackend]] = deque([(-math.inf, {})], maxlen=2)
-        self._has_told = False
+        self._last_report_had_rows = False
         self._reports = BackendReports[ResponseStatistics](mesh, ANSWERS, self._receive, Until.GONE)
 
     def here(self) -> ByBackend:
@@ -95,27 +95,28 @@ class ClusterResponseStatistics:
 
     def rotate(self, now: float) -> None:
         """Start the next period if it is time; `now` is in seconds, by any clock."""
-        if now - self._snapshots[-1][0] >= LATELY_S:
+        if now - self._snapshots[-1][0] >= WINDOW_S:
             self._snapshots.append((now, _by_backend(self._counters())))
 
     async def broadcast(self) -> None:
         """Broadcast this node's recent statistics; an empty report is sent only once."""
         rows = tuple(
-            (*name, said.requests, said.errors, *said.times) for name, said in self.here().items()
+            (*name, stats.requests, stats.errors, *stats.times)
+            for name, stats in self.here().items()
         )
-        if rows or self._has_told:
+        if rows or self._last_report_had_rows:
             for number, page in enumerate(paginate(rows)):
-                told = AnswersReport(number == 0, page)
-                await self._mesh.broadcasts.broadcast(ANSWERS, told, timeout_s=0.0)
-        self._has_told = bool(rows)
+                report = AnswersReport(number == 0, page)
+                await self._mesh.broadcasts.broadcast(ANSWERS, report, timeout_s=0.0)
+        self._last_report_had_rows = bool(rows)
 
-    def _receive(self, sender: NodeName, told: AnswersReport) -> None:
-        self._reports.patch(sender, _read(told.rows), is_first=told.is_first)
+    def _receive(self, sender: NodeName, report: AnswersReport) -> None:
+        self._reports.patch(sender, _parse_rows(report.rows), is_first=report.is_first)
 
 
-def _sum(some: ByBackend, more: dict[BackendId, ResponseStatistics]) -> ByBackend:
-    return some | {
-        name: said.plus(some[name]) if name in some else said for name, said in more.items()
+def _sum(total: ByBackend, more: dict[BackendId, ResponseStatistics]) -> ByBackend:
+    return total | {
+        name: stats.plus(total[name]) if name in total else stats for name, stats in more.items()
     }
 
 
@@ -125,18 +126,18 @@ def _by_backend(counters: WorkerCounters) -> ByBackend:
         for name, counted in listener.requests.items():
             pool, _, backend = name.partition("/")
             if backend:
-                said = ResponseStatistics(
+                stats = ResponseStatistics(
                     sum(counted.answered), counted.answered[5], tuple(counted.first_byte.counts)
                 )
-                found[pool, backend] = said.plus(found.get((pool, backend), ResponseStatistics()))
+                found[pool, backend] = stats.plus(found.get((pool, backend), ResponseStatistics()))
     return found
 
 
-def _read(rows: Iterable[Sequence[Any]]) -> dict[BackendId, ResponseStatistics]:
+def _parse_rows(rows: Iterable[Sequence[Any]]) -> dict[BackendId, ResponseStatistics]:
     found = {}
     for pool, name, *numbers in rows:
-        is_sound = [*map(type, (pool, name, *numbers))] == [str, str, *[int] * _NUMBERS]
-        if not is_sound or not all(0 <= number <= _NUMBER_MAX for number in numbers):
+        is_well_typed = [*map(type, (pool, name, *numbers))] == [str, str, *[int] * _NUMBERS]
+        if not is_well_typed or not all(0 <= number <= _NUMBER_MAX for number in numbers):
             raise ValueError("the report of backend responses is malformed")
         requests, errors, *times = numbers
         found[pool, name] = ResponseStatistics(requests, errors, tuple(times))

@@ -19,7 +19,7 @@ from meshlb.cluster.reports import BackendReports, Until
 from meshlb.core.affinity.rule_check import SILENT_S, RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw, SessionSample
 from meshlb.model import BackendName, NodeName, PoolName
-from meshlb.monitoring.facts.response_statistics import LATELY_S
+from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.upstream.pool import Pool
 from meshlb.upstream.session_meter import ARRIVALS, MoveReason
 from meshlb.views import SessionsView
@@ -52,17 +52,17 @@ class SessionFigures:
         """`totals` returns `ProxyCounters.sessions` for all processes of this node."""
         self._mesh, self._totals = mesh, totals
         self._snapshots = deque([(-math.inf, Counter[str]())], maxlen=2)
-        self._told: Counter[str] | None = Counter()
+        self._last_sent: Counter[str] | None = Counter()
         self._reports = BackendReports[int](
             mesh, SESSIONS, self._receive, Until.GONE, greet=self._greet
         )
 
     def step(self, now: float) -> None:
         """Begin the next period if it is time, and tell the members of a change."""
-        if now - self._snapshots[-1][0] >= LATELY_S:
+        if now - self._snapshots[-1][0] >= WINDOW_S:
             self._snapshots.append((now, self._totals().copy()))
-        if self._mesh.others() and (here := self._here()) != self._told:
-            self._told = here
+        if self._mesh.others() and (here := self._here()) != self._last_sent:
+            self._last_sent = here
             rows = ((*key.partition("/")[::2], count) for key, count in here.items())
             pages = (SessionsReport(not at, page) for at, page in enumerate(paginate(rows)))
             self._mesh.best_effort.post(SESSIONS, *pages)
@@ -86,15 +86,15 @@ class SessionFigures:
         return self._totals() - self._snapshots[0][1]
 
     def _greet(self, member: NodeName) -> None:
-        self._told = None
+        self._last_sent = None
 
-    def _receive(self, sender: NodeName, told: SessionsReport) -> None:
+    def _receive(self, sender: NodeName, page: SessionsReport) -> None:
         if not all(
-            len(pool) <= NAME_BYTES_MAX and 0 <= n <= _COUNT_MAX for pool, _, n in told.rows
+            len(pool) <= NAME_BYTES_MAX and 0 <= n <= _COUNT_MAX for pool, _, n in page.rows
         ):
             raise ValueError("the report of sessions is malformed")
-        rows = {(PoolName(p), BackendName(what)): n for p, what, n in told.rows if what in _COUNTED}
-        self._reports.patch(sender, rows, is_first=told.is_first)
+        rows = {(PoolName(p), BackendName(what)): n for p, what, n in page.rows if what in _COUNTED}
+        self._reports.patch(sender, rows, is_first=page.is_first)
 
 
 class RuleChecks:

@@ -74,9 +74,9 @@ def still_open(found: Sequence[Finding], starts: Mapping[str, Notice]) -> set[st
     ids = set(former_ids(found).values())
     pools = {each.about["pool"] for each in found if is_of_one_backend(each)}
     for start in starts.values() if pools else ():
-        said = json.loads(start.finding)
-        is_joint = said["kind"] == "backends_down" and said["text"].startswith("Backends ")
-        if is_joint and said["about"].get("pool") in pools:
+        posted = json.loads(start.finding)
+        is_joint = posted["kind"] == "backends_down" and posted["text"].startswith("Backends ")
+        if is_joint and posted["about"].get("pool") in pools:
             ids.add(start.id)
     return ids
 

@@ -22,14 +22,9 @@ from meshlb.views import MemberView, StatusView
 class Health:
     """Finds out what is wrong with one node."""
 
-    def __init__(
-        self, sources: LiveSources, outage_watch: OutageWatch, incident_starts: dict[str, str]
-    ) -> None:
+    def __init__(self, sources: LiveSources, watch: OutageWatch, since: dict[str, str]) -> None:
         self._sources, self._member, self._serving = sources, sources.member, sources.serving
-        self._outage_watch, self._incidents = (
-            outage_watch,
-            Incidents(incident_starts, open_in_events()),
-        )
+        self._watch, self._incidents = watch, Incidents(since, open_in_events())
         self._results = RuleResults()
 
     def findings(
@@ -65,7 +60,7 @@ class Health:
         member, plane = self._member, self._serving.plane
         mesh, reloader, prober = member.mesh, member.reloader, plane.backend_watch.prober
         consensus = member.voting.shared if member.voting else None
-        outages = self._outage_watch.outages()
+        outages = self._watch.outages()
         return Evidence(
             status=status,
             members=list(members),
@@ -84,7 +79,7 @@ class Health:
             certificates=reloader.dates.lifetimes,
             trust=[*reloader.dates.of_trust(utc_now()), *member.certificate_watch.warnings],
             outages=outages,
-            tls_files=self._outage_watch.tls_files,
+            tls_files=self._watch.tls_files,
             changes=recent_changes() if outages else (),
             votes_unsaved=None if consensus is None else consensus.degraded,
             awaited_voters=() if consensus is None else consensus.machine.awaited_voters,

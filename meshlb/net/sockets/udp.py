@@ -59,8 +59,8 @@ def enlarge_queue(sock: socket.socket) -> None:
 def dropped_by_kernel(sock: socket.socket) -> int:
     """Return how many datagrams the kernel has dropped because this socket's queue was full."""
     with contextlib.suppress(OSError):  # An old kernel does not count them.
-        told = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
-        return int(_MEMINFO.unpack(told)[-1])
+        meminfo = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size)
+        return int(_MEMINFO.unpack(meminfo)[-1])
     return 0
 
 

@@ -155,5 +155,5 @@ async def _run(argv: Sequence[str]) -> None:
             with trio.CancelScope(deadline=trio.current_time() + OUTPUT_S_MAX, shield=True):
                 await process.wait()
     if process.returncode:
-        said = " ".join(output.decode(errors="replace").split()) or "no message"
-        raise NameServerError(f"{argv[0]} ended with status {process.returncode}: {said}")
+        message = " ".join(output.decode(errors="replace").split()) or "no message"
+        raise NameServerError(f"{argv[0]} ended with status {process.returncode}: {message}")

@@ -109,7 +109,7 @@ ORDER_S_MAX: Final = 600.0
 POLL_S_MIN, POLL_S_MAX = 0.25, 15.0
 """The shortest and longest pause between two polls of an order; the pause doubles each time."""
 
-WISH_S_MAX: Final = 60.0
+RETRY_AFTER_S_MAX: Final = 60.0
 """The longest pause between polls that an authority can request with Retry-After."""
 
 PROOF_S_MAX: Final = 30.0
@@ -167,8 +167,8 @@ class WantedCertificate:
     @property
     def account_key(self) -> bytes:
         """The key of the value that holds the private key of the account at the authority."""
-        meant = f"{self.acme.directory}\n{self.acme.account_id or ''}".encode()
-        return OWN_KEYS + b"account " + hashlib.blake2b(meant, digest_size=16).digest()
+        account = f"{self.acme.directory}\n{self.acme.account_id or ''}".encode()
+        return OWN_KEYS + b"account " + hashlib.blake2b(account, digest_size=16).digest()
 
 
 def wanted_by(settings: Settings) -> dict[bytes, WantedCertificate]:
@@ -220,32 +220,32 @@ class CertificateIssuer:
             open_client: connects to an authority, with the private key of the account.
         """
         self._name, self._values, self._kept = settings.node.name, values, kept
-        self._show_all, self._tell = show, tell
+        self._give_to_listeners, self._broadcast = show, tell
         self._open_client = open_client or _open_client
         self._random = random.Random(secrets.randbits(64))
         self._known: dict[bytes, Issuance] = {}
-        self._latest: dict[str, ChallengeResponse] = {}
+        self._responses: dict[str, ChallengeResponse] = {}
         """The latest challenge response heard or read for each name."""
-        self._open: dict[bytes, str] = {}
+        self._legacy_orders: dict[bytes, str] = {}
         """Account thumbprints, by the tables whose names a release up to 0.2.0.dev0 may order."""
-        self._news: dict[bytes, trio.Event] = {}
-        self._hastened: dict[bytes, bool] = {}
+        self._wakeups: dict[bytes, trio.Event] = {}
+        self._early_retries: dict[bytes, bool] = {}
         """Certificates to retry sooner than planned, each mapped to whether to retry at once."""
-        self._unsure: set[bytes] = set()
+        self._contact_unchecked: set[bytes] = set()
         """Certificates whose authority may not know the current contact address yet."""
         self._under_way: set[str] = set()
         self._asked: dict[bytes, tuple[str, ...]] = {}
         """The names whose challenges the other members answer, by certificate."""
         self._deferred_at: dict[bytes, float] = {}
         """When this node began to leave a certificate to others; see `DEFER_S`."""
-        self._rests: dict[bytes, tuple[int, float]] = {}
+        self._bug_backoffs: dict[bytes, tuple[int, float]] = {}
         """For each certificate, the attempts in a row that a bug has ended, and until when this
         node leaves the authority alone. The bug may keep that pause out of the shared value."""
         self.text_records: dict[str, list[str]] = {}
-        self._shown = acme_schedule.NOTHING_ISSUED
-        self._is_rearranged = trio.Event()
+        self._at_listeners = acme_schedule.NOTHING_ISSUED
+        self._wanted_changed = trio.Event()
         self._new_keyring: Keyring | None = None
-        self._may_deal_at = math.inf
+        self._first_contact_at = math.inf
         self.tables: dict[bytes, WantedCertificate] = {}
         self.wanted: dict[bytes, WantedCertificate] = {}
         for key, value in kept.items():
@@ -260,10 +260,10 @@ class CertificateIssuer:
         """
         before, self.tables = self.wanted, wanted_by(settings)
         self._node = settings.node
-        self._arrange()
-        self._unsure = {*self.wanted}
+        self._update_wanted()
+        self._contact_unchecked = {*self.wanted}
         for ident in before.keys() & self.wanted.keys():
-            self._hastened[ident] = before[ident] != self.wanted[ident]
+            self._early_retries[ident] = before[ident] != self.wanted[ident]
             self._wake(ident)
 
     def known(self) -> list[tuple[tuple[str, ...], Issuance]]:
@@ -273,21 +273,21 @@ class CertificateIssuer:
 
     async def run(self) -> None:
         """Obtain and renew all certificates until cancelled; clients must be served by then."""
-        self._may_deal_at = trio.current_time() + START_S
-        tended: dict[bytes, trio.CancelScope] = {}
+        self._first_contact_at = trio.current_time() + START_S
+        tasks: dict[bytes, trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, PART, self._reencrypt)
             while True:
-                self._is_rearranged = trio.Event()
-                for ident in [*tended.keys() - self.wanted.keys()]:
-                    tended.pop(ident).cancel()
+                self._wanted_changed = trio.Event()
+                for ident in [*tasks.keys() - self.wanted.keys()]:
+                    tasks.pop(ident).cancel()
                     self._deferred_at.pop(ident, None)
-                    self._news.pop(ident, None)
-                    self._rests.pop(ident, None)
-                for ident in self.wanted.keys() - tended.keys():
-                    tended[ident] = trio.CancelScope()
-                    nursery.start_soon(self._tend, ident, tended[ident])
-                await self._is_rearranged.wait()
+                    self._wakeups.pop(ident, None)
+                    self._bug_backoffs.pop(ident, None)
+                for ident in self.wanted.keys() - tasks.keys():
+                    tasks[ident] = trio.CancelScope()
+                    nursery.start_soon(self._maintain, ident, tasks[ident])
+                await self._wanted_changed.wait()
 
     def seal_with(self, keyring: Keyring) -> None:
         """Re-encrypt the local copies with other secrets soon."""
@@ -317,15 +317,15 @@ class CertificateIssuer:
         if table is None:
             return
         if not digests:
-            self._open[ident] = thumbprint
+            self._legacy_orders[ident] = thumbprint
         for name in digests.keys() & {*table.hosts}:
-            self._latest[name] = ChallengeResponse(thumbprint, digests[name])
-        self._show()
+            self._responses[name] = ChallengeResponse(thumbprint, digests[name])
+        self._update_listeners()
         for each in self._tree(table):
             self._wake(each.ident)
 
     def _wake(self, ident: bytes) -> None:
-        self._news.setdefault(ident, trio.Event()).set()
+        self._wakeups.setdefault(ident, trio.Event()).set()
 
     def _tree(self, table: WantedCertificate) -> Iterator[WantedCertificate]:
         """Yield the certificates among which the names of a table are divided, its own first."""
@@ -339,16 +339,16 @@ class CertificateIssuer:
     def _table_of(self, wanted: WantedCertificate) -> WantedCertificate:
         return next((t for t in self.tables.values() if wanted in self._tree(t)), wanted)
 
-    def _arrange(self) -> None:
+    def _update_wanted(self) -> None:
         """Derive the wanted certificates from what is known of them."""
         wanted: dict[bytes, WantedCertificate] = {}
         for table in self.tables.values():
             for each in self._tree(table):
                 wanted.setdefault(each.ident, each)
         if wanted.keys() != self.wanted.keys():
-            self._is_rearranged.set()
+            self._wanted_changed.set()
         self.wanted = wanted
-        self._show()
+        self._update_listeners()
         self._forget_unwanted()
 
     def _forget_unwanted(self) -> None:
@@ -356,10 +356,10 @@ class CertificateIssuer:
         served = {pair.chain for table in self.tables.values() for pair in self._pairs(table)}
         for ident in self._known.keys() - self.wanted.keys():
             is_kept = self._kept.get(CERTIFICATE_KEYS + ident) is not None
-            if not (is_kept or ident in self._news or self._known[ident].chain in served):
+            if not (is_kept or ident in self._wakeups or self._known[ident].chain in served):
                 del self._known[ident]
 
-    def _show(self) -> None:
+    def _update_listeners(self) -> None:
         """Give the listeners the certificates and challenge responses, if these have changed."""
         pairs = {ident: self._pairs(table) for ident, table in self.tables.items()}
         answers = self._answers()
@@ -369,9 +369,9 @@ class CertificateIssuer:
             {ident: each for ident, each in pairs.items() if each},
             {name: each for name, each in answers.items() if name in asked},
         )
-        if issued != self._shown:
-            self._show_all(issued)
-            self._shown = issued
+        if issued != self._at_listeners:
+            self._give_to_listeners(issued)
+            self._at_listeners = issued
 
     def _text_records(
         self, answers: Mapping[str, tuple[ChallengeResponse, ...]]
@@ -399,7 +399,7 @@ class CertificateIssuer:
         """Return the responses to all current challenges, by name."""
         found = [
             (name, ChallengeResponse(thumbprint, b""))
-            for ident, thumbprint in self._open.items()
+            for ident, thumbprint in self._legacy_orders.items()
             if ident in self.tables
             for name in self.tables[ident].hosts
         ]
@@ -413,7 +413,7 @@ class CertificateIssuer:
                 for n, each in known.digests.items()
                 if each
             ]
-        found += [(name, answer) for name, answer in self._latest.items() if answer.digest]
+        found += [(name, answer) for name, answer in self._responses.items() if answer.digest]
         answers: dict[str, tuple[ChallengeResponse, ...]] = {}
         for name, answer in found:
             answers[name] = (*(each for each in answers.get(name, ()) if each != answer), answer)
@@ -423,10 +423,10 @@ class CertificateIssuer:
         self, wanted: WantedCertificate, thumbprint: str, digests: Mapping[str, bytes]
     ) -> None:
         """Make all other members answer the authority's challenge, and read the value."""
-        ident, said = self._table_of(wanted).ident, [*digests.items()]
-        for start in range(0, len(said), NAMES_AT_A_TIME):
-            some = dict(said[start : start + NAMES_AT_A_TIME])
-            receipt = await self._tell(ExpectedChallenge(ident, thumbprint, some))
+        ident, pairs = self._table_of(wanted).ident, [*digests.items()]
+        for start in range(0, len(pairs), NAMES_AT_A_TIME):
+            some = dict(pairs[start : start + NAMES_AT_A_TIME])
+            receipt = await self._broadcast(ExpectedChallenge(ident, thumbprint, some))
             if receipt.waiting_for:
                 _log.warning(
                     "some members have not confirmed the ACME challenge; ordering anyway",
@@ -453,46 +453,46 @@ class CertificateIssuer:
                 return present, (before, after is not None)
             return Value(acme_schedule.pack(after), after.kept_until_ms), (after, True)
 
-        now, is_done = await self._values.change(wanted.key, change)
+        state, is_done = await self._values.change(wanted.key, change)
         ident = wanted.ident
-        if ident in self.wanted and (now != self._known[ident] or ident in self._open):
-            self._learn(ident, now)
+        if ident in self.wanted and (state != self._known[ident] or ident in self._legacy_orders):
+            self._learn(ident, state)
             if self._kept is not self._values:
-                value = Value(acme_schedule.pack(now), now.kept_until_ms)
+                value = Value(acme_schedule.pack(state), state.kept_until_ms)
                 await self._kept.change(wanted.key, lambda _: (value, None))
-        return now if is_done else None
+        return state if is_done else None
 
-    def _learn(self, ident: bytes, now: Issuance) -> None:
+    def _learn(self, ident: bytes, state: Issuance) -> None:
         """Adopt the shared value of a certificate."""
-        before, self._known[ident] = self._known[ident], now
-        self._open.pop(ident, None)
-        if now.digests != before.digests:
+        before, self._known[ident] = self._known[ident], state
+        self._legacy_orders.pop(ident, None)
+        if state.digests != before.digests:
             for name in before.digests:
-                self._latest.pop(name, None)
-            for name, digest in now.digests.items():
-                self._latest[name] = ChallengeResponse(now.thumbprint, digest)
-        self._arrange()
-        if now.chain and now.chain != before.chain:
+                self._responses.pop(name, None)
+            for name, digest in state.digests.items():
+                self._responses[name] = ChallengeResponse(state.thumbprint, digest)
+        self._update_wanted()
+        if state.chain and state.chain != before.chain:
             _log.info(
                 "now serving a new certificate, whose validity ends on this date",
-                names=now.names.split(),
-                ends=_day(now.ends_ms),
+                names=state.names.split(),
+                ends=_day(state.ends_ms),
             )
 
-    async def _tend(self, ident: bytes, scope: trio.CancelScope) -> None:
+    async def _maintain(self, ident: bytes, scope: trio.CancelScope) -> None:
         """Keep one certificate up to date until `scope` is cancelled."""
         has_run = False
 
         async def follow() -> None:
             nonlocal has_run
             if has_run:
-                self._arrange()  # The failure may have kept a new certificate from the listeners.
+                self._update_wanted()  # After a failure, listeners may lack a new certificate.
             has_run = True
             while (wanted := self.wanted.get(ident)) is not None:
-                news = self._news[ident] = trio.Event()
+                wakeup = self._wakeups[ident] = trio.Event()
                 wait_s = await self._do_next(wanted)
                 with trio.move_on_after(min(max(wait_s, 0.0), ARRANGE_EVERY_S)):
-                    await news.wait()
+                    await wakeup.wait()
 
         with scope:
             names = acme_schedule.shares(self.wanted[ident].hosts, self._known[ident])[0]
@@ -502,27 +502,27 @@ class CertificateIssuer:
 
     async def _do_next(self, wanted: WantedCertificate) -> float:
         """Perform the next step if it is due, and return in how many seconds to look again."""
-        hastened = self._hastened.pop(wanted.ident, None)
-        is_unsure = wanted.ident in self._unsure
+        retry_at_once = self._early_retries.pop(wanted.ident, None)
+        checks_contact = wanted.ident in self._contact_unchecked
 
-        def look(now: Issuance, at_ms: int) -> Issuance:
-            if is_unsure and now.chain and now.contact != (wanted.acme.contact or ""):
-                now = replace(now, ask_ms=at_ms)
-            if hastened is None:
-                return now
-            return acme_schedule.hastened(now, at_ms, at_once=hastened)
+        def reschedule(state: Issuance, at_ms: int) -> Issuance:
+            if checks_contact and state.chain and state.contact != (wanted.acme.contact or ""):
+                state = replace(state, ask_ms=at_ms)
+            if retry_at_once is None:
+                return state
+            return acme_schedule.hastened(state, at_ms, at_once=retry_at_once)
 
         try:
-            known = await self._change(wanted, look)
+            known = await self._change(wanted, reschedule)
             assert known is not None
-            self._unsure.discard(wanted.ident)
+            self._contact_unchecked.discard(wanted.ident)
             now_ms = self._values.clock_ms()
             step = acme_schedule.next_step(known, self._name, now_ms)
             if step.task is IssuanceTask.WAIT:
                 self._deferred_at.pop(wanted.ident, None)
                 return (step.at_ms - now_ms) / SECOND_MS
-            _, rests_until = self._rests.get(wanted.ident, (0, -math.inf))
-            if (early_s := max(self._may_deal_at, rests_until) - trio.current_time()) > 0:
+            _, backoff_until = self._bug_backoffs.get(wanted.ident, (0, -math.inf))
+            if (early_s := max(self._first_contact_at, backoff_until) - trio.current_time()) > 0:
                 return early_s
             if self._leaves_to_others(wanted):
                 return AGAIN_S
@@ -531,26 +531,26 @@ class CertificateIssuer:
                 return AGAIN_S
             self._under_way |= names
             try:
-                is_dealt_with = await self._begin_task(wanted, step.task)
+                has_run = await self._begin_task(wanted, step.task)
             except (ValuesError, StoreError):
                 raise
             except Exception:
-                self._rest(wanted.ident)
+                self._back_off(wanted.ident)
                 raise
             finally:
                 self._under_way -= names
-            return 0.0 if is_dealt_with else AGAIN_S
+            return 0.0 if has_run else AGAIN_S
         except (ValuesError, StoreError) as error:
             _log.info(
                 "cannot read or update the cluster's ACME certificates; retrying", reason=str(error)
             )
             return AGAIN_S
 
-    def _rest(self, ident: bytes) -> None:
+    def _back_off(self, ident: bytes) -> None:
         """Pause as after a refusal; authorities allow only a few orders for the same names."""
-        failures, _ = self._rests.get(ident, (0, 0.0))
+        failures, _ = self._bug_backoffs.get(ident, (0, 0.0))
         pause_s = acme_schedule.PAUSES_S[min(failures, len(acme_schedule.PAUSES_S) - 1)]
-        self._rests[ident] = failures + 1, trio.current_time() + pause_s
+        self._bug_backoffs[ident] = failures + 1, trio.current_time() + pause_s
 
     def _leaves_to_others(self, wanted: WantedCertificate) -> bool:
         """Return whether this node lacks a `dns_command`, and still waits for a node with one."""
@@ -561,12 +561,14 @@ class CertificateIssuer:
 
     async def _begin_task(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
         """Contact the authority unless another node is doing so; return whether this node did."""
-        known = await self._change(wanted, lambda now, at: acme_schedule.held(now, self._name, at))
+        known = await self._change(
+            wanted, lambda state, at: acme_schedule.held(state, self._name, at)
+        )
         if known is None:
             return False
         trouble: ValuesError | StoreError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._hold, wanted, nursery.cancel_scope)
+            nursery.start_soon(self._renew_lease, wanted, nursery.cancel_scope)
             try:
                 await self._try(wanted, known, task)
             except (ValuesError, StoreError) as error:  # A nursery would wrap it.
@@ -587,7 +589,7 @@ class CertificateIssuer:
                 await self._order(wanted, known)
             else:
                 await self._ask_for_renewal(wanted, known)
-            self._rests.pop(wanted.ident, None)
+            self._bug_backoffs.pop(wanted.ident, None)
         except AuthorityError as error:
             if error.ends_order or known.failures + 1 >= acme_schedule.PERSISTENT_FAILURES:
                 await self._remove_records(wanted)
@@ -596,16 +598,16 @@ class CertificateIssuer:
             raise
         except Exception as error:
             report_bug(PART, "internal error while ordering a certificate")
-            self._rest(wanted.ident)
+            self._back_off(wanted.ident)
             await self._note_failure(wanted, AuthorityError(repr(error), ends_order=True))
-            self._arrange()  # The certificate may have been issued all the same.
+            self._update_wanted()  # The certificate may have been issued all the same.
 
-    async def _hold(self, wanted: WantedCertificate, ordering: trio.CancelScope) -> None:
+    async def _renew_lease(self, wanted: WantedCertificate, ordering: trio.CancelScope) -> None:
         """Renew this node's lease on the certificate; cancel `ordering` if the lease is lost."""
         while True:
             await trio.sleep(acme_schedule.LEASE_MS / SECOND_MS / 3)
             try:
-                held = await self._change(wanted, self._while_held(lambda now, _: now))
+                held = await self._change(wanted, self._while_held(lambda state, _: state))
             except (ValuesError, StoreError):
                 held = None
             if held is None:
@@ -617,10 +619,10 @@ class CertificateIssuer:
     ) -> Callable[[Issuance, int], Issuance | None]:
         """Wrap `step` so that it changes the value only while this node holds the lease."""
 
-        def change(now: Issuance, at_ms: int) -> Issuance | None:
-            if now.holder != self._name:
+        def change(state: Issuance, at_ms: int) -> Issuance | None:
+            if state.holder != self._name:
                 return None
-            held = acme_schedule.held(now, self._name, at_ms)
+            held = acme_schedule.held(state, self._name, at_ms)
             return None if held is None else step(held, at_ms)
 
         return change
@@ -631,10 +633,10 @@ class CertificateIssuer:
         """Return a client for the cluster's account, which is created on first use."""
         from meshlb.net.tls.made_certificates import new_key
 
-        made = Value(new_key())
+        fresh = Value(new_key())
         key = await self._values.change(
             wanted.account_key,
-            lambda present: (present or made, (present or made).data),
+            lambda present: (present or fresh, (present or fresh).data),
         )
         return await _in_thread(partial(self._open_client, wanted.acme, key))
 
@@ -642,12 +644,12 @@ class CertificateIssuer:
         """Obtain a certificate, continuing the pending order if there is one."""
         client = await self._client(wanted)
         try:
-            order, known = await self._begun(client, wanted, known)
+            order, known = await self._resume_or_place_order(client, wanted, known)
             end_at = trio.current_time() + ORDER_S_MAX
             while order.status not in ("valid", "invalid"):
                 if order.status == "pending":
                     begun_at = trio.current_time()
-                    await self._prove(client, wanted, order)
+                    await self._answer_challenges(client, wanted, order)
                     end_at += trio.current_time() - begun_at  # DNS has its own time limits.
                 elif order.status == "ready":
                     await _in_thread(partial(client.finalize, order, known.order_key))
@@ -656,11 +658,11 @@ class CertificateIssuer:
                 raise await self._refusal(client, order)
             chain = await _in_thread(partial(client.download, order))
             await self._remove_records(wanted)
-            await self._fetch(wanted, order, CertificatePair(chain, known.order_key))
+            await self._store_certificate(wanted, order, CertificatePair(chain, known.order_key))
         finally:
             client.close()
 
-    async def _begun(
+    async def _resume_or_place_order(
         self, client: "AuthorityClient", wanted: WantedCertificate, known: Issuance
     ) -> "tuple[Order, Issuance]":
         """Return the pending order, or a new one."""
@@ -684,12 +686,12 @@ class CertificateIssuer:
         event = "certificate order placed; awaiting issuance by this authority"
         _log.info(event, names=names, by=wanted.acme.directory)
 
-        def begin(now: Issuance, _: int) -> Issuance:
+        def begin(state: Issuance, _: int) -> Issuance:
             digests = {names[0]: b""}  # No challenge is known yet.
-            now = replace(now, contact=wanted.acme.contact or "")
-            return replace(now, order=order.url, order_key=key, digests=digests)
+            state = replace(state, contact=wanted.acme.contact or "")
+            return replace(state, order=order.url, order_key=key, digests=digests)
 
-        return order, await self._note(wanted, begin)
+        return order, await self._update_as_holder(wanted, begin)
 
     async def _poll_order(
         self, client: "AuthorityClient", order: "Order", end_at: float
@@ -697,10 +699,10 @@ class CertificateIssuer:
         """Poll an order until its status changes."""
         pause_s, judged_at = POLL_S_MIN, trio.current_time() + PROOF_S_MAX
         while True:
-            await trio.sleep(max(pause_s, min(client.retry_after_s or 0.0, WISH_S_MAX)))
-            now = await _in_thread(partial(client.look, order.url))
-            if now.status != order.status:
-                return now
+            await trio.sleep(max(pause_s, min(client.retry_after_s or 0.0, RETRY_AFTER_S_MAX)))
+            polled = await _in_thread(partial(client.look, order.url))
+            if polled.status != order.status:
+                return polled
             if trio.current_time() > end_at:
                 raise AuthorityError(
                     "the authority is slow to respond; the order will be checked again later"
@@ -723,7 +725,7 @@ class CertificateIssuer:
             await trio.sleep(pause_s)
             pause_s *= 2
 
-    async def _prove(
+    async def _answer_challenges(
         self, client: "AuthorityClient", wanted: WantedCertificate, order: "Order"
     ) -> None:
         """Make all nodes answer the upcoming challenges, then have the authority check them."""
@@ -738,13 +740,13 @@ class CertificateIssuer:
                 raise AuthorityError(reason, ends_order=True)
             # The authority may still be checking records of the node that began the order.
             digests = self._published(wanted) | digests
-        await self._note(
-            wanted, lambda now, _: replace(now, thumbprint=thumbprint, digests=digests)
+        await self._update_as_holder(
+            wanted, lambda state, _: replace(state, thumbprint=thumbprint, digests=digests)
         )
         # A release up to 0.2.0.dev0 reads only this value.
         if wanted.dns is None and (table := self._table_of(wanted)) != wanted:
             await self._change(
-                table, lambda now, _: replace(now, digests={**now.digests, **digests})
+                table, lambda state, _: replace(state, digests={**state.digests, **digests})
             )
         self._asked[wanted.ident] = tuple(digests)
         await self._wake_others(wanted, thumbprint, digests)
@@ -772,14 +774,15 @@ class CertificateIssuer:
         if (records := self._records(wanted)) is not None:
             await records.remove(self._published(wanted))
 
-    async def _fetch(
+    async def _store_certificate(
         self, wanted: WantedCertificate, order: "Order", pair: CertificatePair
     ) -> None:
         begins_ms, ends_ms = _lifetime(pair.chain)
         times = {"begins_ms": begins_ms, "ends_ms": ends_ms}
         draw, names = self._random.random(), order.names
-        known = await self._note(
-            wanted, lambda now, at: acme_schedule.issued(now, pair, names, at, draw=draw, **times)
+        known = await self._update_as_holder(
+            wanted,
+            lambda state, at: acme_schedule.issued(state, pair, names, at, draw=draw, **times),
         )
         _log.info(
             "certificate issued; it will be renewed on this date",
@@ -787,7 +790,7 @@ class CertificateIssuer:
             renewed=_day(known.renew_ms),
         )
 
-    async def _note(
+    async def _update_as_holder(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance]
     ) -> Issuance:
         known = await self._change(wanted, self._while_held(step))
@@ -824,11 +827,11 @@ class CertificateIssuer:
                     see=renewal.see,
                 )
 
-        def note(now: Issuance, at_ms: int) -> Issuance:
-            now = replace(now, contact=contact)
-            return acme_schedule.advised(now, at_ms, renew_ms=renew_ms, ask_after_s=ask_after_s)
+        def note(state: Issuance, at_ms: int) -> Issuance:
+            state = replace(state, contact=contact)
+            return acme_schedule.advised(state, at_ms, renew_ms=renew_ms, ask_after_s=ask_after_s)
 
-        await self._note(wanted, note)
+        await self._update_as_holder(wanted, note)
 
     # Failures ------------------------------------------------------------------------------
 
@@ -836,14 +839,14 @@ class CertificateIssuer:
         """Make all nodes wait after a failure, and separate the names that caused it."""
         known = self._known.get(wanted.ident, Issuance())
         names, *_ = acme_schedule.shares(wanted.hosts, known)
-        outcasts: tuple[str, ...] = ()
+        split_off: tuple[str, ...] = ()
         is_refusal = error.was_reached or known.failures >= acme_schedule.PERSISTENT_FAILURES
         if error.blamed is not None and is_refusal:
-            outcasts = acme_schedule.outcasts(names, error.blamed)
+            split_off = acme_schedule.outcasts(names, error.blamed)
 
-        def fail(now: Issuance, at_ms: int) -> Issuance:
+        def fail(state: Issuance, at_ms: int) -> Issuance:
             return acme_schedule.failed(
-                now,
+                state,
                 str(error),
                 at_ms,
                 was_reached=error.was_reached,
@@ -851,15 +854,15 @@ class CertificateIssuer:
                 retry_after_s=error.retry_after_s,
             )
 
-        def leave_out(now: Issuance, at_ms: int) -> Issuance:
+        def leave_out(state: Issuance, at_ms: int) -> Issuance:
             if not error.blamed:
-                return acme_schedule.without(fail(now, at_ms), outcasts)
-            return acme_schedule.without(now, outcasts, soon_ms=at_ms)
+                return acme_schedule.without(fail(state, at_ms), split_off)
+            return acme_schedule.without(state, split_off, soon_ms=at_ms)
 
-        if outcasts:
-            own = replace(wanted, hosts=outcasts)
+        if split_off:
+            own = replace(wanted, hosts=split_off)
             after = await self._change(
-                own, lambda now, at: fail(acme_schedule.inherited(now, known, outcasts), at)
+                own, lambda state, at: fail(acme_schedule.inherited(state, known, split_off), at)
             )
             await self._change(wanted, self._while_held(leave_out))
         else:
@@ -867,7 +870,7 @@ class CertificateIssuer:
         again_s = 0.0 if after is None else (after.retry_ms - self._values.clock_ms()) / SECOND_MS
         _log.error(
             "certificate order failed",
-            names=outcasts if error.blamed and outcasts else names,
+            names=split_off if error.blamed and split_off else names,
             reason=str(error),
             again_in_s=round(again_s),
         )

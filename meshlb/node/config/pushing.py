@@ -47,7 +47,7 @@ TRIAL_S_MAX: Final = 75.0
 """How long members may take to try out the file: they run health checks on new backends first, and
 one check may take a minute."""
 
-DEAF_S: Final = 5.0
+REPORT_TIMEOUT_S: Final = 5.0
 """How long to wait for members that have not reported their configuration. Every member does so as
 soon as there is a stream to it; one that has not by then does not support pushes."""
 
@@ -119,18 +119,18 @@ class ConfigPusher:
         Raises:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
         """
-        with self._turn(is_forced=is_forced, is_for_upgrade=is_for_upgrade):
+        with self._exclusive_push(is_forced=is_forced, is_for_upgrade=is_for_upgrade):
             file, included, documents = await self._checked(
                 content, beside, by=by, is_forced=is_forced
             )
             former = await self._propose(file, is_forced=is_forced)
             try:
-                await self._hear_all()
-                agreed = await self._decide(file)
+                await self._await_prepared()
+                agreed = await self._commit(file)
             except BaseException:
-                await self._drop(file)
+                await self._abort(file)
                 raise
-            self._ask_all()
+            self._send_proposal()
             log.info(
                 "the cluster accepted a configuration pushed by this user, under this serial"
                 " number",
@@ -142,9 +142,9 @@ class ConfigPusher:
             names = tuple(
                 name
                 for key, name in changed.items()
-                if key in agreed.replaced or not self._all_had(name)
+                if key in agreed.replaced or not self._is_unchanged_everywhere(name)
             )
-            view = await self._follow(agreed, tuple(sorted(removed)), names)
+            view = await self._await_applied(agreed, tuple(sorted(removed)), names)
             return replace(view, for_witnesses=self._for_witnesses(documents[0], names))
 
     def _for_witnesses(
@@ -162,7 +162,7 @@ class ConfigPusher:
             and (each.state is not MemberState.LEFT or each.name in self._mesh.membership.voters)
         }
 
-    def _all_had(self, name: str) -> bool:
+    def _is_unchanged_everywhere(self, name: str) -> bool:
         """Return whether no live member has to write this file of the push."""
         effects = [self._effects.get(member, PushEffects()) for member in self._live()]
         if name == common_file.MAIN or len(effects) == 1:  # A lone node may be where it was edited.
@@ -174,18 +174,18 @@ class ConfigPusher:
         self, content: bytes, *, beside: Mapping[str, bytes], by: str, is_forced: bool
     ) -> PushPreviewView:
         """Have all live members try out a file as `push` does, and then withdraw it."""
-        with self._turn(is_forced=is_forced, is_for_upgrade=True):
+        with self._exclusive_push(is_forced=is_forced, is_for_upgrade=True):
             file, _, documents = await self._checked(content, beside, by=by, is_forced=is_forced)
             former = await self._propose(file, is_forced=is_forced)
             faults: list[str] = []
             try:
-                await self._hear_all()
+                await self._await_prepared()
             except AdminError as error:
                 faults += error.faults
             finally:
-                await self._drop(file)
+                await self._abort(file)
             changed = await in_own_thread(file.changes_from, former)
-        written = [name for name in changed.values() if not self._all_had(name)]
+        written = [name for name in changed.values() if not self._is_unchanged_everywhere(name)]
         older = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
         effects = sorted((older | self._effects).items())
         faults += [f"{name}: {fault}" for name, each in effects for fault in each.obstacles]
@@ -207,7 +207,7 @@ class ConfigPusher:
             raise _busy(self.common.name)
 
     @contextlib.contextmanager
-    def _turn(self, **options: bool) -> Iterator[None]:
+    def _exclusive_push(self, **options: bool) -> Iterator[None]:
         """Refuse other pushes at this node meanwhile; `options` go into the proposal."""
         if self.waiting_for is not None:
             raise _busy(self.common.name)
@@ -221,7 +221,7 @@ class ConfigPusher:
         return tuple(sorted(m.name for m in self._mesh.proxies() if m.state is MemberState.DEAD))
 
     async def _checked(
-        self, content: bytes, beside: Mapping[str, bytes], *, by: str, is_forced: bool
+        self, content: bytes, attached: Mapping[str, bytes], *, by: str, is_forced: bool
     ) -> tuple[PushedFile, list[str], list[dict[str, Any]]]:
         """Check a push at this node; return it, and the result of `_parts_of`."""
         secret = None
@@ -229,17 +229,17 @@ class ConfigPusher:
             self._mesh.keys.refuse_in_lockdown()
             secret = self._mesh.keys.keyring.secrets[0]  # Now, as a lockdown may begin and end.
         if minority := why_minority(self._mesh.membership):
-            raise _cut_off(minority)
-        await self._know_all()
-        self._refuse_to_leave_out(beside)
+            raise _no_majority(minority)
+        await self._await_reports()
+        self._refuse_unsupported_files(attached)
         name = self.common.name
         try:
             text_of(Path("the file"), content)  # Refuses a wrong encoding.
             config = self.common.file.path
-            beside = await in_own_thread(with_present_credentials, config, beside)
-            included, documents = await in_own_thread(_parts_of, content, beside)
+            attached = await in_own_thread(with_present_credentials, config, attached)
+            included, documents = await in_own_thread(_parts_of, content, attached)
             named = named_in(*documents)
-            ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(named, beside)
+            ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(named, attached)
             file = await in_own_thread(
                 lambda: PushedFile.of(
                     ident, content, by=by, asked=name, beside=files, included=included
@@ -250,24 +250,26 @@ class ConfigPusher:
             await self.common.check(file, is_forced=is_forced)
             for document in documents:
                 self._refuse_unknown_rules(document)
-            if strange := beside.keys() - {*named, *included}:
+            if unreferenced := attached.keys() - {*named, *included}:
                 raise ValueError(
-                    f"the configuration does not refer to {', '.join(sorted(strange))}"
+                    f"the configuration does not refer to {', '.join(sorted(unreferenced))}"
                 )
         except ConfigError as error:
             raise _refused(f"{name}: {fault}" for fault in error.faults) from None
         except ValueError as error:
-            alone = "; copy files to each node yourself, and push --without-files" if beside else ""
+            alone = (
+                "; copy files to each node yourself, and push --without-files" if attached else ""
+            )
             raise _refused([f"{error}{alone}"]) from None
         except (ValuesError, StoreError) as error:
-            raise _cut_off(str(error)) from None
+            raise _no_majority(str(error)) from None
         self._answers.clear()
         self._effects.clear()
         self._ident = file.ident
         return file, included, documents
 
     async def _with_kept(
-        self, named: list[str], beside: Mapping[str, bytes]
+        self, named: list[str], attached: Mapping[str, bytes]
     ) -> dict[str, AttachedFile]:
         """Return the pushed files, and those of earlier pushes that are still `named`.
 
@@ -275,13 +277,13 @@ class ConfigPusher:
         """
         agreed, now_ms = await self.common.read_agreed(), self.common.now_ms()
         former = {} if agreed.file is None else agreed.file.beside
-        files = {name: AttachedFile(content, now_ms) for name, content in beside.items()}
-        if not self._lacking():
-            files |= {name: former[name] for name in named if name in former.keys() - beside}
+        files = {name: AttachedFile(content, now_ms) for name, content in attached.items()}
+        if not self._without_file_support():
+            files |= {name: former[name] for name in named if name in former.keys() - attached}
         same = {name for name in files.keys() & former if files[name][0] == former[name][0]}
         return files | {name: former[name] for name in same}
 
-    def _lacking(self) -> list[NodeName]:
+    def _without_file_support(self) -> list[NodeName]:
         """Return the live members whose release does not support files in a push."""
         return sorted(
             member.name
@@ -289,32 +291,32 @@ class ConfigPusher:
             if member.is_live and not _takes_files(member)
         )
 
-    async def _know_all(self) -> None:
+    async def _await_reports(self) -> None:
         """Wait until every live member has reported its configuration.
 
         Raises:
             AdminError: a member has not, because its release is too old or it does not answer.
         """
 
-        def knows_all() -> bool:
+        def all_known() -> bool:
             self.waiting_for = self._silent()
             return not self.waiting_for
 
-        if not await self._waiter.until(knows_all, timeout_s=DEAF_S, poll_s=ASK_EVERY_S):
+        if not await self._waiter.until(all_known, timeout_s=REPORT_TIMEOUT_S, poll_s=ASK_EVERY_S):
             raise _refused(map(self._why_silent, self._silent()))
 
-    def _refuse_to_leave_out(self, beside: Mapping[str, bytes]) -> None:
+    def _refuse_unsupported_files(self, attached: Mapping[str, bytes]) -> None:
         """Refuse a push with files that only some members could receive.
 
         Raises:
             AdminError: a member's release does not support files in a push.
         """
-        if beside and (lacking := self._lacking()):
+        if attached and (older := self._without_file_support()):
             raise _refused(
                 f"{name}: runs {self._release_of(name)}, which cannot receive files with a push:"
-                f" upgrade it first, or copy {', '.join(beside)} to each node and push"
+                f" upgrade it first, or copy {', '.join(attached)} to each node and push"
                 " --without-files"
-                for name in lacking
+                for name in older
             )
 
     def _refuse_unknown_rules(self, document: Mapping[str, object]) -> None:
@@ -367,8 +369,8 @@ class ConfigPusher:
         try:
             agreed = await self.common.change(propose)
         except (ValuesError, StoreError) as error:
-            await self._drop(file)  # The proposal may have been stored all the same.
-            raise _cut_off(str(error)) from None
+            await self._abort(file)  # The proposal may have been stored all the same.
+            raise _no_majority(str(error)) from None
         if agreed is None:
             assert seen.proposed is not None
             raise _busy(seen.proposed.asked, seen.proposed.by)
@@ -389,12 +391,12 @@ class ConfigPusher:
             )
         return agreed.file
 
-    async def _drop(self, file: PushedFile) -> None:
+    async def _abort(self, file: PushedFile) -> None:
         """Withdraw the proposal; if that fails, members discard the file after a timeout."""
         with trio.CancelScope(shield=True), trio.move_on_after(DROP_S_MAX):
             with contextlib.suppress(ValuesError, StoreError):
                 await self.common.change(lambda agreed: common_file.dropped(agreed, file.ident))
-            self._ask_all()
+            self._send_proposal()
 
     # Replies from members ------------------------------------------------------------------
 
@@ -410,10 +412,10 @@ class ConfigPusher:
         if effects.ident == self._ident:
             self._effects[sender] = effects
 
-    def _ask_all(self) -> None:
+    def _send_proposal(self) -> None:
         self.common.propose(self._ident, **self._options)
 
-    async def _hear_all(self) -> None:
+    async def _await_prepared(self) -> None:
         """Wait until every live member has prepared the file.
 
         Raises:
@@ -424,8 +426,8 @@ class ConfigPusher:
 
         def check_or_ask() -> bool:
             nonlocal refused_at
-            lives = self._live()
-            answers = {name: self._answers.get((name, boot)) for name, boot in lives.items()}
+            live = self._live()
+            answers = {name: self._answers.get((name, boot)) for name, boot in live.items()}
             self.waiting_for = _not_done(answers)
             faults = [
                 f"{name}: {self._explained(name, fault)}"
@@ -441,14 +443,14 @@ class ConfigPusher:
             if now >= begun_at + TRIAL_S_MAX:
                 about = f"did not finish checking the file within {TRIAL_S_MAX:g} s"
                 raise _refused(f"{name}: {about}" for name in self.waiting_for)
-            self._ask_all()
+            self._send_proposal()
             return False
 
         await self._waiter.until(check_or_ask, poll_s=ASK_EVERY_S)
 
     # The decision --------------------------------------------------------------------------
 
-    async def _decide(self, file: PushedFile) -> AgreedFile:
+    async def _commit(self, file: PushedFile) -> AgreedFile:
         """Put the file in force.
 
         Raises:
@@ -460,7 +462,7 @@ class ConfigPusher:
         def accept(agreed: AgreedFile) -> AgreedFile | None:
             return (
                 agreed
-                if _counts(file, agreed)
+                if _is_committed(file, agreed)
                 else common_file.accepted(agreed, file.ident, now_ms)
             )
 
@@ -481,17 +483,17 @@ class ConfigPusher:
                 raise _refused(["a member timed out waiting for this push; push again"])
             return agreed
 
-    async def _follow(
+    async def _await_applied(
         self, agreed: AgreedFile, removed: tuple[str, ...], changed: tuple[str, ...]
     ) -> PushView:
         """Wait until every member has applied the file, for a limited time."""
 
-        def have_followed() -> bool:
+        def have_applied() -> bool:
             outdated, to_upgrade = self._with_other_file(agreed), self._to_upgrade(agreed)
             self.waiting_for = tuple(name for name in outdated if name not in to_upgrade)
             return not self.waiting_for
 
-        await self._waiter.until(have_followed, timeout_s=FOLLOW_S_MAX)
+        await self._waiter.until(have_applied, timeout_s=FOLLOW_S_MAX)
         outdated, to_upgrade = self._with_other_file(agreed), self._to_upgrade(agreed)
         return PushView(
             number=agreed.number,
@@ -530,36 +532,36 @@ class ConfigPusher:
         """
         agreed, tables, release_of = self.common.agreed, self.common.tables, self._programs.of
         comparable = {n for n in self._live() if release_of(n) == release_of(self.common.name)}
-        lasting = tables.lasting(comparable)
+        differences = tables.lasting(comparable)
         if agreed.file is None or self._is_replaced(agreed.file):
             return {
                 name: f"it differs from {usual} in {some(unequal)}"
-                for name, (usual, unequal) in lasting.items()
+                for name, (usual, unequal) in differences.items()
             }
-        told, outdated = {}, self._with_other_file(agreed)
+        reasons, outdated = {}, self._with_other_file(agreed)
         unedited = min(comparable.difference(outdated), default=None)
         for name in outdated:
             running = self.common.running if name == self.common.name else None
             running = running or self.common.others.get(name)
             if running is None:
-                told[name] = "has not reported which configuration it runs"
+                reasons[name] = "has not reported which configuration it runs"
             elif running.faults:
-                told[name] = f"push {agreed.number}: {'; '.join(running.faults)}"
+                reasons[name] = f"push {agreed.number}: {'; '.join(running.faults)}"
             elif running.number < agreed.number:
-                told[name] = f"has not applied push {agreed.number} yet"
+                reasons[name] = f"has not applied push {agreed.number} yet"
             else:
-                told[name] = f"its file was edited after push {agreed.number}"
+                reasons[name] = f"its file was edited after push {agreed.number}"
                 if unedited and name in comparable and (unequal := tables.between(name, unedited)):
-                    told[name] += f", in {some(unequal)}"
-        for name, (usual, unequal) in lasting.items():
+                    reasons[name] += f", in {some(unequal)}"
+        for name, (usual, unequal) in differences.items():
             if REDIS_PASSWORD in unequal:
-                told.setdefault(name, f"it differs from {usual} in {REDIS_PASSWORD}")
-        return told
+                reasons.setdefault(name, f"it differs from {usual} in {REDIS_PASSWORD}")
+        return reasons
 
     def _with_other_token(self) -> tuple[NodeName, ...]:
         """Return the members that report an admin token other than this node's."""
-        alike, others = (b"", self.common.token), self.common.tokens
-        return tuple(sorted(name for name in others if others[name] not in alike))
+        matching, others = (b"", self.common.token), self.common.tokens
+        return tuple(sorted(name for name in others if others[name] not in matching))
 
     def _to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have stored the file, and will apply it after an upgrade."""
@@ -575,24 +577,24 @@ class ConfigPusher:
     def _with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         assert agreed.file is not None
         known = {**self.common.others, self.common.name: self.common.running}
-        alike = {
+        matching = {
             name
             for name, each in known.items()
             if each.digest == agreed.file.digest and each.number >= agreed.number
         }
-        return tuple(sorted(self._live().keys() - alike))
+        return tuple(sorted(self._live().keys() - matching))
 
 
 def _parts_of(
-    content: bytes, beside: Mapping[str, bytes]
+    content: bytes, attached: Mapping[str, bytes]
 ) -> tuple[list[str], list[dict[str, Any]]]:
     """Return which files of a push are included, and the documents of these and the main file."""
-    included = includes.among(beside, includes.shared_patterns(content))
-    contents = content, *(beside[name] for name in included)
+    included = includes.among(attached, includes.shared_patterns(content))
+    contents = content, *(attached[name] for name in included)
     return included, [includes.document_of(each) for each in contents]
 
 
-def _counts(file: PushedFile, agreed: AgreedFile) -> bool:
+def _is_committed(file: PushedFile, agreed: AgreedFile) -> bool:
     return agreed.file is not None and agreed.file.ident == file.ident
 
 
@@ -612,11 +614,11 @@ def _refused(faults: Iterable[str]) -> AdminError:
 
 
 def _busy(node: NodeName, by: str = "") -> AdminError:
-    whose = f"by {by} " if by else ""
-    return AdminError(409, "busy", f"another push {whose}at {node} is under way; try again soon")
+    author = f"by {by} " if by else ""
+    return AdminError(409, "busy", f"another push {author}at {node} is under way; try again soon")
 
 
-def _cut_off(reason: str) -> AdminError:
+def _no_majority(reason: str) -> AdminError:
     return AdminError(
         409, "no_majority", f"this node is not in the majority, so nothing was changed: {reason}"
     )

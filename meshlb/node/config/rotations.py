@@ -210,7 +210,7 @@ class CredentialRotator:
         )
         common.follow_rotations = partial(self._follow, is_asked=False)
         mesh.broadcasts.handle(ROTATED, self._receive_rotated)
-        mesh.best_effort.watch(opened=self._tell_rotated)
+        mesh.best_effort.watch(opened=self._send_rotations)
 
     async def run(self) -> None:
         """Answer the other members until cancelled."""
@@ -322,7 +322,7 @@ class CredentialRotator:
 
     # At every node -------------------------------------------------------------------------
 
-    def _tell_rotated(self, peer: NodeName) -> None:
+    def _send_rotations(self, peer: NodeName) -> None:
         if self._rotations:
             self._mesh.best_effort.post(ROTATED, tuple(it.old for it in self._rotations), to=peer)
 

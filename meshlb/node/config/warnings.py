@@ -61,7 +61,7 @@ class CertificateDates:
             for old in [earlier.get(each.path, each)]
         ]
         self._trust = [each for each in facts if not isinstance(each, Lifetime)]
-        self._said_at: dict[str, datetime] = {}
+        self._logged_at: dict[str, datetime] = {}
         self.read_tokens()
 
     @property
@@ -93,7 +93,9 @@ class CertificateDates:
 
     def warn(self, now: datetime) -> None:
         """Log each certificate that clients or peers reject, or soon will."""
-        self._said_at = {line: at for line, at in self._said_at.items() if now < at + AGAIN_AFTER}
+        self._logged_at = {
+            line: at for line, at in self._logged_at.items() if now < at + AGAIN_AFTER
+        }
         for fact in self._other_facts():
             line = str(next(trust_warnings([fact], now), ""))
             if not line or not self._is_due(line, now):
@@ -115,10 +117,10 @@ class CertificateDates:
                 )
 
     def _is_due(self, warning: str, now: datetime) -> bool:
-        said_at = self._said_at.get(warning)
-        if said_at is not None and said_at <= now < said_at + AGAIN_AFTER:
+        logged_at = self._logged_at.get(warning)
+        if logged_at is not None and logged_at <= now < logged_at + AGAIN_AFTER:
             return False
-        self._said_at[warning] = now
+        self._logged_at[warning] = now
         return True
 
     def next_check_s(self, now: datetime) -> float:

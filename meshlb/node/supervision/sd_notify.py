@@ -30,16 +30,16 @@ WAITING_MAX: Final = 64
 
 _PART: Final = "messages to systemd"
 
-_waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
+_queue: deque[bytes] = deque(maxlen=WAITING_MAX)
 
 
 def tell_ready() -> None:
     """Report that the node serves clients, or has reloaded its configuration."""
     was_starting = not has_start_ended()
     end_extending()
-    _tell("READY=1")
+    _send("READY=1")
     if was_starting and watchdog_timeout_s():
-        _tell(f"{WATCHDOG}={os.environ[WATCHDOG]}")  # A downgrade may have turned it off.
+        _send(f"{WATCHDOG}={os.environ[WATCHDOG]}")  # A downgrade may have turned it off.
 
 
 def tell_waiting(reason: str, *, again_s: float) -> None:
@@ -47,30 +47,30 @@ def tell_waiting(reason: str, *, again_s: float) -> None:
 
     Until then the supervisor extends the start timeout, whatever the unit says (`TimeoutStartSec`).
     """
-    _tell(f"STATUS={reason}\nEXTEND_TIMEOUT_USEC={again_s * 1_000_000:.0f}")
+    _send(f"STATUS={reason}\nEXTEND_TIMEOUT_USEC={again_s * 1_000_000:.0f}")
 
 
 def tell_waited() -> None:
     """Report that the node no longer waits."""
-    _tell("STATUS=")
+    _send("STATUS=")
 
 
 def tell_status(text: str) -> None:
     """Set the line that `systemctl status` shows."""
-    _tell(f"STATUS={text}")
+    _send(f"STATUS={text}")
 
 
 def tell_reloading() -> None:
     """Report that the node is reloading its configuration, until `tell_ready`."""
-    _tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")
+    _send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1_000}")
 
 
 def tell_stopping() -> None:
     """Report that the node is stopping."""
     end_extending()
-    _tell("STOPPING=1")
+    _send("STOPPING=1")
     if watchdog_timeout_s():
-        _tell(f"{WATCHDOG}=0")  # A stop has its own time limit, which may be longer.
+        _send(f"{WATCHDOG}=0")  # A stop has its own time limit, which may be longer.
 
 
 async def tell_main_process(pid: int) -> None:
@@ -95,35 +95,35 @@ def watchdog_timeout_s() -> float:
     return int(timeout) / 1_000_000 if timeout.isdecimal() and has_supervisor() else 0.0
 
 
-def _tell(words: str) -> None:
+def _send(message: str) -> None:
     if not has_supervisor():
         return
-    if _waiting:
-        _waiting.append(words.encode())
+    if _queue:
+        _queue.append(message.encode())
         return
     with Contained(_PART), contextlib.suppress(OSError), connect_to_supervisor() as sock:
         try:
-            sock.send(words.encode())
+            sock.send(message.encode())
         except BlockingIOError:
-            _waiting.append(words.encode())
-            trio.lowlevel.spawn_system_task(keep_running, _PART, _tell_late)
+            _queue.append(message.encode())
+            trio.lowlevel.spawn_system_task(keep_running, _PART, _send_queued)
 
 
-async def send_when_possible(sock: socket.socket, words: bytes) -> None:
+async def send_when_possible(sock: socket.socket, message: bytes) -> None:
     """Send a message as soon as the supervisor's socket has room."""
     while True:
         with contextlib.suppress(BlockingIOError):
-            sock.send(words)
+            sock.send(message)
             return
         await trio.lowlevel.wait_writable(sock)
 
 
-async def _tell_late() -> None:
+async def _send_queued() -> None:
     """Send the queued messages as soon as there is room."""
     try:
         with contextlib.suppress(OSError), connect_to_supervisor() as sock:
-            while _waiting:
-                await send_when_possible(sock, _waiting[0])
-                _waiting.popleft()
+            while _queue:
+                await send_when_possible(sock, _queue[0])
+                _queue.popleft()
     finally:
-        _waiting.clear()  # The supervisor is gone, or this process is ending.
+        _queue.clear()  # The supervisor is gone, or this process is ending.

@@ -44,10 +44,10 @@ REAP_EVERY_S: Final = 1.0
 
 _PART: Final = "signals"
 _PEEK: Final = os.WEXITED | os.WNOHANG | os.WNOWAIT
-_WORD_BYTES: Final = 16
+_MESSAGE_BYTES: Final = 16
 _PEER: Final = struct.Struct("iII")
 """A `struct ucred`: the ids of a process, its user and its group."""
-_TEXT: Final = package_file(__package__, "stand_in.py").decode()
+_STAND_IN_SOURCE: Final = package_file(__package__, "stand_in.py").decode()
 """The source of `stand_in.py`, read at the start because an upgrade may replace the file."""
 
 log = structlog.get_logger()
@@ -65,9 +65,9 @@ class SuccessorProcess:
         stand_in.adopt_orphans()
         while True:
             with trio.move_on_after(REAP_EVERY_S):
-                if not (word := await _receive(self.line)):
+                if not (message := await _receive(self.line)):
                     return
-                self.pid = int.from_bytes(word, "big")
+                self.pid = int.from_bytes(message, "big")
             self._reap()
 
     def forward(self, number: int) -> None:
@@ -78,7 +78,7 @@ class SuccessorProcess:
     def _reap(self) -> None:
         """Collect the children that have ended; the exit status of the node is for `stand_in`."""
         with contextlib.suppress(ChildProcessError):
-            while not _has_word(self.line) and (ended := os.waitid(os.P_ALL, 0, _PEEK)):
+            while not _has_message(self.line) and (ended := os.waitid(os.P_ALL, 0, _PEEK)):
                 if ended.si_pid == self.pid:
                     return
                 os.waitpid(ended.si_pid, 0)
@@ -89,11 +89,11 @@ class SuccessorProcess:
         # They stay blocked until that program can receive them.
         signal.pthread_sigmask(signal.SIG_BLOCK, stand_in.PASSED_ON)
         os.set_inheritable(self.line.fileno(), True)
-        words = [str(self.line.fileno()), str(self.pid)]
+        arguments = [str(self.line.fileno()), str(self.pid)]
         try:
-            os.execve(sys.executable, small_program("stand-in", *words), _with_text())
+            os.execve(sys.executable, small_program("stand-in", *arguments), _stand_in_env())
         except OSError:  # The Python interpreter is gone from the disk.
-            sys.exit(stand_in.main(*words))
+            sys.exit(stand_in.main(*arguments))
 
 
 class Supervision:
@@ -114,7 +114,7 @@ class Supervision:
         """
         self._listening = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
-        self._heir: SuccessorProcess | None = None
+        self._successor: SuccessorProcess | None = None
         """The new process, to which signals are forwarded until this one becomes its stand-in."""
         self._main: socket.socket | None = None
         """The socket to the stand-in that is systemd's main process for now, if there is one."""
@@ -135,26 +135,26 @@ class Supervision:
                 with Contained(_PART):
                     self._pass_signal("this process", number)
 
-    def _pass_signal(self, who: str, number: int) -> None:
+    def _pass_signal(self, source: str, number: int) -> None:
         if number in stand_in.STOPS:
-            self._stops_by[who] += 1
-            if self._stops_by[who] <= self._stops:
+            self._stops_by[source] += 1
+            if self._stops_by[source] <= self._stops:
                 return  # Another source has reported the same signal.
             self._stops += 1
-        if self._heir is not None:
-            self._heir.forward(number)
+        if self._successor is not None:
+            self._successor.forward(number)
             return
         with contextlib.suppress(trio.WouldBlock):
             self._pass_on.send_nowait(number)
 
-    async def _listen(self, line: socket.socket, who: str) -> None:
+    async def _listen(self, line: socket.socket, source: str) -> None:
         """Handle the signals that another process receives for this one, until it ends."""
         with line:
-            await keep_running(_PART, self._pass_signals_from, line, who)
+            await keep_running(_PART, self._pass_signals_from, line, source)
 
-    async def _pass_signals_from(self, line: socket.socket, who: str) -> None:
-        while word := await _receive(line):
-            self._pass_signal(who, word[0])
+    async def _pass_signals_from(self, line: socket.socket, source: str) -> None:
+        while message := await _receive(line):
+            self._pass_signal(source, message[0])
 
     async def _listen_to_stand_in(self, line: socket.socket) -> None:
         with self._listening:
@@ -172,16 +172,16 @@ class Supervision:
         If another process is already watched in place of this one, there is no new line: the new
         process gets the existing one.
         """
-        self._tell_main(stand_in.HOLD)
+        self._send_to_main(stand_in.HOLD)
         if self._stand_in is not None:
             self._listening.cancel()
             return Parcel("watched", {"stays": True}, [self._stand_in]), None
-        here, there = _line()
-        return Parcel("watched", {"stays": not has_supervisor()}, [there]), here
+        own_end, other_end = _socket_pair()
+        return Parcel("watched", {"stays": not has_supervisor()}, [other_end]), own_end
 
     def take_back(self) -> None:
         """Resume after a failed handover to a new process."""
-        self._tell_main(stand_in.RESUME)
+        self._send_to_main(stand_in.RESUME)
         if self._stand_in is not None:
             self._watch(self._stand_in)
 
@@ -192,69 +192,69 @@ class Supervision:
 
         Returns the new process if this one has to stand in for it, and None if this one can end.
         """
-        pid, is_named = program.pid, False
+        pid, is_main_pid_set = program.pid, False
         if program.has_launcher and not self.orders.statistics().current_buffer_used:
             await program.orphan()
             await sd_notify.tell_main_process(pid)
-            is_named = True
+            is_main_pid_set = True
         await program.adopt()
-        self._tell_main(stand_in.LEAVE)
-        orders = self._queued_orders()
+        self._send_to_main(stand_in.LEAVE)
+        queued = self._take_queued_signals()
         if line is None:
-            if signal.SIGHUP in orders:  # It came during the handover, and not by the stand-in.
+            if signal.SIGHUP in queued:  # It came during the handover, and not by the stand-in.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGHUP)
             return None
-        for number in orders:
+        for number in queued:
             line.send(bytes([number]))
-        if not is_named and (orders or not has_supervisor()):
+        if not is_main_pid_set and (queued or not has_supervisor()):
             # After a stop request, systemd no longer accepts another main process.
             return SuccessorProcess(pid, line)
-        if not (is_named or _has_word(line)):
+        if not (is_main_pid_set or _has_message(line)):
             # A new process of a release up to 0.2.0.dev0 cannot make itself the main process.
             await _ensure_main_process(pid, before=os.getpid())
         line.close()
         return None
 
-    async def linger(self, heir: SuccessorProcess | None, stop: Callable[[], None]) -> None:
-        """Handle signals after `finish_handover` has returned `heir`, until cancelled.
+    async def linger(self, successor: SuccessorProcess | None, stop: Callable[[], None]) -> None:
+        """Handle signals after `finish_handover` has returned `successor`, until cancelled.
 
-        With an `heir`, the supervisor still watches this process, and signals are forwarded.
+        With a `successor`, the supervisor still watches this process, and signals are forwarded.
         Otherwise SIGTERM and SIGINT call `stop`, and others are ignored.
         """
-        self._heir = heir
+        self._successor = successor
         async with trio.open_nursery() as nursery:
-            if heir is not None:
-                nursery.start_soon(keep_running, _PART, heir.follow)
+            if successor is not None:
+                nursery.start_soon(keep_running, _PART, successor.follow)
             async for number in self.orders:
-                if heir is not None:
-                    heir.forward(number)
+                if successor is not None:
+                    successor.forward(number)
                 elif number in stand_in.STOPS:
                     stop()
 
-    async def leave_signals_to(self, heir: SuccessorProcess) -> None:
-        """Forward all signals to `heir` without a task, because the tasks are about to end."""
-        self._heir = heir
+    async def leave_signals_to(self, successor: SuccessorProcess) -> None:
+        """Forward all signals to `successor` without a task, because the tasks are about to end."""
+        self._successor = successor
         for number in stand_in.PASSED_ON:
-            signal.signal(number, lambda received, _: heir.forward(received))
+            signal.signal(number, lambda received, _: successor.forward(received))
         # trio delivers the signals that it has already caught by the same queue.
         delivered = trio.Event()
         trio.lowlevel.current_trio_token().run_sync_soon(delivered.set)
         await delivered.wait()
-        for order in self._queued_orders():
-            heir.forward(order)
+        for queued in self._take_queued_signals():
+            successor.forward(queued)
 
-    def _queued_orders(self) -> list[int]:
-        orders = []
+    def _take_queued_signals(self) -> list[int]:
+        queued = []
         with contextlib.suppress(trio.WouldBlock):
             while True:
-                orders.append(self.orders.receive_nowait())
-        return orders
+                queued.append(self.orders.receive_nowait())
+        return queued
 
-    def _tell_main(self, word: bytes) -> None:
+    def _send_to_main(self, message: bytes) -> None:
         if self._main is not None:
             with contextlib.suppress(OSError):  # It has ended once this process is the main one.
-                self._main.send(word)
+                self._main.send(message)
 
     # Taking over from the previous process ------------------------------------------------
 
@@ -295,21 +295,21 @@ class Supervision:
 
     def note_stopping(self) -> None:
         """Note that the node stops on purpose, so that systemd does not restart it."""
-        self._tell_main(stand_in.STOPPING)
+        self._send_to_main(stand_in.STOPPING)
 
     def settle(self) -> None:
         """Note that the previous process can no longer continue as the node."""
-        self._tell_main(stand_in.SETTLED)
+        self._send_to_main(stand_in.SETTLED)
 
 
 async def _ensure_main_process(node: int, *, before: int) -> socket.socket:
     """Start a `stand_in` as the main process until `node` can be it; return a line to that."""
-    here, there = _line()
-    with there:
-        words = small_program("stand-in", str(there.fileno()), str(node), str(before))
+    own_end, other_end = _socket_pair()
+    with other_end:
+        arguments = small_program("stand-in", str(other_end.fileno()), str(node), str(before))
         try:
             child = await trio.lowlevel.open_process(
-                words, stdin=DEVNULL, pass_fds=[there.fileno()], env=_with_text()
+                arguments, stdin=DEVNULL, pass_fds=[other_end.fileno()], env=_stand_in_env()
             )
             await child.wait()  # It has started another process, which is not a child of this one.
         except OSError as error:
@@ -317,20 +317,20 @@ async def _ensure_main_process(node: int, *, before: int) -> socket.socket:
                 "cannot start a stand-in process: systemd may not wait for this node to stop",
                 reason=str(error),
             )
-            return here
+            return own_end
     with trio.move_on_after(NAMED_S_MAX):
-        await _receive(here)
-    return here
+        await _receive(own_end)
+    return own_end
 
 
-def _with_text() -> dict[str, str]:
-    return {**os.environ, PROGRAM: _TEXT}
+def _stand_in_env() -> dict[str, str]:
+    return {**os.environ, PROGRAM: _STAND_IN_SOURCE}
 
 
-def _line() -> tuple[socket.socket, socket.socket]:
-    here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    here.setblocking(False)
-    return here, there
+def _socket_pair() -> tuple[socket.socket, socket.socket]:
+    own_end, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    own_end.setblocking(False)
+    return own_end, other_end
 
 
 async def _receive(line: socket.socket) -> bytes:
@@ -338,14 +338,14 @@ async def _receive(line: socket.socket) -> bytes:
     while True:
         with contextlib.suppress(BlockingIOError):
             try:
-                return line.recv(_WORD_BYTES)
+                return line.recv(_MESSAGE_BYTES)
             except ConnectionError:
                 return b""
         await trio.lowlevel.wait_readable(line)
 
 
-def _has_word(line: socket.socket) -> bool:
+def _has_message(line: socket.socket) -> bool:
     try:
-        return bool(line.recv(_WORD_BYTES, socket.MSG_PEEK))
+        return bool(line.recv(_MESSAGE_BYTES, socket.MSG_PEEK))
     except OSError:
         return False

@@ -149,8 +149,8 @@ class EarlierProcessRecord:
             await service.send(Parcel("hello", facts))
 
 
-def _place(told: Sequence[Any]) -> BackendPlace:
-    pool, name, address = map(str, told)
+def _place(packed: Sequence[Any]) -> BackendPlace:
+    pool, name, address = map(str, packed)
     return BackendPlace(PoolName(pool), BackendName(name), address)
 
 

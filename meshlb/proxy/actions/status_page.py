@@ -59,12 +59,12 @@ def with_status_pages(
         if prefix and route.status_page != METRICS:
             slashed = {"redirect": f"{prefix}/", "redirect_status": 307, "status_page": False}
             yield route.model_copy(update={"path": prefix, "exact": True, **slashed})
-        told = [("Host", "127.0.0.1"), (READER, "1")]
+        added = [("Host", "127.0.0.1"), (READER, "1")]
         if admin.token_file is not None:
             with contextlib.suppress(ValueError):  # The page says that the token is missing.
-                told.append(("Authorization", f"Bearer {read_token(admin.token_file)}"))
+                added.append(("Authorization", f"Bearer {read_token(admin.token_file)}"))
         headers = route.headers.model_copy(
-            update={"set_request": HeaderFields(told), "remove_request": _OF_BROWSERS}
+            update={"set_request": HeaderFields(added), "remove_request": _OF_BROWSERS}
         )
         own = {"headers": headers, "method": ("GET", "HEAD"), "map_locations": False}
         if route.status_page == METRICS:

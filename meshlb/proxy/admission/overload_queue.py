@@ -100,7 +100,7 @@ class OverloadQueue:
 
     def make_room(self) -> bool:
         """Shed the oldest client if it has little hope of being served; return whether it was."""
-        client = self._queue.hopeless(LONG_S, self._reactor.now)
+        client = self._queue.next_to_shed(LONG_S, self._reactor.now)
         if client is not None:
             self.shed(client, NO_ROOM)
         return client is not None

@@ -179,16 +179,16 @@ class Spool:
                     self._has_work = trio.Event()
                     await self._has_work.wait()
                     continue
-                self._tell(self._owner.on_spool_ready)
+                self._notify(self._owner.on_spool_ready)
         except OSError as error:
             reason = f"a buffered body cannot be read back: {error.strerror or error}"
-            self._tell(lambda: self._owner.on_spool_lost(reason))
+            self._notify(lambda: self._owner.on_spool_lost(reason))
         finally:
             self._space.use_disk(-self._disk_bytes)
             if self._file is not None:
                 await self._close_file(self._file)
 
-    def _tell(self, callback: Callable[[], None]) -> None:
+    def _notify(self, callback: Callable[[], None]) -> None:
         if not self._is_closed:
             self._reactor.catch_up()
             try:

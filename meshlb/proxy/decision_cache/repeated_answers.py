@@ -64,9 +64,9 @@ def render(
     say = route.render(
         replace(own, location=_LOCATION) if location else own, request, lambda: _VARIABLES
     )
-    said, marks = say(close=False), {**_MARKS, _LOCATION: location}
-    parts = [piece for part in _split_at_marks(said) for piece in marks.get(part, (part,))]
-    return template(*parts), said.partition(b"\r\n\r\n")[2]
+    rendered, marks = say(close=False), {**_MARKS, _LOCATION: location}
+    parts = [piece for part in _split_at_marks(rendered) for piece in marks.get(part, (part,))]
+    return template(*parts), rendered.partition(b"\r\n\r\n")[2]
 
 
 def shows_request_id(body: bytes) -> bool:

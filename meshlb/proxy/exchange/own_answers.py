@@ -25,11 +25,11 @@ def answer(
     Args:
         failed: the backend in whose place this node responds.
     """
-    status, added = own.status, state.known_variables.lines_for(own.status)
-    say = state.route.render(own, state.request, state.variables, added)
-    said = say(close=False) if context.recorder.measures_answers else b""
-    state.finish_at_once(status, failed=failed, said=said)
-    connection.write_answer(status, say, goes_on=own.goes_on and state.phase is IDLE)
+    status, added_fields = own.status, state.known_variables.lines_for(own.status)
+    render = state.route.render(own, state.request, state.variables, added_fields)
+    rendered = render(close=False) if context.recorder.measures_answers else b""
+    state.finish_at_once(status, failed=failed, said=rendered)
+    connection.write_answer(status, render, goes_on=own.goes_on and state.phase is IDLE)
 
 
 def answer_by_route(

@@ -520,15 +520,15 @@ class ForwardExchange(Exchange):
             )
         )
 
-    def _begin_tunnel(self, upstream: Upstream, said: bytes) -> None:
-        """Begin the tunnel of a successful CONNECT; the destination has already sent `said`."""
+    def _begin_tunnel(self, upstream: Upstream, received: bytes) -> None:
+        """Begin the tunnel of a successful CONNECT; the destination has sent `received`."""
         connection, decision = self.connection, self.state.decision
         assert isinstance(connection, ForwardConnection)
         assert decision is not None
         self.state.finish_at_once(200, switched=upstream.backend)
-        self.state.sent_bytes = len(said)
+        self.state.sent_bytes = len(received)
         self._detach_upstream()
-        self._become_tunnel(upstream, decision, connection.establish(said), is_websocket=False)
+        self._become_tunnel(upstream, decision, connection.establish(received), is_websocket=False)
 
     # Awaiting the response: it comes in
 
@@ -585,12 +585,12 @@ class ForwardConnection(Http1Connection):
         """Return False: only HTTP/1.1 clients can authenticate to a forward proxy."""
         return False
 
-    def establish(self, said: bytes) -> bytes:
-        """Answer the CONNECT with 200, followed by the destination's first bytes (`said`).
+    def establish(self, received: bytes) -> bytes:
+        """Answer the CONNECT with 200, followed by the destination's first bytes (`received`).
 
         Returns:
             The bytes that the client has already sent to the destination.
         """
         begun, self._buffer = self._buffer, b""
-        self.send(ESTABLISHED + said)
+        self.send(ESTABLISHED + received)
         return begun

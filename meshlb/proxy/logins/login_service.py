@@ -40,7 +40,7 @@ from meshlb.upstream.pool import Pool
 TRIES_MAX: Final = 3
 """The most attempts if the service's connections end unanswered; then the request is refused."""
 
-_OURS: Final = (
+_RESERVED_FIELDS: Final = (
     b"x-forwarded-method",
     b"x-forwarded-uri",
     b"x-original-method",
@@ -49,7 +49,7 @@ _OURS: Final = (
 )
 """The names under which services look for the method and URL. Clients cannot set these fields."""
 
-_is_of_message = re.compile(
+_is_body_field = re.compile(
     rb"(?i)(?:connection|content-(?:encoding|length|type)|expect|if-[a-z-]+|range|te|trailer"
     rb"|transfer-encoding)"
 ).fullmatch
@@ -72,7 +72,7 @@ _is_clients_own = re.compile(
 They neither name the client nor prove its identity.
 """
 
-SAID_MAX: Final = 256
+WITHHELD_MAX: Final = 256
 """How many field names from the service are remembered; beyond that, the set starts over."""
 
 BEGINNING_BYTES: Final = 64
@@ -97,12 +97,12 @@ class ServiceLogin:
         self._settings = settings
         self._pool = pool
         self._edits = edits
-        self._said: set[bytes] = set()
+        self._withheld: set[bytes] = set()
 
     def withholds(self, name: bytes) -> bool:
         """Return whether the service has ever set `name`, whether `fields` lists it or not."""
         folded = hyphenated(name)
-        return folded in self._said or _is_identity(folded) is not None
+        return folded in self._withheld or _is_identity(folded) is not None
 
     def proof_of(self, user: str) -> Proof:
         """Return the proof that this service has admitted the client; see `RouteLogin`."""
@@ -116,53 +116,53 @@ class ServiceLogin:
         """Return whether `earlier` has asked the same service for the same fields."""
         if not isinstance(earlier, ServiceLogin) or earlier.key != self.key:
             return False
-        self._said |= earlier._said  # The client must not send these fields either.
+        self._withheld |= earlier._withheld  # The client must not send these fields either.
         return earlier._settings.fields == self._settings.fields
 
     def recall(self, request: RequestHead) -> None:
         """Return None, because the service decides on each request."""
 
-    async def decide(self, question: LoginRequest) -> LoginDecision | None:
+    async def decide(self, login: LoginRequest) -> LoginDecision | None:
         """Ask the service; see `RouteLogin`."""
-        path, mark, query = question.request.target.partition(b"?")
-        ruling: LoginDecision | None = None
+        path, mark, query = login.request.target.partition(b"?")
+        verdict: LoginDecision | None = None
         for reading in readings(path):
-            ruling = await self._decide(question, reading + mark + query)
-            if ruling is None or ruling.status:
+            verdict = await self._decide(login, reading + mark + query)
+            if verdict is None or verdict.status:
                 break
-        return ruling
+        return verdict
 
-    async def _decide(self, question: LoginRequest, target: bytes) -> LoginDecision | None:
+    async def _decide(self, login: LoginRequest, target: bytes) -> LoginDecision | None:
         """Do as `decide`, for one reading of the requested path."""
         pool, settings = self._pool, self._settings
-        decision = pool.chooser.route(question.request, question.client, question.now)
-        head = question.traced(self.head(question, target))
-        inquiry = AuthRequest(question, pool, decision, passes_401=settings.sign_in is None)
+        decision = pool.chooser.route(login.request, login.client, login.now)
+        head = login.traced(self.head(login, target))
+        subrequest = AuthRequest(login, pool, decision, passes_401=settings.sign_in is None)
         reason = "did not answer in time"
-        with own_time.move_on_after(settings.timeout_s) as patience:
+        with own_time.move_on_after(settings.timeout_s) as timeout:
             try:
-                await _ask(inquiry, question, decision, head)
+                await _ask(subrequest, login, decision, head)
             except UpstreamError as error:
                 reason = str(error)
-        if patience.cancelled_caught and inquiry.backend is not None:
-            inquiry.backend.record(BackendVerdict.FAILED)
-        if inquiry.is_passed:
+        if timeout.cancelled_caught and subrequest.backend is not None:
+            subrequest.backend.record(BackendVerdict.FAILED)
+        if subrequest.is_forwarded:
             return None
-        response = inquiry.response
-        if response is not None and response.status < 300 and self._is_for_people(inquiry):
+        response = subrequest.response
+        if response is not None and response.status < 300 and self._is_login_page(subrequest):
             reason = "answered with a web page, which does not count as approval; see `auth.path`"
             response = None
         if response is None:
             closed = UpstreamError(503, f"the login service, pool `{pool.name}`: {reason}")
             return LoginDecision(status=503, error=closed)
         lines = [line + b"\r\n" for line in response.forward.split(b"\r\n") if _is_cookie(line)]
-        response_lines = inquiry.cookie_lines() + b"".join(lines)
+        response_lines = subrequest.cookie_lines() + b"".join(lines)
         if response.status >= 300:
             return LoginDecision(
-                status=302, location=self._sign_in(question), response_lines=response_lines
+                status=302, location=self._sign_in(login), response_lines=response_lines
             )
-        self._note(response)
-        granted = [(name, response.field(its.lower().encode())) for name, its in settings.granted]
+        self._remember_fields(response)
+        granted = [(name, response.field(key.lower().encode())) for name, key in settings.granted]
         return LoginDecision(
             request_lines=b"".join(
                 b"%b: %b\r\n" % (n.encode(), value) for n, value in granted if value
@@ -171,37 +171,41 @@ class ServiceLogin:
             adds_to_errors=settings.cookies_on_errors,
         )
 
-    def _note(self, response: ResponseHead) -> None:
+    def _remember_fields(self, response: ResponseHead) -> None:
         """Remember the fields of this response, which no client may set."""
         lines = response.forward.split(b"\r\n")[:-1]
         names = {hyphenated(line.partition(b":")[0]) for line in lines}
-        empty_if_over(self._said, SAID_MAX)
-        self._said |= {name for name in names if _is_clients_own(name) is None}
+        empty_if_over(self._withheld, WITHHELD_MAX)
+        self._withheld |= {name for name in names if _is_clients_own(name) is None}
 
-    def _is_for_people(self, inquiry: "AuthRequest") -> bool:
+    def _is_login_page(self, subrequest: "AuthRequest") -> bool:
         """Return whether a response looks like a login page.
 
         Such a page does not count as approval. The check is skipped if `auth.path` is set, because
         the page there may be one that only logged-in users see.
         """
-        assert inquiry.response is not None
-        is_encoded = inquiry.response.field(b"content-encoding") is not None
-        return not self._settings.path and (is_encoded or _is_page(inquiry.beginning) is not None)
+        assert subrequest.response is not None
+        is_encoded = subrequest.response.field(b"content-encoding") is not None
+        return not self._settings.path and (
+            is_encoded or _is_page(subrequest.body_start) is not None
+        )
 
-    def head(self, question: LoginRequest, target: bytes) -> bytes:
+    def head(self, login: LoginRequest, target: bytes) -> bytes:
         """Return the head of the request to the service, for a client that requests `target`."""
-        request, settings = question.request, self._settings
+        request, settings = login.request, self._settings
 
         def is_dropped(name: bytes) -> bool:
             folded = hyphenated(name)
-            is_told = folded in _OURS or _is_identity(folded)
-            return bool(is_told or _is_of_message(name) or (settings.host and folded == b"host"))
+            is_reserved = folded in _RESERVED_FIELDS or _is_identity(folded)
+            return bool(
+                is_reserved or _is_body_field(name) or (settings.host and folded == b"host")
+            )
 
-        fields = filter_fields(request.forward, is_dropped) + question.lines
-        fields = with_client_address(without_fields(fields, _OURS), question.client)
+        fields = filter_fields(request.forward, is_dropped) + login.lines
+        fields = with_client_address(without_fields(fields, _RESERVED_FIELDS), login.client)
         if self._edits is not None:
-            fields = self._edits.edit(fields, question.variables)
-        site = _site(question)
+            fields = self._edits.edit(fields, login.variables)
+        site = _site(login)
         path = (settings.path or "/").encode()
         if b"{" in path:
             path = login_url(path, ReturnAddress(site, target, request.method))
@@ -219,30 +223,30 @@ class ServiceLogin:
             )
         )
 
-    def _sign_in(self, question: LoginRequest) -> bytes:
+    def _sign_in(self, login: LoginRequest) -> bytes:
         """Return the URL to which a client without a login is redirected."""
-        back = ReturnAddress(_site(question), question.request.target, question.request.method)
+        back = ReturnAddress(_site(login), login.request.target, login.request.method)
         return login_url((self._settings.sign_in or "").encode(), back)
 
 
-def _site(question: LoginRequest) -> bytes:
+def _site(login: LoginRequest) -> bytes:
     """Return the scheme and host that the client has requested, perhaps at a proxy in front."""
-    block = b"\n" + question.lines
+    block = b"\n" + login.lines
     stated = (field_value(block, b"x-forwarded-host") or b"").partition(b",")[0].strip()
-    host = stated if is_host(stated) else question.request.host
-    scheme = b"https" if question.secure else b"http"
+    host = stated if is_host(stated) else login.request.host
+    scheme = b"https" if login.secure else b"http"
     return b"%b://%b" % (scheme, host)
 
 
 async def _ask(
-    inquiry: "AuthRequest", question: LoginRequest, decision: Decision[Backend], head: bytes
+    subrequest: "AuthRequest", login: LoginRequest, decision: Decision[Backend], head: bytes
 ) -> None:
-    """Ask the service, and return once `inquiry` has its response.
+    """Ask the service, and return once `subrequest` has its response.
 
     Raises:
         UpstreamError: the service has not responded.
     """
-    connector = inquiry.pool.connector
+    connector = subrequest.pool.connector
     for attempt in range(1, TRIES_MAX + 1):
         backend, upstream = decision.backend, None
         if attempt == 1 and not (
@@ -258,76 +262,76 @@ async def _ask(
             upstream = await connector.obtain(
                 decision,
                 fresh=attempt > 1,
-                ends=connector.ends_of(question.fd, question.ends),
+                ends=connector.ends_of(login.fd, login.ends),
             )
         try:
-            inquiry.ask(upstream, head)
-            await inquiry.over.wait()
+            subrequest.ask(upstream, head)
+            await subrequest.done.wait()
         finally:
-            inquiry.give_up()
-        if inquiry.error is None:
+            subrequest.give_up()
+        if subrequest.error is None:
             return
-        if not inquiry.may_ask_again or attempt == TRIES_MAX:
-            raise inquiry.error
+        if not subrequest.may_ask_again or attempt == TRIES_MAX:
+            raise subrequest.error
 
 
 class AuthRequest(ResponseReceiver):
     """One request to the service, and its response.
 
-    If the response is meant for the client, the client's exchange (`asker`) forwards it; only the
+    If the response is meant for the client, the client's exchange forwards it; only the
     service's connection still refers to this object.
 
     Attributes:
         pool: the service's pool.
         backend: the backend of the pool that was asked last; None: none was reached.
-        over: set when the service has given, or begun, its response, or never will.
+        done: set when the service has given, or begun, its response, or never will.
         error: why there is no response.
         may_ask_again: the service has not begun to process the request.
-        is_passed: the response goes to the client.
+        is_forwarded: the response goes to the client.
         response: a response that is meant for this node; None: there is none.
-        beginning: the first bytes of its body.
+        body_start: the first bytes of its body.
     """
 
     __slots__ = (
         "_asked_at",
         "_decision",
-        "_question",
+        "_login",
         "_upstream",
         "backend",
-        "beginning",
+        "body_start",
+        "done",
         "error",
-        "is_passed",
+        "is_forwarded",
         "may_ask_again",
-        "over",
         "passes_401",
         "pool",
         "response",
     )
 
     def __init__(
-        self, question: LoginRequest, pool: Pool, decision: Decision[Backend], *, passes_401: bool
+        self, login: LoginRequest, pool: Pool, decision: Decision[Backend], *, passes_401: bool
     ) -> None:
         """Prepare a request. `passes_401`: forward a 401 to the client, rather than redirect it."""
         self.closed = False
         self.learns = pool.connector.learns
         self.method = b"GET"
-        self.wants_plain_body = question.request.minor != 1
+        self.wants_plain_body = login.request.minor != 1
         self.pool = pool
         self.passes_401 = passes_401
         self.backend: Backend | None = None
         self.error: UpstreamError | None = None
-        self.is_passed = self.may_ask_again = False
-        self.over = trio.Event()
+        self.is_forwarded = self.may_ask_again = False
+        self.done = trio.Event()
         self.response: ResponseHead | None = None
-        self.beginning = b""
-        self._question = question
+        self.body_start = b""
+        self._login = login
         self._decision = decision
         self._upstream: Upstream | None = None
         self._asked_at = 0.0
 
     def ask(self, upstream: Upstream, head: bytes) -> None:
         """Send the request on `upstream`, which is released afterwards."""
-        self.over = trio.Event()
+        self.done = trio.Event()
         self.error, self.may_ask_again = None, False
         self._upstream, self.backend = upstream, upstream.backend
         self._asked_at = trio.current_time()
@@ -338,74 +342,74 @@ class AuthRequest(ResponseReceiver):
     def give_up(self) -> None:
         """Stop waiting for a response; one that goes to the client continues."""
         upstream, self._upstream = self._upstream, None
-        if upstream is not None and not self.is_passed:
+        if upstream is not None and not self.is_forwarded:
             self.response = None
             release(upstream, UNUSED, reusable=False)
 
     def cookie_lines(self) -> bytes:
         """Return the service's load-balancer cookie, if the client needs a new one."""
-        question = self._question
+        login = self._login
         return self.pool.chooser.cookie_lines(
-            self._decision, question.request, secure=question.secure, beside_others=True
+            self._decision, login.request, secure=login.secure, beside_others=True
         )
 
     # The service's response
 
     def begin_response(self, response: ResponseHead, body: bytes) -> bool:
         """Keep a response that admits the request; forward any other one to the client."""
-        upstream, asker = self._upstream, self._question.asker
-        is_ours = response.status < 300 or (response.status == 401 and not self.passes_401)
-        if is_ours or asker.closed:
-            self.response, self.beginning = response, body[:BEGINNING_BYTES]
+        upstream, exchange = self._upstream, self._login.asker
+        is_for_node = response.status < 300 or (response.status == 401 and not self.passes_401)
+        if is_for_node or exchange.closed:
+            self.response, self.body_start = response, body[:BEGINNING_BYTES]
             return True
         assert upstream is not None
-        self.is_passed = True
-        self.over.set()
+        self.is_forwarded = True
+        self.done.set()
         if cookie := self.cookie_lines():
             response = response.carrying(cookie + response.forward)
-        self._question.hand_over(upstream, self.pool)
-        is_flowing = asker.begin_response(response, b"" if asker.method == b"HEAD" else body)
-        self.closed = asker.closed
+        self._login.hand_over(upstream, self.pool)
+        is_flowing = exchange.begin_response(response, b"" if exchange.method == b"HEAD" else body)
+        self.closed = exchange.closed
         return is_flowing
 
     def send(self, chunk: bytes) -> bool:
         """Forward a piece of the body, unless the client (unlike this request) used HEAD."""
-        asker = self._question.asker
-        if not self.is_passed:
-            if len(self.beginning) < BEGINNING_BYTES:
-                self.beginning += chunk[:BEGINNING_BYTES]
+        exchange = self._login.asker
+        if not self.is_forwarded:
+            if len(self.body_start) < BEGINNING_BYTES:
+                self.body_start += chunk[:BEGINNING_BYTES]
             return True
-        if asker.method == b"HEAD":
+        if exchange.method == b"HEAD":
             return True
-        is_flowing = asker.send(chunk)
-        self.closed = asker.closed
+        is_flowing = exchange.send(chunk)
+        self.closed = exchange.closed
         return is_flowing
 
     def response_ended(self, upstream: Upstream, *, reusable: bool) -> None:
         """Finish the response, which is complete."""
-        if self.is_passed:
-            asker = self._question.asker
-            asker.response_ended(upstream, reusable=reusable and not upstream.logs_in)
+        if self.is_forwarded:
+            exchange = self._login.asker
+            exchange.response_ended(upstream, reusable=reusable and not upstream.logs_in)
             return
         assert self.response is not None
         self._upstream = None
         status, now = self.response.status, trio.current_time()
         outcome = VisitOutcome(status, self._asked_at, now, now)
         release(upstream, outcome, reusable=reusable)
-        self.over.set()
+        self.done.set()
 
     def upstream_failed(
         self, upstream: Upstream, error: UpstreamError, *, unanswered: bool = False
     ) -> None:
         """Record that there is no response, or tell the client's exchange that it broke off."""
-        if self.is_passed:
-            self._question.asker.upstream_failed(upstream, error)
+        if self.is_forwarded:
+            self._login.asker.upstream_failed(upstream, error)
             return
         self._upstream = self.response = None
         self.error = error
         self.may_ask_again = error.is_untouched or (unanswered and upstream.reused)
         release(upstream, UNUSED if self.may_ask_again else FAILED, reusable=False)
-        self.over.set()
+        self.done.set()
 
     def learn(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Return whether to hold the response until the session that it begins is pinned."""
@@ -429,8 +433,8 @@ class AuthRequest(ResponseReceiver):
 
     def abort(self) -> None:
         """End the request after an internal error."""
-        if self.is_passed:
-            self._question.asker.abort()
+        if self.is_forwarded:
+            self._login.asker.abort()
         elif self._upstream is not None:
             self.upstream_failed(
                 self._upstream, UpstreamError(502, "internal error while asking it")

@@ -192,9 +192,9 @@ FORMS: Final[Mapping[str, Callable[[AccessLine], bytes]]] = {
 """The formatter for each value of the option `access_log_format`."""
 
 
-def escaped(said: bytes) -> bytes:
-    r"""Return `said` with quotes, backslashes and non-printable bytes as `\x22`, like nginx."""
-    return _unsafe.sub(lambda match: b"\\x%02X" % match[0][0], said)
+def escaped(raw: bytes) -> bytes:
+    r"""Return `raw` with quotes, backslashes and non-printable bytes as `\x22`, like nginx."""
+    return _unsafe.sub(lambda match: b"\\x%02X" % match[0][0], raw)
 
 
 def _json_text(text: str | bytes | None) -> bytes:

@@ -284,7 +284,7 @@ def _write_to_reader(descriptor: int, lines: deque[bytes]) -> None:
             if piece and len(piece) + len(line) > PIPE_BUF:
                 break
             piece += line
-        if not is_writable(descriptor, patience_s=left_s):
+        if not is_writable(descriptor, timeout_s=left_s):
             return
         with suppress(BlockingIOError):  # Another process has taken the room.
             written = os.write(descriptor, piece[:PIPE_BUF])
@@ -320,7 +320,7 @@ def _send_to_syslog(syslog: Syslog, lines: deque[bytes], pause: Callable[[float]
             try:
                 sock.sendto((start + lines[0][:-1])[:SYSLOG_BYTES_MAX], address)
             except BlockingIOError:
-                is_writable(sock.fileno(), patience_s=left_s)
+                is_writable(sock.fileno(), timeout_s=left_s)
                 continue
             lines.popleft()
             sent_at = time.monotonic()

@@ -32,7 +32,7 @@ They are ignored when reasons are compared, because a backend may have many.
 log = structlog.get_logger()
 
 
-def _holder_of(certificate: bytes) -> dict[str, str]:
+def _certificate_fields(certificate: bytes) -> dict[str, str]:
     """Return the log fields that identify `certificate`, bypassing the cache of identities."""
     if not certificate:
         return {}
@@ -54,7 +54,7 @@ class FailureLog:
     ) -> None:
         """Log why a TLS handshake failed, unless another one has just failed for that reason."""
         if times := self._handshakes.due(now, ("TLS", reason)):
-            fields = {"client": client, **_holder_of(certificate), "times": times}
+            fields = {"client": client, **_certificate_fields(certificate), "times": times}
             log.info("TLS handshake failed", listener=self._listener, reason=reason, **fields)
 
     def about_certificate(
@@ -62,9 +62,9 @@ class FailureLog:
     ) -> None:
         """Log that the certificate of a connected client is no longer valid, at the same rate."""
         if times := self._handshakes.due(now, ("connected", reason)):
-            fields = {"client": client, **_holder_of(certificate), "times": times}
-            what = "client disconnected: its certificate is no longer valid"
-            log.info(what, listener=self._listener, reason=reason, **fields)
+            fields = {"client": client, **_certificate_fields(certificate), "times": times}
+            event = "client disconnected: its certificate is no longer valid"
+            log.info(event, listener=self._listener, reason=reason, **fields)
 
     def about_proxy_header(self, reason: str, *, now: float) -> None:
         """Log why a PROXY header was refused, unless another one was refused just before."""
@@ -77,48 +77,48 @@ class FailureLog:
         """Log requests that were refused for their content, or for taking too long to arrive."""
         times = self._due("", reason, now, times)
         if times:
-            what = "request refused; logged at most once a minute"
+            event = "request refused; logged at most once a minute"
             fields = {"client": client, "status": status, "reason": reason, "times": times}
-            log.info(what, listener=self._listener, **fields)
+            log.info(event, listener=self._listener, **fields)
 
     def about_upgrade(self, client: str, reason: str, *, now: float) -> None:
         """Log a request that goes to its backend without the upgrade that it asks for."""
-        what = "request forwarded without its Upgrade header; logged at most once a minute"
-        self._tell(log.info, what, reason, now, client=client)
+        event = "request forwarded without its Upgrade header; logged at most once a minute"
+        self._log_throttled(log.info, event, reason, now, client=client)
 
     def about_backend(self, backend: str, reason: str, *, status: int, now: float) -> None:
         """Log a backend's response that cannot be forwarded completely.
 
         `backend` is empty if no backend was available.
         """
-        what = "request failed: no complete response from a backend; logged at most once a minute"
-        self._tell(log.warning, what, reason, now, backend=backend or None, status=status)
+        event = "request failed: no complete response from a backend; logged at most once a minute"
+        self._log_throttled(log.warning, event, reason, now, backend=backend or None, status=status)
 
     def about_connection(self, reason: str, *, now: float) -> None:
         """Log a connection of a `tcp` listener that no backend accepts."""
-        what = "no backend accepted a connection; logged at most once a minute"
-        self._tell(log.warning, what, reason, now)
+        event = "no backend accepted a connection; logged at most once a minute"
+        self._log_throttled(log.warning, event, reason, now)
 
     def about_pause(self, reason: str, *, now: float) -> None:
         """Log that the listener accepts no clients for a moment."""
-        self._tell(
+        self._log_throttled(
             log.warning,
             "listener paused accepting clients; logged at most once a minute",
             reason,
             now,
         )
 
-    def _tell(
-        self, say: Callable[..., object], what: str, reason: str, now: float, **fields: Any
+    def _log_throttled(
+        self, write: Callable[..., object], event: str, reason: str, now: float, **fields: Any
     ) -> None:
-        """Log `what` with the number of occurrences, unless the reason was logged recently.
+        """Log `event` with the number of occurrences, unless the reason was logged recently.
 
         Each backend has its own count.
         """
         times = self._due(fields.get("backend") or "", reason, now)
         if times:
-            say(what, listener=self._listener, **fields, reason=reason, times=times)
+            write(event, listener=self._listener, **fields, reason=reason, times=times)
 
-    def _due(self, who: str, reason: str, now: float, more: int = 1) -> int:
+    def _due(self, backend: str, reason: str, now: float, more: int = 1) -> int:
         """Add `more` occurrences. Return those not logged yet, or 0 if it is too early to log."""
-        return self._reasons.due(now, (who, _NAMES.sub("", reason)), more)
+        return self._reasons.due(now, (backend, _NAMES.sub("", reason)), more)

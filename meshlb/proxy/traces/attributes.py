@@ -109,5 +109,5 @@ def _route_path(line: AccessLine) -> str:
     return slash + rest
 
 
-def _text(said: bytes) -> str:
-    return said[:TEXT_BYTES_MAX].decode("utf-8", "backslashreplace")
+def _text(raw: bytes) -> str:
+    return raw[:TEXT_BYTES_MAX].decode("utf-8", "backslashreplace")

@@ -300,8 +300,8 @@ def _backend(plane: DataPlane, facts: Facts) -> Backend:
     return retired
 
 
-def _carried(sock: socket, told: Sequence[Any]) -> TunnelState:
-    backlog, ended, shut, silent_s, slot = told
+def _carried(sock: socket, packed: Sequence[Any]) -> TunnelState:
+    backlog, ended, shut, silent_s, slot = packed
     return TunnelState(
         sock,
         backlog,

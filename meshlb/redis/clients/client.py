@@ -72,10 +72,10 @@ class ClientState:
         send: Callable[[bytes], None],
         counters: RedisCounters | None = None,
         until_gone: Callable[[], Awaitable[None]] = trio.sleep_forever,
-        is_there: Callable[[], bool] = lambda: True,
+        is_connected: Callable[[], bool] = lambda: True,
     ) -> None:
         """`send` queues bytes for the client, and never waits."""
-        self.send, self.until_gone, self.is_there = send, until_gone, is_there
+        self.send, self.until_gone, self.is_connected = send, until_gone, is_connected
         self.number = number
         self.counters = counters or RedisCounters()
         self.hub, self.keyspace = hub, keyspace

@@ -117,7 +117,7 @@ Waiting lets an earlier SUBSCRIBE of another client run first. The first PUBLISH
 current batch. The others may have arrived after that began, so together they wait for the next.
 """
 
-FAREWELL_S: Final = 5.0
+CLOSE_TIMEOUT_S: Final = 5.0
 """How long a client may take to finish sending, read the last reply, and disconnect."""
 
 ORPHANED_S_MAX: Final = 2.0
@@ -154,7 +154,7 @@ class Connection:
 
     Attributes:
         address: the client's IP address; empty if the connection was reset before it was accepted.
-        has_said_all: the client has all replies, and the connection is shut down or parked.
+        is_finished: the client has all replies, and the connection is shut down or parked.
         parked: the connection for another process to take over; None if it has ended.
         tls: the stream if it is encrypted; such a connection cannot move to another process.
     """
@@ -184,19 +184,19 @@ class Connection:
             send=self.send,
             counters=counters,
             until_gone=self._until_gone,
-            is_there=self._asker.can_hear,
+            is_connected=self._liveness.is_reachable,
         )
         self.address, self._began_at = address, trio.current_time()
         self._sent_bytes = self._received_bytes = self._commands = 0
         self._ending: tuple[EndedBy, Cause | None] | None = None
         """The party that has ended the connection, and the error; None: this node cuts it."""
-        self.has_said_all = False
+        self.is_finished = False
         self._departure: ClientDeparture | None = None
         """Set once the node has decided to disconnect the client or to hand it over."""
-        self._asked: Request = []
+        self._task_request: Request = []
         """The last request that needed a task."""
         self.parked: ParkedClient | None = None
-        self._waiting = trio.CancelScope()
+        self._blocking_scope = trio.CancelScope()
         """Scope in which a blocking command waits."""
         self._locks = Locks()
         self._outbox: deque[bytes] = deque()
@@ -204,8 +204,8 @@ class Connection:
         self._is_writer_idle = False
         """Whether the task that writes waits for `_queued`, so that the reactor may write."""
         self._queued, self._has_read = trio.Event(), trio.Event()
-        self._scope, self._patience = trio.CancelScope(), trio.CancelScope()
-        self._authenticated_by = 0.0
+        self._scope, self._auth_timeout = trio.CancelScope(), trio.CancelScope()
+        self._auth_deadline = 0.0
         """Time by which the client has to give the password."""
         self._prepare_requests()
 
@@ -214,16 +214,16 @@ class Connection:
         self.tls: RedisTlsStream | None = None
         self._sock: trio.socket.SocketType | socket.socket
         if isinstance(stream, trio.SocketStream):
-            self._sock, self._asker = stream.socket, ClientLiveness(stream.socket, pulse)
+            self._sock, self._liveness = stream.socket, ClientLiveness(stream.socket, pulse)
         else:
             self.tls, self._sock = stream, stream.channel
-            self._asker = TlsClientLiveness(
+            self._liveness = TlsClientLiveness(
                 stream.channel, pulse, self._has_tls_ended, lambda: stream.asked_at
             )
         self._descriptor = self._sock.fileno()
         self._is_broken = False
         """Whether a write has failed, so that further replies are dropped."""
-        self._is_to_take_unread = False
+        self._is_tls_read_scheduled = False
 
     def _prepare_requests(self) -> None:
         """Set up what the reactor and the task share to read requests and answer them in order."""
@@ -237,13 +237,13 @@ class Connection:
         """Bytes that were read since all requests were last answered."""
         self._next: CommandPlan | Call | Work | None = None
         """The next request in executable form, if it has already been read."""
-        self._is_asking = False
+        self._is_submitting = False
         """Whether `Keyspace.ask` is running, which may report a refusal before it returns."""
-        self._is_to_catch_up = False
+        self._is_catch_up_scheduled = False
         self._waits_left = WAITS_PER_READ
-        self._has_let_others = False
+        self._has_yielded = False
         """Whether the next request, a PUBLISH, has already waited for other clients' requests."""
-        self._is_with_task = True
+        self._is_task_active = True
         """Whether the task of the connection writes the next reply, or the client is gone."""
         self._work: Work = self._leave
         self._has_work = trio.Event()
@@ -310,7 +310,7 @@ class Connection:
 
     async def run(self) -> None:
         """Serve the client until it leaves, its connection breaks, or it is cut off."""
-        ASKER.set(self._asker.is_waiting)
+        ASKER.set(self._liveness.is_waiting)
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
@@ -318,7 +318,7 @@ class Connection:
                     await self._serve()
                     self._note_end(EndedBy.NODE if self._client.has_to_go else EndedBy.CLIENT)
                     await self._client.unsubscribe_all()
-                    nursery.cancel_scope.deadline = trio.current_time() + FAREWELL_S
+                    nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT_S
                     self._client.is_leaving = True
                     self._queued.set()
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -333,25 +333,25 @@ class Connection:
             try:
                 await self._client.unsubscribe_all()
             finally:
-                self.has_said_all = True  # It is listed a little longer than it has a descriptor.
+                self.is_finished = True  # It is listed a little longer than it has a descriptor.
                 await self._stream.aclose()
 
     async def _until_gone(self) -> None:
         """Wait until the client disconnects or has to go, during a blocking command."""
         stream = self._stream
-        with trio.CancelScope() as self._waiting, contextlib.suppress(OSError):
+        with trio.CancelScope() as self._blocking_scope, contextlib.suppress(OSError):
             if self._client.has_to_go or self._is_broken:
                 return
             if isinstance(stream, trio.SocketStream):
                 while await stream.socket.recv(1, socket.MSG_PEEK):  # It has sent more.
-                    if not self._asker.can_hear():
+                    if not self._liveness.is_reachable():
                         return
                     await trio.sleep(PEEK_S)
                 return
             while not stream.has_ended():
                 with trio.move_on_after(PEEK_S):  # `ClientLiveness` may read the end first.
                     if not stream.may_read_ahead:
-                        if not self._asker.can_hear():
+                        if not self._liveness.is_reachable():
                             return
                         await trio.sleep_forever()
                     await trio.lowlevel.wait_readable(stream.channel)
@@ -374,16 +374,16 @@ class Connection:
         return self._client.has_subscriptions
 
     @property
-    def _owes(self) -> bool:
+    def _is_busy(self) -> bool:
         """Whether a reply or message is still due, or a request has arrived only in part."""
-        return self._owes_reply or not self._reader.is_between
+        return self._has_pending_output or not self._reader.is_between
 
     @property
-    def _owes_reply(self) -> bool:
+    def _has_pending_output(self) -> bool:
         """Whether a reply or message is still due."""
         is_subscribed = self._client.has_subscriptions
         return bool(
-            self._is_with_task
+            self._is_task_active
             or self._next is not None
             or self._pipeline
             or self._outbox_bytes
@@ -391,7 +391,7 @@ class Connection:
         )
 
     @property
-    def _is_amid(self) -> bool:
+    def _holds_state(self) -> bool:
         """Whether the client is in a transaction, watches keys, or holds a lock."""
         return self._client.transaction.has_begun or self._locks.are_held
 
@@ -400,27 +400,29 @@ class Connection:
 
         The client has to read, to send the rest of a large request, or to end its transaction.
         """
-        if self.has_said_all:
+        if self.is_finished:
             return False
-        is_idle = not self._is_with_task and self._next is None and not self._pipeline
-        is_begun = not self._reader.is_between or self._is_amid
-        return bool(self._outbox_bytes) or (is_idle and is_begun and self._to_move(way) is None)
+        is_idle = not self._is_task_active and self._next is None and not self._pipeline
+        is_unfinished = not self._reader.is_between or self._holds_state
+        return bool(self._outbox_bytes) or (
+            is_idle and is_unfinished and self._bytes_to_hand_over(way) is None
+        )
 
-    def _to_move(self, way: ClientExit) -> bytes | None:
+    def _bytes_to_hand_over(self, way: ClientExit) -> bytes | None:
         """Return the partial request to hand over in an upgrade; None if the client cannot move."""
         if self.tls is not None:
             return None
-        begun = self._reader.begun(STATE_BYTES_MAX)
-        return begun if begun is not None and can_move(self._client, way, begun) else None
+        unparsed = self._reader.begun(STATE_BYTES_MAX)
+        return unparsed if unparsed is not None and can_move(self._client, way, unparsed) else None
 
     def ask_to_go(self, way: ClientExit) -> ClientDeparture:
         """Start to disconnect the client, and end the wait of its blocking command."""
         if self._departure is None:
             possible = way if self.tls is None else min(way, ClientExit.BACK)
-            self._departure = ClientDeparture(self._asker.silent_s(), possible)
+            self._departure = ClientDeparture(self._liveness.silent_s(), possible)
             self._client.has_to_go = True
-            self._waiting.cancel()
-            if self._has_heard_all:
+            self._blocking_scope.cancel()
+            if self._awaits_handover:
                 self._unwatch()
         if way is ClientExit.ELSEWHERE:
             self._locks.poll()
@@ -430,7 +432,7 @@ class Connection:
     def may_reconnect(self) -> bool:
         """Whether the client would lose nothing with its connection, and was not asked to go."""
         is_going = self._departure is not None or self._client.is_leaving
-        return not (is_going or self._is_amid or self.has_subscriptions)
+        return not (is_going or self._holds_state or self.has_subscriptions)
 
     def let_stay(self) -> None:
         """Cancel a disconnect that `ask_to_go(ClientExit.BACK)` has started."""
@@ -439,15 +441,15 @@ class Connection:
     def go_at_pause(self) -> None:
         """Once all replies are sent, park the client for an upgrade, or close it if it pauses."""
         assert self._departure is not None
-        if self._owes_reply or self.has_said_all:
+        if self._has_pending_output or self.is_finished:
             return
-        if (begun := self._to_move(self._departure.way)) is not None:
-            self._park(begun)
-        elif self._departure.is_at_pause and not (self._owes or self._is_amid):
+        if (unparsed := self._bytes_to_hand_over(self._departure.way)) is not None:
+            self._park(unparsed)
+        elif self._departure.is_at_pause and not (self._is_busy or self._holds_state):
             self._end()
 
     @property
-    def _has_heard_all(self) -> bool:
+    def _awaits_handover(self) -> bool:
         """Whether to stop reading, because the node's next process will take over the client."""
         if self._departure is None or not self._reader.is_between:
             return False
@@ -458,28 +460,28 @@ class Connection:
         """Whether the next process can repeat the last request as if it had arrived there."""
         is_last = self._next is None and self._reader.is_between and not self._outbox_bytes
         # `$` stands for the end of a stream now; later it would skip entries.
-        if self._departure is None or not is_last or b"$" in self._asked:
+        if self._departure is None or not is_last or b"$" in self._task_request:
             return False
-        return can_move(self._client, self._departure.way, _encoded(self._asked))
+        return can_move(self._client, self._departure.way, _encoded(self._task_request))
 
-    def _park(self, begun: bytes) -> None:
+    def _park(self, unparsed: bytes) -> None:
         """Leave the connection, which stays open, to the next process."""
         self._unwatch()
-        self._is_with_task = self.has_said_all = True
+        self._is_task_active = self.is_finished = True
         sock = socket.socket(fileno=os.dup(self._descriptor))
         age_s = trio.current_time() - self._began_at
         tally = age_s, self._sent_bytes, self._received_bytes, self._commands
-        self.parked = ParkedClient(sock, state_of(self._client, begun) | {"tally": tally})
+        self.parked = ParkedClient(sock, state_of(self._client, unparsed) | {"tally": tally})
         self._scope.cancel()
 
     def _note_reply(self, departure: ClientDeparture) -> None:
         """Note that the client was sent a reply, and disconnect it if this is a good moment."""
         departure.answered()
-        if self._has_heard_all:
+        if self._awaits_handover:
             self.go_at_pause()
             return
-        is_hasty = departure.is_hasty or self._client.has_waited
-        if is_hasty and not self._owes and (departure.is_last or not self._is_amid):
+        closes_now = departure.skips_pause or self._client.has_waited
+        if closes_now and not self._is_busy and (departure.is_forced or not self._holds_state):
             self._end()
 
     def _end(self) -> None:
@@ -487,20 +489,20 @@ class Connection:
         if self._receive():
             self._begin_all()
             return
-        self.has_said_all = True
+        self.is_finished = True
         with contextlib.suppress(OSError):  # Immediately, before it sends more.
             self._sock.shutdown(socket.SHUT_WR)
-        self._hand_over(self._leave)
+        self._run_in_task(self._leave)
 
     # Requests that need a task -----------------------------------------------------------
 
     async def _serve(self) -> None:
         """Answer requests until the client leaves or ends its side."""
         if not self._client.is_authenticated:
-            self._authenticated_by = trio.current_time() + UNAUTHENTICATED_S
-            self._reactor.schedule(self, self._authenticated_by)
+            self._auth_deadline = trio.current_time() + UNAUTHENTICATED_S
+            self._reactor.schedule(self, self._auth_deadline)
             self._strangers.add(self._scope.cancel)
-        with self._patience:
+        with self._auth_timeout:
             while not self._client.is_leaving:
                 self._lift_limits()
                 work = await self._next_work()
@@ -511,7 +513,7 @@ class Connection:
                 except NoReplyError:
                     if self._may_repeat_request:
                         self._commands -= 1  # The next process counts it.
-                        self._park(_encoded(self._asked))
+                        self._park(_encoded(self._task_request))
                     return
                 except RequestError as error:
                     self._queue(resp.error(f"ERR Protocol error: {error}"))
@@ -528,20 +530,20 @@ class Connection:
         """Stop waiting for the password, unless a request that came in time is still unanswered."""
         if self._client.is_authenticated:
             return None
-        if self._is_with_task and now < self._authenticated_by + UNAUTHENTICATED_S:
+        if self._is_task_active and now < self._auth_deadline + UNAUTHENTICATED_S:
             return now
         self._note_end(EndedBy.TIMEOUT)
-        self._patience.cancel()
+        self._auth_timeout.cancel()
         return None
 
     async def _next_work(self) -> Work:
         """Let the reactor answer requests until one needs this task."""
-        self._has_work, self._is_with_task = trio.Event(), False
+        self._has_work, self._is_task_active = trio.Event(), False
         try:
             self._catch_up()
             await self._has_work.wait()
         finally:
-            self._is_with_task = True
+            self._is_task_active = True
             self._unwatch()
         return self._work
 
@@ -551,18 +553,18 @@ class Connection:
             if self._client.is_leaving:
                 return
             self._lift_limits()  # Larger requests may have come with the password.
-            coming = self._coming()
-            if coming is None or isinstance(coming, tuple):
+            request = self._peek_request()
+            if request is None or isinstance(request, tuple):
                 return
             self._next = None
-            await self._reply_with(await coming())
+            await self._reply_with(await request())
             if number % REQUESTS_PER_TURN_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
     # Requests that need no task ----------------------------------------------------------
 
     def _watch(self) -> None:
-        if not (self._is_watched or (self._departure and self._has_heard_all)):
+        if not (self._is_watched or (self._departure and self._awaits_handover)):
             self._is_watched = True
             self._reactor.register(self._descriptor, self.on_event)
             self._take_unread_soon()
@@ -581,12 +583,12 @@ class Connection:
 
     def _take_unread_soon(self) -> None:
         """Have `on_event` called for what TLS has read ahead, which the reactor cannot see."""
-        if self.tls is not None and self.tls.has_unread and not self._is_to_take_unread:
-            self._is_to_take_unread = True
+        if self.tls is not None and self.tls.has_unread and not self._is_tls_read_scheduled:
+            self._is_tls_read_scheduled = True
             self._reactor.call_after_batch(self._take_unread)
 
     def _take_unread(self) -> None:
-        self._is_to_take_unread = False
+        self._is_tls_read_scheduled = False
         if self._is_watched:
             self.on_event(READ)
             self._take_unread_soon()
@@ -610,7 +612,7 @@ class Connection:
     def _begin(self) -> None:
         """Start what has arrived: usually a single request on one key, with no other pending."""
         is_busy = self._pipeline or self._outbox_bytes or self._departure is not None
-        plan = None if is_busy else self._coming()
+        plan = None if is_busy else self._peek_request()
         if isinstance(plan, Call) and not self._is_turn_of(plan):
             return
         if not isinstance(plan, CommandPlan) or not self._reader.is_between:
@@ -620,13 +622,13 @@ class Connection:
         reply = self._reply_at_once(plan) if plan.may_overlap else None
         if reply is None:
             self._pipeline.add(plan)
-            self._ask_all()
+            self._submit_all()
         else:
             self._send_now(reply)
 
     def _receive(self) -> bool:
         """Read what the client has sent; return whether there was anything."""
-        if self._departure and self._has_heard_all:
+        if self._departure and self._awaits_handover:
             return False
         size_bytes = READ_BYTES if self._client.is_authenticated else UNAUTHENTICATED_READ_BYTES
         try:
@@ -654,7 +656,7 @@ class Connection:
             self._commands += 1
         return True
 
-    def _coming(self) -> CommandPlan | Call | Work | None:
+    def _peek_request(self) -> CommandPlan | Call | Work | None:
         """Return the next request in executable form, or None if it has not arrived completely."""
         if self._next is None:
             self._next = self._read()
@@ -682,7 +684,7 @@ class Connection:
         if plan is None:
             if not isinstance(call, ErrorReply) and may_run_now(self._client, call):
                 return call
-            self._asked = request
+            self._task_request = request
             return partial(answer, self._client, call)
         sent = self._reader.small
         if plan.may_overlap and sent is not None and len(sent) <= RECENT_READ_BYTES_MAX:
@@ -696,41 +698,41 @@ class Connection:
         count, until = 0, time.perf_counter() + TURN_S_MAX
         if not self._pipeline:
             self._ahead_bytes = 0
-        while isinstance(coming := self._coming_by(until), tuple) and (
+        while isinstance(request := self._peek_request_until(until), tuple) and (
             count < REQUESTS_PER_TURN_MAX and unread_bytes <= UNREAD_BYTES_MAX
         ):
-            if isinstance(coming, Call):
-                if self._pipeline or not self._is_turn_of(coming):
+            if isinstance(request, Call):
+                if self._pipeline or not self._is_turn_of(request):
                     break
                 self._send_now(b"".join(replies))  # Messages that it sends come after them.
                 self._next = None
-                reply = self._run_now(coming)
+                reply = self._run_now(request)
                 if not isinstance(reply, bytes):
-                    self._hand_over(reply)
+                    self._run_in_task(reply)
                     return
                 replies = [reply]
-                if coming.command.is_last:  # The message leaves after this batch, then the reply.
+                if request.command.is_last:  # The message leaves after this batch, then the reply.
                     self._queue(replies.pop())
                 unread_bytes += len(reply)
             elif (
-                coming.may_overlap
+                request.may_overlap
                 and not self._pipeline
-                and (found := self._reply_at_once(coming)) is not None
+                and (found := self._reply_at_once(request)) is not None
             ):
                 self._next = None
                 replies.append(found)
                 unread_bytes += len(found)
             elif self._pipeline.has_room and self._ahead_bytes <= AHEAD_BYTES_MAX:
                 self._next = None
-                self._pipeline.add(coming)
+                self._pipeline.add(request)
             else:
                 break
             count = REQUESTS_PER_TURN_MAX if time.perf_counter() > until else count + 1
         if replies:
             self._send_now(b"".join(replies))
-        if coming is None or count < REQUESTS_PER_TURN_MAX:
-            self._ask_all()
-        if coming is None:
+        if request is None or count < REQUESTS_PER_TURN_MAX:
+            self._submit_all()
+        if request is None:
             self._watch()
             if self._departure is not None:
                 self._note_reply(self._departure)
@@ -738,22 +740,22 @@ class Connection:
             pass  # The task that writes continues once the client has read.
         elif count == REQUESTS_PER_TURN_MAX or unread_bytes > UNREAD_BYTES_MAX:
             self._catch_up_soon()
-        elif not self._pipeline and not isinstance(coming, tuple):
+        elif not self._pipeline and not isinstance(request, tuple):
             self._next = None
-            self._hand_over(coming)
+            self._run_in_task(request)
 
-    def _coming_by(self, until: float) -> CommandPlan | Call | Work | None:
-        """Like `_coming`, but read more until the time `until`, to fill a non-empty pipeline."""
-        while (coming := self._coming()) is None:
+    def _peek_request_until(self, until: float) -> CommandPlan | Call | Work | None:
+        """Like `_peek_request`, but read more until that time, to fill a non-empty pipeline."""
+        while (request := self._peek_request()) is None:
             is_over = not self._pipeline or time.perf_counter() > until
             if is_over or not self._has_more or not self._receive():
                 break
-        return coming
+        return request
 
     def _is_turn_of(self, call: Call) -> bool:
         """Return whether a request may run now; if not, retry it after this pass of the reactor."""
-        is_turn = self._has_let_others or not (call.command.is_last and self._waits_left)
-        self._has_let_others = not is_turn
+        is_turn = self._has_yielded or not (call.command.is_last and self._waits_left)
+        self._has_yielded = not is_turn
         if not is_turn:
             self._waits_left -= 1
             self._catch_up_soon()
@@ -773,31 +775,31 @@ class Connection:
         reply = None if outcome is None else self._reply(plan, outcome)
         return reply if isinstance(reply, bytes) else None
 
-    def _ask_all(self) -> None:
+    def _submit_all(self) -> None:
         """Submit all requests of the pipeline that may run now."""
-        while self._outbox_bytes <= UNREAD_BYTES_MAX and (places := self._pipeline.begin()):
-            step = places[0].plan.steps[0] if len(places) == 1 else _combined(places)
+        while self._outbox_bytes <= UNREAD_BYTES_MAX and (batch := self._pipeline.begin()):
+            step = batch[0].plan.steps[0] if len(batch) == 1 else _combined(batch)
             if step.change is several_keys:
-                self._leave_to_task(places)
+                self._leave_to_task(batch)
                 self._catch_up_soon()
             else:
-                self._ask(places, step)
+                self._submit(batch, step)
 
-    def _ask(self, places: Sequence[PendingReply], step: KeyEdit) -> None:
+    def _submit(self, batch: Sequence[PendingReply], step: KeyEdit) -> None:
         assert self._client.keyspace is not None
-        self._is_asking = True
-        token = ASKER.set(self._asker.is_waiting)
-        self._client.keyspace.ask(step, partial(self._answered, places))
+        self._is_submitting = True
+        token = ASKER.set(self._liveness.is_waiting)
+        self._client.keyspace.ask(step, partial(self._on_outcome, batch))
         ASKER.reset(token)
-        self._is_asking = False
+        self._is_submitting = False
 
-    def _answered(
-        self, places: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
+    def _on_outcome(
+        self, batch: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
-        """Send the replies to the requests in `places`, with others that are ready by now."""
+        """Send the replies to the requests in `batch`, with others that are ready by now."""
         try:
-            self._set_replies(places, outcome)
-            if self._pipeline.is_idle and not self._is_asking:
+            self._set_replies(batch, outcome)
+            if self._pipeline.is_idle and not self._is_submitting:
                 self._catch_up()
             else:
                 self._catch_up_soon()
@@ -805,35 +807,35 @@ class Connection:
             end_failed(self)
 
     def _set_replies(
-        self, places: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
+        self, batch: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
-        is_refused = len(places) > 1 and isinstance(outcome, CommandError)
+        is_refused = len(batch) > 1 and isinstance(outcome, CommandError)
         if isinstance(outcome, NeedsTask) or is_refused:
-            self._leave_to_task(places)
-        elif len(places) == 1 or isinstance(outcome, Exception):
-            for place in places:
-                self._pipeline.answer(place, self._reply(place.plan, outcome))
+            self._leave_to_task(batch)
+        elif len(batch) == 1 or isinstance(outcome, Exception):
+            for pending in batch:
+                self._pipeline.answer(pending, self._reply(pending.plan, outcome))
         else:
             assert isinstance(outcome.reply, list)
             events = outcome.events
-            for place, reply in zip(places, outcome.reply, strict=True):
+            for pending, reply in zip(batch, outcome.reply, strict=True):
                 each = KeyOutcome(None, reply, events)
-                self._pipeline.answer(place, self._reply(place.plan, each))
+                self._pipeline.answer(pending, self._reply(pending.plan, each))
                 events = ()
 
-    def _leave_to_task(self, places: Sequence[PendingReply]) -> None:
-        work: bytes | Work = partial(self._carry_out, [place.plan for place in places])
-        for place in places:
-            self._pipeline.answer(place, work)
+    def _leave_to_task(self, batch: Sequence[PendingReply]) -> None:
+        work: bytes | Work = partial(self._carry_out, [pending.plan for pending in batch])
+        for pending in batch:
+            self._pipeline.answer(pending, work)
             work = b""  # The first one returns all replies.
 
     async def _carry_out(self, plans: Sequence[CommandPlan]) -> bytes:
-        async def tell(replies: Sequence[Reply]) -> None:
+        async def send_replies(replies: Sequence[Reply]) -> None:
             encoded = [await write(reply, self._client.dialect) for reply in replies]
             await self._reply_with(b"".join(encoded))
 
         assert self._client.keyspace is not None
-        await carry_out_in_order(self._client.keyspace, plans, tell)
+        await carry_out_in_order(self._client.keyspace, plans, send_replies)
         return b""
 
     def _reply(self, plan: CommandPlan, outcome: KeyOutcome | Exception) -> bytes | Work:
@@ -850,13 +852,13 @@ class Connection:
         return written(reply, dialect) or partial(write, reply, dialect)
 
     def _catch_up_soon(self) -> None:
-        if not self._is_to_catch_up:
-            self._is_to_catch_up = True
+        if not self._is_catch_up_scheduled:
+            self._is_catch_up_scheduled = True
             self._reactor.call_after_batch(self._catch_up_late)
 
     def _catch_up_late(self) -> None:
-        self._is_to_catch_up = False
-        if not (self._has_let_others and self._publish_alone()):
+        self._is_catch_up_scheduled = False
+        if not (self._has_yielded and self._publish_alone()):
             self._catch_up()
 
     def _publish_alone(self) -> bool:
@@ -864,38 +866,38 @@ class Connection:
         is_busy = self._outbox_bytes or self._departure is not None or not self._is_watched
         if is_busy or not self._reader.is_between:
             return False
-        call, self._next, self._has_let_others, self._ahead_bytes = self._next, None, False, 0
+        call, self._next, self._has_yielded, self._ahead_bytes = self._next, None, False, 0
         assert isinstance(call, Call)
         reply = self._run_now(call)
         if isinstance(reply, bytes):
             self._queue(reply)
         else:
-            self._hand_over(reply)
+            self._run_in_task(reply)
         return True
 
     def _catch_up(self) -> None:
         """Send the replies that are next in order, and start requests that had to wait for them."""
-        if self._is_with_task:
+        if self._is_task_active:
             return
         replies, work = self._pipeline.pop_ready()
         if replies:
             self._send_now(replies)
         if work is not None:
-            self._hand_over(work)
-        elif not self._is_at_rest:
+            self._run_in_task(work)
+        elif not self._is_idle:
             self._begin_all()
         elif self._departure is not None:
             self._note_reply(self._departure)
 
     @property
-    def _is_at_rest(self) -> bool:
+    def _is_idle(self) -> bool:
         """Whether all replies are sent, and the reactor reports further requests."""
-        has_come = self._next is not None or not self._reader.is_between
-        return self._is_watched and not has_come and not self._pipeline
+        has_input = self._next is not None or not self._reader.is_between
+        return self._is_watched and not has_input and not self._pipeline
 
-    def _hand_over(self, work: Work) -> None:
+    def _run_in_task(self, work: Work) -> None:
         """Let the connection's task run `work`; the reactor stops reading until it is idle."""
-        self._is_with_task = True
+        self._is_task_active = True
         self._unwatch()
         self._work = work
         self._has_work.set()
@@ -958,12 +960,12 @@ class Connection:
         try:
             await self._stream.send_all(encoded)
         except trio.BrokenResourceError:
-            if not self._asker.is_waiting():
+            if not self._liveness.is_waiting():
                 raise
             self._is_broken = True
             self._note_end(EndedBy.CLIENT)
-            self._scope.deadline = trio.current_time() + ORPHANED_S_MAX - self._asker.silent_s()
-            self._waiting.cancel()
+            self._scope.deadline = trio.current_time() + ORPHANED_S_MAX - self._liveness.silent_s()
+            self._blocking_scope.cancel()
         else:
             self._sent_bytes += len(encoded)
 
@@ -993,7 +995,7 @@ class Connection:
                 self._has_read.set()
                 self._catch_up_soon()
         await self._stream.send_eof()
-        self.has_said_all = True
+        self.is_finished = True
         # To close a socket with unread bytes resets the connection, and loses the last reply.
         while await self._stream.receive_some(UNAUTHENTICATED_READ_BYTES):
             pass
@@ -1011,8 +1013,8 @@ async def _raise(error: Exception) -> NoReturn:
     raise error
 
 
-def _combined(places: Sequence[PendingReply]) -> KeyEdit:
+def _combined(batch: Sequence[PendingReply]) -> KeyEdit:
     """Return one step for several requests; its change is `several_keys` if it needs a task."""
-    key, changes = places[0].key, [place.plan.steps[0].change for place in places]
-    is_one_key = several_keys not in changes and all(place.key == key for place in places)
+    key, changes = batch[0].key, [pending.plan.steps[0].change for pending in batch]
+    is_one_key = several_keys not in changes and all(pending.key == key for pending in batch)
     return KeyEdit(key, CombinedChange(changes) if is_one_key else several_keys)

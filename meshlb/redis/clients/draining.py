@@ -30,7 +30,7 @@ QUIET_S: Final = 0.1
 FOLLOW_UPS_MAX: Final = 32
 """After this many back-to-back requests, the drain stops waiting for the client to pause."""
 
-POLITE_FRACTION, LAST_FRACTION = 0.5, 0.8
+GRACEFUL_FRACTION, FORCED_FRACTION = 0.5, 0.8
 """Fractions of the drain's time limit at which it becomes more forceful.
 
 After the first, every client is disconnected right behind a reply. After the second, so is a client
@@ -57,12 +57,12 @@ class ClientDeparture:
     """The state of one client since this node decided to disconnect it.
 
     Attributes:
-        is_hasty: the client is disconnected right behind a reply.
-        is_last: the client is disconnected even within a transaction or while it holds a lock.
+        skips_pause: the client is disconnected right behind a reply.
+        is_forced: the client is disconnected even within a transaction or while it holds a lock.
         way: how the client can continue.
     """
 
-    __slots__ = ("_answered_at", "_follow_ups", "_quiet_since", "is_hasty", "is_last", "way")
+    __slots__ = ("_answered_at", "_follow_ups", "_quiet_since", "is_forced", "skips_pause", "way")
 
     def __init__(self, silent_s: float, way: ClientExit = ClientExit.BACK) -> None:
         """`silent_s` is how long the client has sent nothing."""
@@ -70,24 +70,24 @@ class ClientDeparture:
         self._quiet_since = trio.current_time() - silent_s
         self._answered_at = -math.inf
         self._follow_ups = 0
-        self.is_hasty = self.is_last = False
+        self.skips_pause = self.is_forced = False
 
     def asked(self) -> None:
         """Note that the client has sent something."""
         now = trio.current_time()
         has_paused = now > self._quiet_since + FOLLOWED_UP_S
         self._follow_ups = 0 if has_paused else self._follow_ups + 1
-        self.is_hasty = self.is_hasty or self._follow_ups > FOLLOW_UPS_MAX
+        self.skips_pause = self.skips_pause or self._follow_ups > FOLLOW_UPS_MAX
         self._quiet_since = now
 
     def answered(self) -> None:
         """Note that the client has been sent a reply."""
         self._answered_at = self._quiet_since = trio.current_time()
 
-    def note_time(self, passed: float) -> None:
+    def note_time(self, elapsed: float) -> None:
         """Note which fraction (0 to 1) of the time limit for all clients has passed."""
-        self.is_hasty = self.is_hasty or passed > POLITE_FRACTION
-        self.is_last = passed > LAST_FRACTION
+        self.skips_pause = self.skips_pause or elapsed > GRACEFUL_FRACTION
+        self.is_forced = elapsed > FORCED_FRACTION
 
     @property
     def is_at_pause(self) -> bool:

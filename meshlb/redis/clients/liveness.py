@@ -1,11 +1,11 @@
 """Tells whether a Redis client still waits for the reply to its request.
 
 A client that gets no reply in time goes to another node, and writes there. Meanwhile its request to
-this node may still be in the kernel's buffer, because this process stood still (was frozen or
+this node may still be in the kernel's buffer, because this process stalled (was frozen or
 starved of CPU), or may wait for a majority. If it were executed late, it would undo the newer
 write. So before a value is changed, this module asks the kernel whether the client is still there.
 
-While this process stands still, the kernel notices clients that close their side, but not clients
+While this process is stalled, the kernel notices clients that close their side, but not clients
 whose machine fails. So when the process resumes, the kernel sends a keepalive probe to every
 client. A client that answers is still waiting, and is served however late.
 """
@@ -33,13 +33,13 @@ read the replies.
 """
 
 BEAT_S: Final = 0.5
-"""How often a server reads the clock, to notice that it stood still."""
+"""How often a server reads the clock, to notice that it stalled."""
 
-STOOD_STILL_S: Final = 2.0
+STALL_S: Final = 2.0
 """A gap this long between two clock readings means that the process was stalled."""
 
-GONE_ON_S: Final = 60.0
-"""How long after a standstill there may be abandoned requests from before it."""
+AFTER_STALL_S: Final = 60.0
+"""How long after a stall there may be abandoned requests from before it."""
 
 KEEPALIVE_S: Final = 15
 """The kernel probes a client that has been silent for this long."""
@@ -53,8 +53,8 @@ This works for every client that has been silent for longer.
 ANSWER_S: Final = 0.25
 """How long clients have to answer these probes.
 
-Changes usually wait that long after a standstill. One that was being computed when the process
-stopped cannot wait, so the process blocks for the answer, at most once for each standstill.
+Changes usually wait that long after a stall. One that was being computed when the process
+stopped cannot wait, so the process blocks for the answer, at most once for each stall.
 """
 
 ANSWER_POLL_S: Final = 0.002
@@ -70,7 +70,7 @@ _TCP_INFO: Final = struct.Struct("=B51xII")
 
 
 @dataclass(frozen=True, slots=True)
-class SocketSigns:
+class TcpInfo:
     """The kernel's information about a client's connection."""
 
     state: int
@@ -80,53 +80,53 @@ class SocketSigns:
     """How long ago the client sent any packet: data, an acknowledgement, or a FIN."""
 
 
-def signs_of(sock: trio.socket.SocketType | socket) -> SocketSigns:
-    """Read the signs of a connection from the kernel."""
+def read_tcp_info(sock: trio.socket.SocketType | socket) -> TcpInfo:
+    """Read the state of a connection from the kernel."""
     state, data_ms, packet_ms = _TCP_INFO.unpack(
         sock.getsockopt(IPPROTO_TCP, TCP_INFO, _TCP_INFO.size)
     )
-    return SocketSigns(state, data_ms / 1_000, packet_ms / 1_000)
+    return TcpInfo(state, data_ms / 1_000, packet_ms / 1_000)
 
 
-def has_given_up(signs: SocketSigns) -> bool:
+def has_given_up(tcp: TcpInfo) -> bool:
     """Return whether the client has disconnected because it got no reply in time."""
-    if signs.state == _ESTABLISHED:
+    if tcp.state == _ESTABLISHED:
         return False
-    if signs.state == _CLOSE_WAIT:
-        return signs.data_s - signs.packet_s >= GAVE_UP_S
-    return signs.data_s >= GAVE_UP_S  # The kernel does not say when the connection broke.
+    if tcp.state == _CLOSE_WAIT:
+        return tcp.data_s - tcp.packet_s >= GAVE_UP_S
+    return tcp.data_s >= GAVE_UP_S  # The kernel does not say when the connection broke.
 
 
 class ClientLiveness:
     """Tells whether one client still waits for the reply to its last request."""
 
-    def __init__(self, sock: trio.socket.SocketType | socket, pulse: "StallDetector") -> None:
-        self._sock, self._pulse = sock, pulse
+    def __init__(self, sock: trio.socket.SocketType | socket, stalls: "StallDetector") -> None:
+        self._sock, self._stalls = sock, stalls
         self._has_given_up: bool | None = None
         """The result when the client was first found to have closed its side.
 
         It is kept, because a client that still reads acknowledges every further reply.
         """
-        pulse.add(self)
+        stalls.add(self)
 
-    def _signs(self) -> SocketSigns:
-        return signs_of(self._sock)
+    def _tcp_info(self) -> TcpInfo:
+        return read_tcp_info(self._sock)
 
     def is_waiting(self) -> bool:
         """Return whether the client's request may still be executed."""
-        self._pulse.beat()
+        self._stalls.beat()
         try:
-            signs = self._signs()
-            while (is_too_late := self._pulse.is_too_late(signs)) and self._pulse.await_answers():
-                signs = self._signs()
+            tcp = self._tcp_info()
+            while (is_too_late := self._stalls.is_too_late(tcp)) and self._stalls.await_answers():
+                tcp = self._tcp_info()
         except OSError:  # The connection was closed in the meantime.
             return self._has_given_up is False
-        if signs.state != _ESTABLISHED and self._has_given_up is None:
-            self._has_given_up = has_given_up(signs)
+        if tcp.state != _ESTABLISHED and self._has_given_up is None:
+            self._has_given_up = has_given_up(tcp)
         return not self._has_given_up and not is_too_late
 
     def probe(self) -> None:
-        """Have the kernel probe the client's machine now; `signs_of` shows the answer."""
+        """Have the kernel probe the client's machine now; `read_tcp_info` shows the answer."""
         self._probe_after(PROBE_NOW_S)
 
     def end_probe(self) -> None:
@@ -140,19 +140,19 @@ class ClientLiveness:
     def silent_s(self) -> float:
         """Return how long ago the client has sent data."""
         try:
-            return signs_of(self._sock).data_s
+            return read_tcp_info(self._sock).data_s
         except OSError:
             return math.inf
 
-    def can_hear(self) -> bool:
+    def is_reachable(self) -> bool:
         """Return whether a reply that is sent now may reach the client."""
         try:
-            signs = self._signs()
+            tcp = self._tcp_info()
         except OSError:
             return False
-        if signs.state == _CLOSE_WAIT:
-            return not has_given_up(signs)
-        return signs.state == _ESTABLISHED
+        if tcp.state == _CLOSE_WAIT:
+            return not has_given_up(tcp)
+        return tcp.state == _ESTABLISHED
 
 
 class TlsClientLiveness(ClientLiveness):
@@ -164,28 +164,28 @@ class TlsClientLiveness(ClientLiveness):
     def __init__(
         self,
         sock: socket,
-        pulse: "StallDetector",
+        stalls: "StallDetector",
         has_ended: Callable[[], bool],
         asked_at: Callable[[], float],
     ) -> None:
-        super().__init__(sock, pulse)
+        super().__init__(sock, stalls)
         self._has_ended, self._asked_at = has_ended, asked_at
         self._latest_data_between = -math.inf, -math.inf
         self._earlier_data_at = -math.inf
         """The arrival time of data known to be a request, not close_notify, as more followed."""
 
-    def _signs(self) -> SocketSigns:
+    def _tcp_info(self) -> TcpInfo:
         has_ended, before = self._has_ended(), trio.current_time()
-        signs, now = super()._signs(), trio.current_time()
+        tcp, now = super()._tcp_info(), trio.current_time()
         earliest, latest = self._latest_data_between
-        if before - signs.data_s > latest + KERNEL_CLOCK_ERROR_S:
+        if before - tcp.data_s > latest + KERNEL_CLOCK_ERROR_S:
             self._earlier_data_at = earliest
-            self._latest_data_between = before - signs.data_s, now - signs.data_s
-        if signs.state == _ESTABLISHED and not has_ended:
-            return signs
-        state = _CLOSE_WAIT if signs.state == _ESTABLISHED else signs.state
-        closed_s = min(signs.data_s, signs.packet_s)  # Data alone may not renew `packet_s`.
-        return SocketSigns(state, now - max(self._asked_at(), self._earlier_data_at), closed_s)
+            self._latest_data_between = before - tcp.data_s, now - tcp.data_s
+        if tcp.state == _ESTABLISHED and not has_ended:
+            return tcp
+        state = _CLOSE_WAIT if tcp.state == _ESTABLISHED else tcp.state
+        closed_s = min(tcp.data_s, tcp.packet_s)  # Data alone may not renew `packet_s`.
+        return TcpInfo(state, now - max(self._asked_at(), self._earlier_data_at), closed_s)
 
 
 def _since_boot() -> float:
@@ -193,7 +193,7 @@ def _since_boot() -> float:
 
 
 class StallDetector:
-    """Notices that this process, or its machine, stood still; one per server."""
+    """Notices that this process, or its machine, stalled; one per server."""
 
     def __init__(
         self,
@@ -203,23 +203,23 @@ class StallDetector:
         """`awake` does not count the time in which the machine was suspended."""
         self._since_boot, self._awake = since_boot, awake
         self._beat_at, self._awake_at = since_boot(), awake()
-        self._went_on_at = -math.inf
-        self._slept_s = 0.0
-        """How long the machine was suspended during the last standstill."""
-        self._askers: WeakSet[ClientLiveness] = WeakSet()
+        self._resumed_at = -math.inf
+        self._suspended_s = 0.0
+        """How long the machine was suspended during the last stall."""
+        self._clients: WeakSet[ClientLiveness] = WeakSet()
         self._is_probing = False
         self._answers_due_at = -math.inf
         """When the time to answer the last probes ends, by `time.monotonic`."""
 
-    def add(self, asker: ClientLiveness) -> None:
-        """Register a client, to be probed as long as `asker` exists.
+    def add(self, client: ClientLiveness) -> None:
+        """Register a client, to be probed as long as `client` exists.
 
-        The client may have connected during a standstill.
+        The client may have connected during a stall.
         """
-        self._askers.add(asker)
+        self._clients.add(client)
         self.beat()
         if self._is_probing:
-            asker.probe()
+            client.probe()
 
     async def run(self) -> None:
         """Call `beat` regularly, until cancelled."""
@@ -230,16 +230,16 @@ class StallDetector:
         return BEAT_S
 
     def beat(self) -> None:
-        """Check for a standstill; to be called before reading any request that may have waited."""
+        """Check for a stall; to be called before reading any request that may have waited."""
         now, awake = self._since_boot(), self._awake()
-        if now > self._beat_at + STOOD_STILL_S:
-            self._went_on_at = now
-            self._slept_s = (now - self._beat_at) - (awake - self._awake_at)
+        if now > self._beat_at + STALL_S:
+            self._resumed_at = now
+            self._suspended_s = (now - self._beat_at) - (awake - self._awake_at)
             self._probe()
-        elif self._is_probing and now > self._went_on_at + PROBE_NOW_S:
+        elif self._is_probing and now > self._resumed_at + PROBE_NOW_S:
             self._is_probing = False
-            for asker in self._askers:
-                asker.end_probe()
+            for client in self._clients:
+                client.end_probe()
         self._beat_at, self._awake_at = now, awake
 
     def _probe(self) -> None:
@@ -248,10 +248,10 @@ class StallDetector:
         Do nothing after a suspension of the machine: it has missed the FINs sent meanwhile, so
         clients that have closed would answer the probe and seem to be waiting.
         """
-        if self._slept_s < STOOD_STILL_S:
+        if self._suspended_s < STALL_S:
             self._is_probing = True
-            for asker in self._askers:
-                asker.probe()
+            for client in self._clients:
+                client.probe()
             self._answers_due_at = time.monotonic() + ANSWER_S
 
     def await_answers(self) -> bool:
@@ -261,15 +261,15 @@ class StallDetector:
         time.sleep(ANSWER_POLL_S)
         return True
 
-    def is_too_late(self, signs: SocketSigns) -> bool:
-        """Return whether a client's last request is from before the standstill, and too old.
+    def is_too_late(self, tcp: TcpInfo) -> bool:
+        """Return whether a client's last request is from before the stall, and too old.
 
         A client whose machine has failed cannot close its side. A client that has answered a probe
         since then, or has acknowledged a reply, is still there. So is a client that was heard just
         before: the kernel does not probe it yet, and its clock is too coarse to tell an immediate
         answer from such a packet. After a suspension, "just before" may be long ago.
         """
-        awake_s = self._beat_at - self._went_on_at
-        before_s = PROBE_NOW_S if self._slept_s < STOOD_STILL_S else 0.0
-        is_silent = awake_s < GONE_ON_S and signs.packet_s >= awake_s + before_s
-        return is_silent and signs.data_s + self._slept_s >= CHANGE_TIMEOUT_S
+        awake_s = self._beat_at - self._resumed_at
+        before_s = PROBE_NOW_S if self._suspended_s < STALL_S else 0.0
+        is_silent = awake_s < AFTER_STALL_S and tcp.packet_s >= awake_s + before_s
+        return is_silent and tcp.data_s + self._suspended_s >= CHANGE_TIMEOUT_S

@@ -279,7 +279,7 @@ class RedisServer:
 
         def staying() -> list[Connection]:
             open_ones = self._connections if only is None else self._connections.intersection(only)
-            connections = (each for each in open_ones if not each.has_said_all)
+            connections = (each for each in open_ones if not each.is_finished)
             return [each for each in connections if hosts is None or each.host in hosts]
 
         patience_s = 0.0
@@ -304,7 +304,7 @@ class RedisServer:
     @property
     def staying(self) -> int:
         """The number of clients that have not been told that their connection ends."""
-        return sum(not each.has_said_all for each in self._connections)
+        return sum(not each.is_finished for each in self._connections)
 
     @property
     def is_accepting(self) -> bool:
@@ -329,7 +329,7 @@ class RedisServer:
         """Disconnect those of the clients that pause soon, and return their number."""
         with trio.move_on_after(SURPLUS_S):  # Near its own limit, `send_away` ends transactions.
             await self.send_away(ClientExit.BACK, timeout_s=math.inf, only=chosen)
-        staying = [each for each in chosen if each in self._connections and not each.has_said_all]
+        staying = [each for each in chosen if each in self._connections and not each.is_finished]
         for each in staying:
             each.let_stay()
         return len(chosen) - len(staying)

@@ -28,7 +28,7 @@ A node that does not vote on values is not notified of changes.
 
 GiveBack: TypeAlias = Callable[[Reply], Awaitable[object]]
 
-Look: TypeAlias = Callable[[bool], Awaitable[Reply]]
+TryOnce: TypeAlias = Callable[[bool], Awaitable[Reply]]
 """Tries a blocking command once; returns its reply, or None if it has to keep waiting.
 
 Its argument tells whether the client has waited already. If so, a key of another type is treated as
@@ -47,48 +47,48 @@ async def until_found(
     client: ClientState,
     keyspace: Keyspace,
     keys: Iterable[bytes],
-    look: Look,
-    patience_s: float,
+    attempt: TryOnce,
+    timeout_s: float,
     give_back: GiveBack | None = None,
 ) -> Reply:
-    """Retry `look` until it returns a reply, and return that; None after the timeout.
+    """Retry `attempt` until it returns a reply, and return that; None after the timeout.
 
-    If the client may not wait, `look` is called once. It is never cancelled, neither at the timeout
-    nor when the client leaves, because it may already have popped an element.
+    If the client may not wait, `attempt` is called once. It is never cancelled, neither at the
+    timeout nor when the client leaves, because it may already have popped an element.
 
     Args:
-        keys: `look` is called whenever one of them has changed.
-        look: tries the command once. It also sees values that have expired since the
+        keys: `attempt` is called whenever one of them has changed.
+        attempt: tries the command once. It also sees values that have expired since the
             request, because a value meant for the waiting client may have a very short TTL.
-        patience_s: the timeout; 0 for none.
-        give_back: undoes what `look` has done, by its reply, if the client has left by then.
+        timeout_s: the timeout; 0 for none.
+        give_back: undoes what `attempt` has done, by its reply, if the client has left by then.
 
     Raises:
         NoReplyError: the client has to go or has left, so its further requests must not run.
     """
     if not client.may_wait:
-        return await look(False)
+        return await attempt(False)
     client.has_waited = True
     began_at = trio.current_time() - client.waited_s
-    end = began_at + (patience_s or math.inf)
+    deadline = began_at + (timeout_s or math.inf)
     waits_since = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.waited_s * 1_000))
     try:
-        reply = await _wait(client, keyspace, keys, partial(_reply_of, look), end)
-        is_taken = reply is not None and not isinstance(reply, ErrorReply)
-        if is_taken and give_back is not None and not client.is_there():
+        reply = await _wait(client, keyspace, keys, partial(_reply_of, attempt), deadline)
+        has_popped = reply is not None and not isinstance(reply, ErrorReply)
+        if has_popped and give_back is not None and not client.is_connected():
             await give_back(reply)
     finally:
         WAITS_SINCE_MS.reset(waits_since)
     client.waited_s = 0.0
-    if reply is None and (client.has_to_go or not client.is_there()):
+    if reply is None and (client.has_to_go or not client.is_connected()):
         client.waited_s = trio.current_time() - began_at
         raise NoReplyError
     return reply
 
 
-async def _reply_of(look: Look, has_waited: bool) -> Reply:
+async def _reply_of(attempt: TryOnce, has_waited: bool) -> Reply:
     try:
-        reply = await look(has_waited)
+        reply = await attempt(has_waited)
     except (CommandError, ValuesError) as error:
         reply = failure(error)
     is_undecided = isinstance(reply, ErrorReply) and reply.startswith(_TRY_AGAIN)
@@ -116,30 +116,30 @@ async def _wait(
     client: ClientState,
     keyspace: Keyspace,
     keys: Iterable[bytes],
-    look: Look,
-    end: float,
+    attempt: TryOnce,
+    deadline: float,
 ) -> Reply:
     has_left = False
 
-    async def hear_of_end() -> None:
+    async def watch_disconnect() -> None:
         nonlocal has_left
         await client.until_gone()
         has_left = True
         watch.changed.set()
 
     with keyspace.watch(keys) as watch:
-        if (reply := await look(False)) is not None:
+        if (reply := await attempt(False)) is not None:
             return reply
         client.counters.waiting += 1
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(hear_of_end)
-                while reply is None and not has_left and trio.current_time() < end:
-                    with trio.move_on_at(min(end, trio.current_time() + POLL_KEYS_S)):
+                nursery.start_soon(watch_disconnect)
+                while reply is None and not has_left and trio.current_time() < deadline:
+                    with trio.move_on_at(min(deadline, trio.current_time() + POLL_KEYS_S)):
                         await watch.changed.wait()
                     watch.changed = trio.Event()
                     if not has_left:
-                        reply = await look(True)
+                        reply = await attempt(True)
                 nursery.cancel_scope.cancel()
         finally:
             client.counters.waiting -= 1

@@ -139,7 +139,7 @@ def _persist(arguments: Request) -> CommandPlan:
     return CommandPlan([KeyEdit(arguments[0], change)])
 
 
-def _telling_expiry(unit_ms: int, *, is_absolute: bool) -> Planner:
+def _ttl_planner(unit_ms: int, *, is_absolute: bool) -> Planner:
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         if document is None:
             return KeyOutcome(None, -2)
@@ -151,10 +151,10 @@ def _telling_expiry(unit_ms: int, *, is_absolute: bool) -> Planner:
     return lambda arguments: looking(arguments[0], change)
 
 
-COMMANDS.plan("TTL", 1)(_telling_expiry(1_000, is_absolute=False))
-COMMANDS.plan("PTTL", 1)(_telling_expiry(1, is_absolute=False))
-COMMANDS.plan("EXPIRETIME", 1)(_telling_expiry(1_000, is_absolute=True))
-COMMANDS.plan("PEXPIRETIME", 1)(_telling_expiry(1, is_absolute=True))
+COMMANDS.plan("TTL", 1)(_ttl_planner(1_000, is_absolute=False))
+COMMANDS.plan("PTTL", 1)(_ttl_planner(1, is_absolute=False))
+COMMANDS.plan("EXPIRETIME", 1)(_ttl_planner(1_000, is_absolute=True))
+COMMANDS.plan("PEXPIRETIME", 1)(_ttl_planner(1, is_absolute=True))
 
 
 # Renaming ----------------------------------------------------------------------------------

@@ -365,8 +365,8 @@ def _plan(request: Request, *, is_reading: bool) -> CommandPlan:
     if name == "TIME":
         return CommandPlan([], lambda replies: clients.time_of_day())
     if name == "PING" and len(request) <= 2:
-        said = request[1] if len(request) == 2 else StatusReply("PONG")
-        return CommandPlan([], lambda replies: said)
+        reply = request[1] if len(request) == 2 else StatusReply("PONG")
+        return CommandPlan([], lambda replies: reply)
     if name in PUBLISHING and len(request) == 3:
         news = publication(PUBLISHING[name], request[1:])
         return CommandPlan([], lambda replies: 0, published=[news])  # It is published later.

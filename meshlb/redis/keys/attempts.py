@@ -57,12 +57,12 @@ REPLACED_MAX: Final = 64
 
 
 class NeedsTask(NamedTuple):
-    """Returned instead of an outcome: a task has to prepare the change from `present`.
+    """Returned instead of an outcome: a task has to prepare the change from `current`.
 
     Nothing was changed.
     """
 
-    present: Value | None
+    current: Value | None
     is_script: bool = False
     """Whether the change waits for a script, which would be costly to run again."""
 
@@ -71,7 +71,7 @@ _Divisible: TypeAlias = Elements[Any] | Items | EntryStream
 _Parts: TypeAlias = PartList | ItemParts | Chunks
 
 
-class _Crowded(NamedTuple):
+class _NeedsSplit(NamedTuple):
     """The value of the key holds so many elements that new parts should be stored."""
 
     elements: _Divisible
@@ -79,16 +79,16 @@ class _Crowded(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _ChangeResult:
-    """The result of applying a change to the value `present`."""
+    """The result of applying a change to the value `current`."""
 
-    present: Value | None
+    current: Value | None
     after: Value | None
     outcome: KeyOutcome
     parts_before: _Parts = UNDIVIDED
     parts_after: _Parts = UNDIVIDED
 
 
-_Steps: TypeAlias = Generator[MissingError | Pending | _Crowded | None, None, _ChangeResult]
+_Steps: TypeAlias = Generator[MissingError | Pending | _NeedsSplit | None, None, _ChangeResult]
 
 
 class Attempt:
@@ -97,10 +97,10 @@ class Attempt:
     __slots__ = (
         "_change",
         "_contents",
-        "_made",
         "_now_ms",
         "_parts",
         "_prepared",
+        "_result",
         "_rewriting",
         "_stored",
         "_tries",
@@ -112,7 +112,7 @@ class Attempt:
         self.key, self._change, self._parts, self._now_ms = key, change, parts, now_ms
         self._contents: dict[bytes, Content] | None = None
         """Contents of the parts that this change needs, kept even if the cache drops them."""
-        self._made: _ChangeResult | None = None
+        self._result: _ChangeResult | None = None
         self._prepared: _ChangeResult | None = None
         self._rewriting: Rewriting | ItemMove | Chunking | None = None
         """New parts that are stored. They can be used even if others change elements meanwhile."""
@@ -123,58 +123,58 @@ class Attempt:
     # Inside consensus --------------------------------------------------------------------
 
     def __call__(
-        self, present: Value | None
+        self, current: Value | None
     ) -> tuple[Value | None, KeyOutcome | CommandError | NeedsTask]:
-        """Return (new value, answer) for the key's `present` value; consensus calls this."""
+        """Return (new value, answer) for the key's `current` value; consensus calls this."""
         prepared = self._prepared
-        if prepared is not None and prepared.present == present:
-            self._made = prepared
+        if prepared is not None and prepared.current == current:
+            self._result = prepared
             return prepared.after, prepared.outcome
-        self._made = None
-        steps = self._steps(present)
-        is_patient = self._tries < PREPARED_MAX
-        until = 0.0
+        self._result = None
+        steps = self._steps(current)
+        may_defer = self._tries < PREPARED_MAX
+        deadline = 0.0
         try:
             while True:
                 need = next(steps)
-                if isinstance(need, Pending) and not is_patient:
+                if isinstance(need, Pending) and not may_defer:
                     need.block()
                     continue
-                if isinstance(need, MissingError) or (is_patient and need is not None):
-                    return present, NeedsTask(present, isinstance(need, Pending))
+                if isinstance(need, MissingError) or (may_defer and need is not None):
+                    return current, NeedsTask(current, isinstance(need, Pending))
                 now = time.thread_time()
-                until = until or now + TURN_S_MAX
-                if is_patient and now > until:
-                    return present, NeedsTask(present)
+                deadline = deadline or now + TURN_S_MAX
+                if may_defer and now > deadline:
+                    return current, NeedsTask(current)
         except StopIteration as end:
-            made: _ChangeResult = end.value
+            result: _ChangeResult = end.value
         except SeveralKeysError:
-            return present, NeedsTask(present)
+            return current, NeedsTask(current)
         except CommandError as error:
-            return present, error
+            return current, error
         except DocumentError as error:
-            return present, CommandError(*error.args)
+            return current, CommandError(*error.args)
         finally:
             steps.close()
-        self._made = made
-        return made.after, made.outcome
+        self._result = result
+        return result.after, result.outcome
 
-    def _steps(self, present: Value | None) -> _Steps:
+    def _steps(self, current: Value | None) -> _Steps:
         """Apply the change; yield whatever is missing, and None after each step of a long one."""
         is_first = self._contents is None
         document = None
-        if present is not None:
-            document = decode(present, self._find, self._find_ranking, is_in_haste=is_first)
+        if current is not None:
+            document = decode(current, self._find, self._find_ranking, is_in_haste=is_first)
         before = _parts_of(document)
         outcome = yield from steps_of(self._change, document, self._now_ms)
         after = outcome.document
         if after is document:
-            return _ChangeResult(present, present, outcome)
+            return _ChangeResult(current, current, outcome)
         if after is None or after.has_expired(self._now_ms):
-            return _ChangeResult(present, None, outcome, before)
+            return _ChangeResult(current, None, outcome, before)
         content = after.content
         if isinstance(content, bytes):
-            return _ChangeResult(present, encode(after), outcome, before)
+            return _ChangeResult(current, encode(after), outcome, before)
         match content, self._rewriting:
             case (Elements(), Rewriting() as new):
                 yield from retry_until_loaded(partial(content.rewrite, new))
@@ -182,11 +182,11 @@ class Attempt:
                 content.rewrite(moving)
             case (EntryStream(), Chunking() as chunks):
                 content.rewrite(chunks)
-        value = _encoded(after)
-        if _is_crowded(value, content, present) and self._parts.may_divide:
-            yield _Crowded(content)
+        value = _encode_if_fits(after)
+        if _needs_split(value, content, current) and self._parts.may_divide:
+            yield _NeedsSplit(content)
             value = None
-        return _ChangeResult(present, value or encode(after), outcome, before, _parts_of(after))
+        return _ChangeResult(current, value or encode(after), outcome, before, _parts_of(after))
 
     def _find(self, part: bytes) -> Content | None:
         content = None if self._contents is None else self._contents.get(part)
@@ -209,9 +209,9 @@ class Attempt:
         """
         answer = await values.change(self.key, self)
         if isinstance(answer, NeedsTask) and answer.is_script:
-            places = [(self.key[0], self.key[1:])]
-            has_to_wait = queue.is_wanted(places)
-            async with queue.turn(places):
+            keys = [(self.key[0], self.key[1:])]
+            has_to_wait = queue.is_wanted(keys)
+            async with queue.turn(keys):
                 if has_to_wait:
                     answer = await values.change(self.key, self)
                 return await self._finish(values, answer)
@@ -223,10 +223,10 @@ class Attempt:
         """Prepare and submit the change until consensus has an outcome."""
         while isinstance(answer, NeedsTask):
             with ExitStack() as stack:
-                made = await self._prepare(answer.present, stack)
-                if made is not None and made.after is made.present:
-                    return made.outcome  # Only a read: consensus has supplied the value.
-                self._prepared = made
+                result = await self._prepare(answer.current, stack)
+                if result is not None and result.after is result.current:
+                    return result.outcome  # Only a read: consensus has supplied the value.
+                self._prepared = result
                 answer = await values.change(self.key, self)
         self.remove_unused_parts()
         if isinstance(answer, CommandError):
@@ -235,17 +235,17 @@ class Attempt:
 
     def remove_unused_parts(self) -> None:
         """Remove the parts that no key refers to any more, once consensus has answered."""
-        made = self._made
-        if made is None:
+        result = self._result
+        if result is None:
             unused = self._stored
-        elif made.parts_before == made.parts_after and not self._stored:
+        elif result.parts_before == result.parts_after and not self._stored:
             return
         else:
-            unused = {*made.parts_before.names, *self._stored} - {*made.parts_after.names}
+            unused = {*result.parts_before.names, *self._stored} - {*result.parts_after.names}
         self._parts.remove(self.key, unused)
 
-    async def _prepare(self, present: Value | None, stack: ExitStack) -> _ChangeResult | None:
-        """Compute the change from `present` in time slices; None means "submit it again".
+    async def _prepare(self, current: Value | None, stack: ExitStack) -> _ChangeResult | None:
+        """Compute the change from `current` in time slices; None means "submit it again".
 
         `stack` holds the lock for writing new parts; the caller closes it after the change.
         """
@@ -253,7 +253,7 @@ class Attempt:
         if self._contents is None:
             self._contents = {}
         pace = TaskPace()
-        steps = self._steps(present)
+        steps = self._steps(current)
         try:
             while True:
                 need = next(steps)
@@ -267,8 +267,8 @@ class Attempt:
                 elif not await self._divide(need.elements, stack):
                     return None
         except StopIteration as end:
-            made: _ChangeResult = end.value
-            return made
+            result: _ChangeResult = end.value
+            return result
         except DocumentError as error:
             raise CommandError(*error.args) from error
         finally:
@@ -328,7 +328,7 @@ def decode_undivided(value: Value) -> Document | None:
     return None if _parts_of(document).names else document
 
 
-def _encoded(document: Document) -> Value | None:
+def _encode_if_fits(document: Document) -> Value | None:
     """Return the stored form of `document`, or None if it is too large."""
     try:
         return encode(document)
@@ -336,7 +336,7 @@ def _encoded(document: Document) -> Value | None:
         return None
 
 
-def _is_crowded(value: Value | None, elements: _Divisible, present: Value | None) -> bool:
+def _needs_split(value: Value | None, elements: _Divisible, current: Value | None) -> bool:
     """Return whether the key's own value has grown so large that elements should move to parts.
 
     A change that adds many elements at a time may leave more of them in the value. Otherwise nearly
@@ -347,8 +347,8 @@ def _is_crowded(value: Value | None, elements: _Divisible, present: Value | None
     if isinstance(elements, EntryStream):
         return elements.is_crowded
     size_bytes_max = OWN_BYTES_MAX + PART_BYTES_LISTED * len(elements.parts.names)
-    if present is not None and elements.parts.names:
-        size_bytes_max += MORE_AT_A_TIME * max(0, len(value.data) - len(present.data))
+    if current is not None and elements.parts.names:
+        size_bytes_max += MORE_AT_A_TIME * max(0, len(value.data) - len(current.data))
     return len(value.data) > size_bytes_max
 
 

@@ -456,16 +456,18 @@ class Keyspace:
             return
         for event in events:
             if isinstance(event, Publication):
-                self._tell(event)
+                self._publish(event)
                 continue
             word = event.encode()
             for channel, message in (
                 (b"__keyspace@%d__:%b" % (self.number, key), word),
                 (b"__keyevent@%d__:%b" % (self.number, word), key),
             ):
-                self._tell(Publication(SubscribedName(SubscriptionKind.CHANNEL, channel), message))
+                self._publish(
+                    Publication(SubscribedName(SubscriptionKind.CHANNEL, channel), message)
+                )
 
-    def _tell(self, publication: Publication) -> None:
+    def _publish(self, publication: Publication) -> None:
         if isinstance(self.values, TransactionSnapshot):
             self.values.publications.append(publication)
         else:

@@ -67,7 +67,7 @@ class Subscriber(Protocol):
 class Post(Protocol):
     """Sends to the other members, as `BestEffortBroadcasts.post` does."""
 
-    def __call__(self, topic: Topic[T], *said: T, to: NodeName | None = None) -> None:
+    def __call__(self, topic: Topic[T], *payloads: T, to: NodeName | None = None) -> None:
         """Send to all members, or only to `to`, without waiting for any."""
         ...
 
@@ -78,7 +78,7 @@ class _Delivery:
 
     receivers: int | None = None
     """None until all of them have been sent the publication."""
-    over: trio.Event | None = None
+    done: trio.Event | None = None
 
 
 class Hub:
@@ -90,8 +90,8 @@ class Hub:
 
     def __init__(self, post: Post) -> None:
         self._post = post
-        self._here: Subscriptions[Subscriber] = Subscriptions()
-        self._elsewhere = RemoteSubscribers()
+        self._local: Subscriptions[Subscriber] = Subscriptions()
+        self._remote = RemoteSubscribers()
         self._cutter = PartCutter()
         self._joiners: dict[NodeName, PartJoiner] = defaultdict(PartJoiner)
         self.clients: set[Subscriber] = set()
@@ -103,15 +103,15 @@ class Hub:
 
     def has_room(self, more_bytes: int) -> bool:
         """Return whether there is room for further subscriptions that take `more_bytes`."""
-        return self._here.has_room(more_bytes)
+        return self._local.has_room(more_bytes)
 
     def subscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """Subscribe `client` to `names`, to none of which it subscribes yet."""
-        self._change(self._here.add, client, names)
+        self._change(self._local.add, client, names)
 
     def unsubscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
         """End the subscriptions of `client` to `names`, all of which must exist."""
-        self._change(self._here.remove, client, names)
+        self._change(self._local.remove, client, names)
 
     def publish(self, publication: Publication) -> int | Awaitable[int]:
         """Send to all subscribers: immediately to as many as one turn allows, to the others later.
@@ -123,26 +123,26 @@ class Hub:
         self._post(PUBLICATIONS, *self._cutter.cut(publication))
         delivery = _Delivery()
         self.turns.begin(self._deliver(publication, delivery))
-        return _receivers(delivery) if delivery.receivers is None else delivery.receivers
+        return _wait_for_count(delivery) if delivery.receivers is None else delivery.receivers
 
     @property
     def has_subscribers(self) -> bool:
         """Whether any client of any node has a subscription."""
-        return bool(self._here.total or self._elsewhere.counts())
+        return bool(self._local.total or self._remote.counts())
 
     def tell(self, publication: Publication) -> None:
         """Send to all subscribers, without waiting for the delivery."""
-        self.turns.begin(self._tell(publication))
+        self.turns.begin(self._publish_uncounted(publication))
 
     def count(self, name: SubscribedName) -> int:
         """Return how many clients of all nodes subscribe to exactly `name`."""
-        return self._here.count(name) + self._elsewhere.counts().get(name, 0)
+        return self._local.count(name) + self._remote.counts().get(name, 0)
 
     async def names(self, kind: SubscriptionKind, wanted: re.Pattern[bytes]) -> list[bytes]:
         """Return the names of one kind that match `wanted` and have a subscriber at any node."""
         found: dict[bytes, None] = {}
         pace = TaskPace()
-        for name in [*self._here.names(), *self._elsewhere.counts()]:
+        for name in [*self._local.names(), *self._remote.counts()]:
             if name.kind is kind and wanted.fullmatch(name.text):
                 found[name.text] = None
             await pace.step()
@@ -150,17 +150,17 @@ class Hub:
 
     def subscriptions_here(self) -> int:
         """Return how many subscriptions this node's clients have."""
-        return self._here.total
+        return self._local.total
 
     # Called for members ------------------------------------------------------------------
 
     def opened(self, peer: NodeName) -> None:
         """Send all subscriptions to `peer`, which can be reached now and may not know them."""
-        self.turns.begin(self._tell_all(peer))
+        self.turns.begin(self._send_snapshot(peer))
 
     def closed(self, peer: NodeName) -> None:
         """Drop the subscriber counts of `peer`, which cannot be reached any more."""
-        self.turns.begin(self._elsewhere.forget(peer))
+        self.turns.begin(self._remote.forget(peer))
         self._joiners.pop(peer, None)
 
     def hear_publication(self, peer: NodeName, part: PublicationPart) -> None:
@@ -174,9 +174,9 @@ class Hub:
             self.counters.received += 1
             self.turns.begin(self._deliver(publication))
 
-    def hear_subscriptions(self, peer: NodeName, told: SubscriberCounts) -> None:
+    def hear_subscriptions(self, peer: NodeName, report: SubscriberCounts) -> None:
         """Receive the subscriber counts of another node."""
-        self.turns.begin(self._take_over(peer, told.by_name(), is_snapshot=told.is_snapshot))
+        self.turns.begin(self._apply_counts(peer, report.by_name(), is_snapshot=report.is_snapshot))
 
     def _change(
         self,
@@ -187,29 +187,29 @@ class Hub:
         changed = {}
         for name in names:
             act(client, name)
-            changed[name] = self._here.count(name)
+            changed[name] = self._local.count(name)
         if changed:
             self._post(SUBSCRIPTIONS, *pages(changed))
 
-    def _tell_all(self, peer: NodeName) -> Work:
-        names, is_snapshot = self._here.names(), True
+    def _send_snapshot(self, peer: NodeName) -> Work:
+        names, is_snapshot = self._local.names(), True
         for part in slices(names) if names else [names]:
             # Changes since the first part were also announced separately.
-            counts = {name: self._here.count(name) for name in part}
+            counts = {name: self._local.count(name) for name in part}
             self._post(SUBSCRIPTIONS, *pages(counts, is_snapshot=is_snapshot), to=peer)
             is_snapshot = False
             yield from repeat(None, len(part))
 
-    def _take_over(
+    def _apply_counts(
         self, peer: NodeName, counts: Mapping[SubscribedName, int], *, is_snapshot: bool
     ) -> Work:
         if is_snapshot:
-            yield from self._elsewhere.forget(peer)
-        self._elsewhere.change(peer, counts)
+            yield from self._remote.forget(peer)
+        self._remote.change(peer, counts)
         yield from repeat(None, len(counts))
 
-    def _tell(self, publication: Publication) -> Work:
-        for receivers in self._elsewhere.receivers(publication.channel):
+    def _publish_uncounted(self, publication: Publication) -> Work:
+        for receivers in self._remote.receivers(publication.channel):
             if receivers:
                 self._post(PUBLICATIONS, *self._cutter.cut(publication))
                 break
@@ -222,7 +222,7 @@ class Hub:
         encoded: dict[bytes, bytes] = {}
         encoded_for, count = channel, 0
         try:
-            for receiver in self._here.receivers(channel):
+            for receiver in self._local.receivers(channel):
                 if receiver is not None:
                     name, client = receiver
                     if name is not encoded_for:
@@ -235,21 +235,21 @@ class Hub:
                     self.counters.delivered += 1
                 yield
             if delivery is not None:
-                for receivers in self._elsewhere.receivers(channel):
+                for receivers in self._remote.receivers(channel):
                     count += receivers
                     yield
         finally:  # The publisher must not wait forever after an internal error.
             if delivery is not None:
                 delivery.receivers = count
-                if delivery.over is not None:
-                    delivery.over.set()
+                if delivery.done is not None:
+                    delivery.done.set()
 
 
-async def _receivers(delivery: _Delivery) -> int:
+async def _wait_for_count(delivery: _Delivery) -> int:
     """Return the number of receivers, once all have been sent the publication."""
-    delivery.over = trio.Event()
+    delivery.done = trio.Event()
     while delivery.receivers is None:
-        await delivery.over.wait()
+        await delivery.done.wait()
     return delivery.receivers
 
 

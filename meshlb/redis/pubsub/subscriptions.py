@@ -84,15 +84,15 @@ class Patterns:
     def _compare(self, channel: SubscribedName) -> Iterator[SubscribedName | None]:
         yield channel
         for length in tuple(self._by_prefix):
-            alike = self._by_prefix.get(length, {}).get(channel.text[:length], {})
-            for name, expression in tuple(alike.items()):
+            candidates = self._by_prefix.get(length, {}).get(channel.text[:length], {})
+            for name, expression in tuple(candidates.items()):
                 if name.text[length:] == b"*":  # Every channel with this beginning matches.
                     yield name
                     continue
                 if expression is None:
                     expression = compiled(name.text)
-                    if name in alike:
-                        alike[name] = expression
+                    if name in candidates:
+                        candidates[name] = expression
                 yield name if expression.fullmatch(channel.text) else None
 
 
@@ -159,7 +159,7 @@ class RemoteSubscribers:
     """The numbers of subscribers that the other nodes report."""
 
     def __init__(self) -> None:
-        self._told: dict[NodeName, dict[SubscribedName, int]] = {}
+        self._by_member: dict[NodeName, dict[SubscribedName, int]] = {}
         self._sizes_bytes: Counter[NodeName] = Counter()
         self._sums: Counter[SubscribedName] = Counter()
         self._patterns = Patterns()
@@ -169,14 +169,14 @@ class RemoteSubscribers:
 
         Names beyond the limit of one node are ignored.
         """
-        told = self._told.setdefault(member, {})
+        stored = self._by_member.setdefault(member, {})
         for name, count in counts.items():
-            if name in told:
+            if name in stored:
                 self._sizes_bytes[member] -= size_bytes(name)
-                self._add(name, -told.pop(name))
+                self._add(name, -stored.pop(name))
             if count and self._sizes_bytes[member] + size_bytes(name) <= SUBSCRIPTIONS_BYTES_MAX:
                 self._sizes_bytes[member] += size_bytes(name)
-                told[name] = count
+                stored[name] = count
                 self._add(name, count)
 
     def forget(self, member: NodeName) -> Iterator[None]:
@@ -185,7 +185,7 @@ class RemoteSubscribers:
         This is done step by step; `change` may be called only after the last step.
         """
         self._sizes_bytes.pop(member, None)
-        for name, count in self._told.pop(member, {}).items():
+        for name, count in self._by_member.pop(member, {}).items():
             self._add(name, -count)
             yield
 
@@ -202,13 +202,13 @@ class RemoteSubscribers:
             yield 0 if name is None else self._sums.get(name, 0)
 
     def _add(self, name: SubscribedName, difference: int) -> None:
-        was_there = name in self._sums
+        had_subscribers = name in self._sums
         self._sums[name] += difference
-        is_there = bool(self._sums[name])
-        if not is_there:
+        has_subscribers = bool(self._sums[name])
+        if not has_subscribers:
             del self._sums[name]
-        if name.kind is SubscriptionKind.PATTERN and is_there != was_there:
-            (self._patterns.add if is_there else self._patterns.remove)(name)
+        if name.kind is SubscriptionKind.PATTERN and has_subscribers != had_subscribers:
+            (self._patterns.add if has_subscribers else self._patterns.remove)(name)
 
 
 def size_bytes(name: SubscribedName) -> int:

@@ -25,7 +25,7 @@ class Version(NamedTuple):
     """The version of a key at some time, even if the key did not exist."""
 
     version: Ballot | None
-    is_there: bool
+    exists: bool
 
     @classmethod
     def of(cls, seen: VersionedAnswer[Value | None]) -> Self:
@@ -34,7 +34,7 @@ class Version(NamedTuple):
 
     def is_same(self, before: "Version") -> bool:
         """Return whether the key is unchanged since `before`, as far as members remember."""
-        is_forgotten = self.version == ZERO and not before.is_there
+        is_forgotten = self.version == ZERO and not before.exists
         return is_forgotten or self == before
 
 

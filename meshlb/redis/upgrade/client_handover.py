@@ -118,8 +118,8 @@ def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:
     transaction = client.transaction
     transaction.is_open = state.get("multi", False)
     transaction.is_faulty = state.get("faulty", False)
-    for database, key, ballot, is_there in state.get("watched", ()):
-        transaction.watched[database, key] = Version(ballot and Ballot(*ballot), is_there)
+    for database, key, ballot, exists in state.get("watched", ()):
+        transaction.watched[database, key] = Version(ballot and Ballot(*ballot), exists)
     for request in state.get("queued", ()):
         if isinstance(call := call_of(client, request), Call):
             transaction.queue(call, call.arguments)

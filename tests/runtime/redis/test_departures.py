@@ -388,7 +388,7 @@ def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> N
     """If this fails, add the new attribute to `client_handover`, or explain it here."""
     passed_on = {"number", "name", "dialect", "keyspace", "_names", "transaction", "password_given"}
     passed_on |= {"is_authenticated", "has_waited", "waited_s", "may_have_lost_scripts"}
-    of_the_server = {"hub", "counters", "_passwords", "send", "until_gone", "is_there"}
+    of_the_server = {"hub", "counters", "_passwords", "send", "until_gone", "is_connected"}
     within_a_request = {"may_wait", "is_leaving", "has_to_go"}
     hub = Hub(lambda topic, *payloads, to=None: None)
     client = ClientState(hub, number=1, password=None, send=lambda encoded: None)

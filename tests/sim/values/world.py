@@ -66,7 +66,7 @@ QUICK = {
         "CHANGE_TIMEOUT_S": 1.0,
         "WALL_CLOCK_S": 0.2,
         "LAG_STEP_S": 0.05,
-        "STOOD_STILL_S": 0.3,
+        "STALL_S": 0.3,
         "SIGNS_S": 0.05,
         "RETRY_S": 0.1,
         "HUNG_S": 0.2,

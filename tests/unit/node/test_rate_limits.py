@@ -205,7 +205,7 @@ async def test_nothing_stays_of_the_reports_of_a_former_member() -> None:
     for sender in ("n1", "former"):
         node.hear(sender, msgpack.packb((b"a route ", {b"c": 1})))
     node.opened("n2")
-    assert [*node.sharing._told_at] == ["n1"]
+    assert [*node.sharing._reported_at] == ["n1"]
 
 
 async def test_requests_that_are_reported_after_the_totals_count_once() -> None:

@@ -11,7 +11,7 @@ from meshlb.errors import StoreError
 from meshlb.node import upkeep
 from meshlb.node.upkeep import (
     CONTACT_EVERY_S,
-    PAUSE_CONFIRMED_S,
+    DOWNTIME_GRACE_S,
     SWEEP_PINS_MAX,
     SWEEP_ROUND_S,
     SWEEP_STEP_S_MIN,
@@ -137,11 +137,11 @@ async def test_a_large_store_is_swept_more_often(autojump_clock) -> None:
     assert len(store.swept) == 3
 
 
-@pytest.mark.parametrize(("quorate", "kept_s"), [(True, PAUSE_CONFIRMED_S), (False, 200)])
+@pytest.mark.parametrize(("quorate", "kept_s"), [(True, DOWNTIME_GRACE_S), (False, 200)])
 async def test_pins_that_expired_during_a_long_pause_are_kept_for_a_while(
     autojump_clock, monkeypatch, quorate: bool, kept_s: float
 ) -> None:
-    monkeypatch.setattr(upkeep, "PAUSE_DOUBTED_S_MAX", 200)
+    monkeypatch.setattr(upkeep, "DOWNTIME_GRACE_S_MAX", 200)
     store = Store()
     store.contacts, store.needs_sync = [-100_000.0], False
     async with kept(store, quorate=quorate):

@@ -276,7 +276,7 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
     Services that rely on the address differ in the field that they read, and many take the first
     item of a list, which anybody may have written.
     """
-    told = [b"X-Real-IP: %b\r\n" % client]
+    added = [b"X-Real-IP: %b\r\n" % client]
     for line in lines.split(b"\r\n")[:-1]:
         name = line.partition(b":")[0]
         folded = hyphenated(name)
@@ -286,12 +286,12 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
                 for each in (b"host", b"proto")
             )
             element = b'for=%b;host="%b";proto=%b' % (_forwarded_node(client), host, proto)
-            told.append(b"Forwarded: %b\r\n" % element)
+            added.append(b"Forwarded: %b\r\n" % element)
         elif not names_client_address(name):
-            told.append(line + b"\r\n")
+            added.append(line + b"\r\n")
         elif folded != b"x-real-ip":
-            told.append(b"%b: %b\r\n" % (name, client))
-    return b"".join(told)
+            added.append(b"%b: %b\r\n" % (name, client))
+    return b"".join(added)
 
 
 def _own(client: bytes, host: bytes, secure: bool) -> bytes:
@@ -306,9 +306,9 @@ def _is_secure(
     if account is not None and account.proto is not None and b"x-forwarded-for" not in stated:
         return account.proto.lower() in (b"https", b"wss")
     for name in TELL_OF_TLS:
-        said = stated.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
-        if said:
-            return said.partition(b",")[0].strip(b" \t").lower() in _SECURE
+        value = stated.get(name) if name.startswith(b"x-forwarded-") else request.field(name)
+        if value:
+            return value.partition(b",")[0].strip(b" \t").lower() in _SECURE
     if account is not None and account.proto is not None:
         return account.proto.lower() in (b"https", b"wss")
     return secure

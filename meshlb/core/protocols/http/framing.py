@@ -36,7 +36,7 @@ from meshlb.core.protocols.http.fields import (
     hyphenated,
     is_field_line,
 )
-from meshlb.core.protocols.http.response_repair import MalformedLineError, mended_line
+from meshlb.core.protocols.http.response_repair import MalformedLineError, repair_line
 from meshlb.errors import DownstreamError
 from meshlb.records import dataclass
 
@@ -488,7 +488,7 @@ class ChunkedReader:
             raise BodyError("too many trailers")
         if self._is_response:
             try:
-                line = mended_line(line[:-2]) + b"\r\n"
+                line = repair_line(line[:-2]) + b"\r\n"
             except MalformedLineError as error:
                 raise BodyError(f"in the trailers, {error}") from None
         elif is_field_line(line[:-2]) is None:

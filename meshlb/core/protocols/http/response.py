@@ -47,7 +47,7 @@ from meshlb.core.protocols.http.framing import (
     NO_BODY,
     Body,
 )
-from meshlb.core.protocols.http.response_repair import mended_head, shown
+from meshlb.core.protocols.http.response_repair import repair_head, shown
 from meshlb.core.protocols.http.websocket import accepts_websocket
 from meshlb.errors import MeshlbError, UpstreamError
 from meshlb.records import dataclass
@@ -260,7 +260,7 @@ class ResponseParser:
         try:
             return self._read_strictly(head, head, method)
         except UpstreamError:
-            mended = mended_head(head)
+            mended = repair_head(head)
         return self._read_strictly(head, mended, method)
 
     def _read_strictly(self, as_sent: bytes, head: bytes, method: bytes) -> ResponseHead:
@@ -413,11 +413,11 @@ def _guard_line(lines: bytes) -> bytes:
     store the response without Set-Cookie, and others revalidate it each time.
     """
     block = b"\n" + lines
-    said = field_value(block, b"cache-control")
+    cache_control = field_value(block, b"cache-control")
     has_dates = any(field_value(block, name) is not None for name in (b"expires", b"last-modified"))
-    if said is None and not has_dates:
+    if cache_control is None and not has_dates:
         return b""
-    words = {word.partition(b"=")[0] for word in list_items((said or b"",))}
+    words = {word.partition(b"=")[0] for word in list_items((cache_control or b"",))}
     return b"" if words & _NOT_SHARED else b'Cache-Control: no-cache="Set-Cookie"\r\n'
 
 

@@ -37,7 +37,7 @@ class MalformedLineError(ValueError):
     """A field line that does not have exactly one meaning; the message contains its name."""
 
 
-def mended_head(head: bytes) -> bytes:
+def repair_head(head: bytes) -> bytes:
     """Return the response head that `head` stands for, in the grammar of `fields`.
 
     Args:
@@ -52,39 +52,39 @@ def mended_head(head: bytes) -> bytes:
         raise backend_fault(400, "the status line is malformed")
     version = b"1.0" if match[1] == b"1.0" else b"1.1"
     reason = (match[3] or b"").translate(_WITHOUT_CONTROLS)
-    mended = [b"HTTP/%b %b %b" % (version, match[2], reason)]
+    repaired = [b"HTTP/%b %b %b" % (version, match[2], reason)]
     lines = head[match.end() :].split(b"\n")
     if len(lines) - 2 > RESPONSE_FIELDS_MAX:
         return head
-    name, has_crlf, follows_lf = b"", match[4] == b"\r\n", False
+    name, has_crlf, ends_in_lf = b"", match[4] == b"\r\n", False
     for line in lines[:-2]:
         if line[:1] in (b" ", b"\t"):
-            what = (
+            problem = (
                 f"{shown(name)} is folded over several lines"
                 if name
                 else "the first field begins with whitespace"
             )
-            raise backend_fault(400, what)
+            raise backend_fault(400, problem)
         name = line.partition(b":")[0]
-        was_behind_lf, follows_lf = follows_lf, not line.endswith(b"\r")
-        if has_crlf and (was_behind_lf or follows_lf) and name.strip(b" \t").lower() in _FRAMING:
+        follows_lf, ends_in_lf = ends_in_lf, not line.endswith(b"\r")
+        if has_crlf and (follows_lf or ends_in_lf) and name.strip(b" \t").lower() in _FRAMING:
             # To a reader that accepts only CRLF, the field has another value, or is part of one.
             raise backend_fault(
                 400, f"{shown(name)} is next to a bare LF, while other lines end in CRLF"
             )
-        if not follows_lf:
+        if not ends_in_lf:
             has_crlf = True
             line = line[:-1]
         try:
-            mended.append(mended_line(line))
+            repaired.append(repair_line(line))
         except MalformedLineError as error:
             raise backend_fault(400, str(error)) from None
-    if has_crlf and follows_lf:
+    if has_crlf and ends_in_lf:
         raise backend_fault(400, f"the head ends after a bare LF, in the line of {shown(name)}")
-    return b"\r\n".join((*mended, b"", b""))
+    return b"\r\n".join((*repaired, b"", b""))
 
 
-def mended_line(line: bytes) -> bytes:
+def repair_line(line: bytes) -> bytes:
     """Return the valid field line that `line` stands for; neither has a CRLF.
 
     Raises:

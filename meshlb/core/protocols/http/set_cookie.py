@@ -79,18 +79,18 @@ def read_set_cookie(
     name, value = name.strip(_BLANK), value.strip(_BLANK)
     if not (equals and name) or len(name) + len(value) > COOKIE_BYTES_MAX or _has_controls(field):
         return None
-    said: dict[bytes, bytes] = {}
+    by_name: dict[bytes, bytes] = {}
     for attribute in attributes:
         key, _, content = attribute.partition(b"=")
         key, content = key.strip(_BLANK).lower(), content.strip(_BLANK)
         if len(content) <= ATTRIBUTE_BYTES_MAX and _counts(key, content):
-            said[key] = content
-    domain = said.get(b"domain", b"").removeprefix(b".").lower()
-    path = said.get(b"path", b"")
+            by_name[key] = content
+    domain = by_name.get(b"domain", b"").removeprefix(b".").lower()
+    path = by_name.get(b"path", b"")
     prefix = name[:9].lower()
-    if prefix == b"__secure-" and b"secure" not in said:
+    if prefix == b"__secure-" and b"secure" not in by_name:
         return None
-    if prefix.startswith(b"__host-") and (b"secure" not in said or domain or path != b"/"):
+    if prefix.startswith(b"__host-") and (b"secure" not in by_name or domain or path != b"/"):
         return None
     if not path.startswith(b"/"):
         path = default_path
@@ -99,11 +99,11 @@ def read_set_cookie(
         value,
         domain,
         path,
-        _is_over(said, now),
-        b"partitioned" in said,
-        b"secure" in said,
-        b"httponly" in said,
-        said.get(b"samesite", b"").lower(),
+        _is_over(by_name, now),
+        b"partitioned" in by_name,
+        b"secure" in by_name,
+        b"httponly" in by_name,
+        by_name.get(b"samesite", b"").lower(),
     )
 
 
@@ -150,11 +150,11 @@ def _counts(key: bytes, content: bytes) -> bool:
     return key != b"expires" or parse_cookie_date(content) is not None
 
 
-def _is_over(said: dict[bytes, bytes], now: float | None) -> bool:
-    max_age = said.get(b"max-age")
+def _is_over(attributes: dict[bytes, bytes], now: float | None) -> bool:
+    max_age = attributes.get(b"max-age")
     if max_age is not None:
         return max_age.startswith(b"-") or not max_age.strip(b"0")
-    expires = said.get(b"expires")
+    expires = attributes.get(b"expires")
     if expires is None or now is None:
         return False
     date = parse_cookie_date(expires)

@@ -64,7 +64,7 @@ def popping_first(arguments: Request, pops: Mapping[bytes, Planner]) -> CommandP
 # Waiting -----------------------------------------------------------------------------------
 
 
-def _patience_s(text: bytes) -> float:
+def _parse_timeout_s(text: bytes) -> float:
     """Parse a timeout in seconds; 0 means none."""
     error = "ERR timeout is not a float or out of range"
     seconds = decimal(text, error)
@@ -93,7 +93,7 @@ def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
 
     async def take(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
         *keys, timeout = arguments
-        patience_s = _patience_s(timeout)
+        timeout_s = _parse_timeout_s(timeout)
 
         async def take_from(key: bytes) -> Reply:
             taken = await keyspace.carry_out(pop([key]))
@@ -101,7 +101,7 @@ def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
                 return None
             return [key, *(taken if isinstance(taken, list) else [taken])]
 
-        async def look(has_waited: bool) -> Reply:
+        async def attempt(has_waited: bool) -> Reply:
             if has_waited:
                 return await find_in(keys, take_from)
             for key in keys:
@@ -110,7 +110,7 @@ def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
             return None
 
         give_back = _giving_back(keyspace, put_back)
-        found = await until_found(client, keyspace, keys, look, patience_s, give_back)
+        found = await until_found(client, keyspace, keys, attempt, timeout_s, give_back)
         return NO_ARRAY if found is None else found
 
     return take
@@ -130,13 +130,13 @@ async def until_done(
     `take_from` does the same for a single key, and raises an error if that has another type.
     """
 
-    async def look(has_waited: bool) -> Reply:
+    async def attempt(has_waited: bool) -> Reply:
         if has_waited:
             return await find_in(keys, take_from)
         reply = await run(client, call)
         return None if reply is NO_ARRAY else reply
 
-    found = await until_found(client, keyspace, keys, look, _patience_s(timeout), give_back)
+    found = await until_found(client, keyspace, keys, attempt, _parse_timeout_s(timeout), give_back)
     return NO_ARRAY if found is None and client.may_wait else found
 
 

@@ -9,7 +9,7 @@ from h2.errors import ErrorCodes
 from structlog.testing import capture_logs
 
 from meshlb.core.load.rate_limits import LimitSharing
-from meshlb.proxy.logins.login_service import SAID_MAX, TRIES_MAX
+from meshlb.proxy.logins.login_service import TRIES_MAX, WITHHELD_MAX
 from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
@@ -481,13 +481,13 @@ async def test_a_client_cannot_forge_the_fields_that_the_login_service_sets(rig:
     )
     # Nor where it has nothing to say of that, or has said very much since.
     assert "x-role" not in await let_in(rig, get(b"/app", b"X-Role: boss"), ok(b"", *CLOSES))
-    much = [b"X-Field-%d: a" % number for number in range(SAID_MAX)]
+    much = [b"X-Field-%d: a" % number for number in range(WITHHELD_MAX)]
     told = await let_in(rig, get(b"/app", b"X-Field-7: boss"), ok(b"", *CLOSES, *much))
     assert "x-field-7" not in told
 
 
 async def test_names_of_fields_beyond_the_limit_are_forgotten_at_the_next_response(rig: Rig):
-    names = [b"X-Field-%d: a" % number for number in range(SAID_MAX + 1)]
+    names = [b"X-Field-%d: a" % number for number in range(WITHHELD_MAX + 1)]
     await let_in(rig, get(b"/app"), ok(b"", *CLOSES, *names))
     assert "x-field-7" in await let_in(rig, get(b"/app", b"X-Field-7: a"), ok(b"", *CLOSES))
 

@@ -274,7 +274,7 @@ async def test_changes_are_batched_while_the_disk_writes(
 async def test_a_disk_that_is_far_behind_refuses_clients_until_it_has_caught_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(values_module, "UNTOLD_MAX", 100)
+    monkeypatch.setattr(values_module, "UNSENT_MAX", 100)
     monkeypatch.setattr(values_module, "RETRY_S", 0.01)
 
     async with with_values(tmp_path, is_durable=True) as (values, store):

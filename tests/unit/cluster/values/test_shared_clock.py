@@ -68,16 +68,16 @@ async def test_a_node_waits_for_clock_agreement_up_to_a_timeout(
     assert member.clock.frame.is_guess
 
 
-@pytest.mark.parametrize(("age_s", "shown_ms"), [(1.0, NOW_MS), (PROVEN_AFTER_S, FAST_MS)])
+@pytest.mark.parametrize(("age_s", "clock_ms"), [(1.0, NOW_MS), (PROVEN_AFTER_S, FAST_MS)])
 async def test_the_clock_of_an_earlier_release_is_one_vote_until_it_has_run_for_a_while(
-    autojump_clock: trio.testing.MockClock, tmp_path: Path, age_s: float, shown_ms: int
+    autojump_clock: trio.testing.MockClock, tmp_path: Path, age_s: float, clock_ms: int
 ) -> None:
     member = Member("a", NOW_MS, tmp_path)
     assert member.says(CLOCK).age_s < 0, "the earlier release would adopt a guess"
     member.hear("c", CLOCK, msgpack.packb([2**52, age_s, FAST_MS]))
     Member("b", NOW_MS, tmp_path).greet(member)
     said = member.says(CLOCK)
-    assert (said.shown_ms, said.age_s > age_s) == (shown_ms, True)
+    assert (said.clock_ms, said.age_s > age_s) == (clock_ms, True)
     restarted = Member("a", 5, tmp_path)
     restarted.hear("c", CLOCK, CLOCK.pack(said))
     assert restarted.says(CLOCK) == said
@@ -93,7 +93,7 @@ async def test_the_time_continues_from_its_file_unless_that_is_damaged(
         await member.clock.run()
     if damage is not None:
         (tmp_path / "a").write_bytes(damage)
-    assert Member("a", 5, tmp_path).says(CLOCK).shown_ms == (NOW_MS if damage is None else 5)
+    assert Member("a", 5, tmp_path).says(CLOCK).clock_ms == (NOW_MS if damage is None else 5)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ async def test_the_time_is_saved_less_often_only_while_no_value_changes(
     saved: list[object] = []
     clock.on_change = lambda *time: saved.append(time)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(clock._keep_saved)
+        nursery.start_soon(clock._save_periodically)
         await trio.sleep(250)
         nursery.cancel_scope.cancel()
     assert len(saved) == saves

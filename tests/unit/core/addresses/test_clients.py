@@ -111,7 +111,7 @@ def test_many_small_changes_are_summed_up():
         one, other = [connection(number % 2)], [connection(1 - number % 2)]
         for told in pages(X, ClientReportChanges(one, other)):
             others.receive("b", told, 0.0)
-        assert len(others._heard["b", X]._said) <= CHANGES_MAX
+        assert len(others._stored["b", X]._deltas) <= CHANGES_MAX
     assert others.at(X) == {client(number) for number in range(1, 2_000)}
 
 

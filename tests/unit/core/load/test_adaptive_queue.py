@@ -5,8 +5,8 @@ from collections import deque
 import pytest
 
 from meshlb.core.load.adaptive_queue import (
+    LIFO_TURNS_MAX,
     LONG_S,
-    OWED_TURNS_MAX,
     TURNS_PER_LOSS,
     AdaptiveQueue,
 )
@@ -37,7 +37,7 @@ def test_a_long_queue_takes_the_newest_and_the_oldest_in_turn() -> None:
     assert take(queue_of(5), 5, LONG_S) == [4, 0, 3, 1, 2]
 
 
-@pytest.mark.parametrize(("losses", "turns"), [(1, TURNS_PER_LOSS), (1_000, OWED_TURNS_MAX)])
+@pytest.mark.parametrize(("losses", "turns"), [(1, TURNS_PER_LOSS), (1_000, LIFO_TURNS_MAX)])
 def test_clients_that_give_up_turn_a_limited_number_of_turns_over_to_the_newest(
     losses: int, turns: int
 ) -> None:
@@ -57,10 +57,10 @@ def test_preferred_clients_get_most_turns_but_not_all() -> None:
 def test_no_client_is_hopeless_until_several_have_given_up() -> None:
     queue = queue_of(3)
     queue.note_loss()
-    assert queue.hopeless(1.0, 3_600.0) is None
+    assert queue.next_to_shed(1.0, 3_600.0) is None
     for _ in range(3):
         queue.note_loss()
-    assert (queue.hopeless(1.0, 0.5), queue.hopeless(1.0, 1.0)) == (None, 0)
+    assert (queue.next_to_shed(1.0, 0.5), queue.next_to_shed(1.0, 1.0)) == (None, 0)
 
 
 @pytest.mark.parametrize("factor", [1.1, 1.5, 3, 10])

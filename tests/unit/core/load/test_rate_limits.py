@@ -129,7 +129,7 @@ def test_beyond_the_client_limit_the_emptiest_bucket_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "KEYS_MAX", 100)
-    monkeypatch.setattr(limits, "KEYS_LEAST", 10)
+    monkeypatch.setattr(limits, "KEYS_MIN", 10)
     limit = limit_of()
     let_in(limit, 5, 1.0, b"greedy")
     for n in range(500):

@@ -14,7 +14,7 @@ from meshlb.monitoring.facts.recent_clients import (
     RecentClients,
     RowKey,
 )
-from meshlb.monitoring.facts.response_statistics import LATELY_S
+from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.monitoring.rules.blame import SERVED
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from tests.fakes.mesh import FakeMesh
@@ -51,7 +51,7 @@ def test_only_growth_is_reported_through_resets_and_upgrades() -> None:
     pair.steps({BAD: 90}, {BAD: 91, GOOD: 5}, {BAD: 40}, {BAD: 41}, None, {BAD: 900}, {BAD: 900})
     assert (pair.shown(), pair.meshes[0].told) == ([(5, 2)], [])
     for _ in range(2):
-        pair.now += LATELY_S
+        pair.now += WINDOW_S
         pair.steps({})
     assert not pair.shown()
 

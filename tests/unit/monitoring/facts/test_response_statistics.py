@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.cluster import reports
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters, WorkerCounters
-from meshlb.monitoring.facts.response_statistics import ANSWERS, LATELY_S, ClusterResponseStatistics
+from meshlb.monitoring.facts.response_statistics import ANSWERS, WINDOW_S, ClusterResponseStatistics
 from meshlb.monitoring.facts.traffic import quantile
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.messages import Payload
@@ -55,7 +55,7 @@ class Scene:
 def test_backend_statistics_cover_only_recent_responses() -> None:
     scene = Scene()
     scene.answer("app/s2", 500, *[0.01] * 3)
-    for now in (0.0, LATELY_S, 2 * LATELY_S):
+    for now in (0.0, WINDOW_S, 2 * WINDOW_S):
         scene.answers.rotate(now)
     assert scene.shown == {}
     scene.answer("app/s2", 200, 1.0, 1.0)
@@ -97,7 +97,7 @@ async def test_an_empty_report_is_broadcast_only_once() -> None:
     assert scene.told == []
     scene.answer("app/s1", 200, 0.001)
     await scene.answers.broadcast()
-    for now in (0.0, LATELY_S, 2 * LATELY_S):
+    for now in (0.0, WINDOW_S, 2 * WINDOW_S):
         scene.answers.rotate(now)
     for _ in range(3):
         await scene.answers.broadcast()

@@ -8,7 +8,7 @@ import pytest
 
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.model import KeySource
-from meshlb.monitoring.facts.response_statistics import LATELY_S
+from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionFigures
 from meshlb.views import SessionsView
 from tests.fakes.mesh import FakeMesh
@@ -23,8 +23,8 @@ def test_figures_are_the_recent_ones_of_all_live_nodes() -> None:
     figures = SessionFigures(mesh, lambda: totals)
     figures.step(0)
     totals.update({"app/known": 5, "app/down": 1})
-    figures.step(LATELY_S)
-    figures.step(LATELY_S + 1)
+    figures.step(WINDOW_S)
+    figures.step(WINDOW_S + 1)
     _, (_, payload, _) = mesh.told
     mesh.hear("there", SESSIONS, payload)
     mesh.hear("there", SESSIONS, msgpack.packb([False, [["app", "known", -1]]]))

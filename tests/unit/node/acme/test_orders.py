@@ -33,7 +33,7 @@ from meshlb.node.acme.orders import (
     ORDER_S_MAX,
     PROOF_S_MAX,
     VERDICT_S_MAX,
-    WISH_S_MAX,
+    RETRY_AFTER_S_MAX,
     CertificateIssuer,
     ExpectedChallenge,
     wanted_by,
@@ -502,7 +502,7 @@ async def test_an_order_that_the_authority_never_finishes_is_given_up(
         nursery.start_soon(member.issuing.run)
         await until(lambda: status in authority.orders.values())
         clock.jump(within_s)
-        with trio.fail_after(5 * WISH_S_MAX):
+        with trio.fail_after(5 * RETRY_AFTER_S_MAX):
             await until(lambda: any(known.fault for _, known in member.issuing.known()))
         nursery.cancel_scope.cancel()
 
@@ -574,11 +574,11 @@ async def test_an_order_stops_while_its_lease_cannot_be_renewed(
         raise KeyError
 
     (member,) = meet(tmp_path, Played(), size=1)
-    member.issuing._hold = fail
+    member.issuing._renew_lease = fail
     async with trio.open_nursery() as nursery:
         nursery.start_soon(member.issuing.run)
         await trio.sleep(60)
         assert not member.has_certificate
-        del member.issuing._hold
+        del member.issuing._renew_lease
         await until(lambda: member.has_certificate)
         nursery.cancel_scope.cancel()

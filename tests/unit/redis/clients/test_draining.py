@@ -36,5 +36,5 @@ async def test_a_client_that_never_pauses_is_detected(mock_clock: MockClock) -> 
         busy.asked()
         mock_clock.jump(2 * FOLLOWED_UP_S)
         calm.asked()
-    assert (busy.is_hasty, calm.is_hasty) == (True, False)
+    assert (busy.skips_pause, calm.skips_pause) == (True, False)
     assert trio.current_time() > 0

@@ -12,10 +12,10 @@ from meshlb.redis.clients.liveness import (
     KEEPALIVE_S,
     PROBE_NOW_S,
     ClientLiveness,
-    SocketSigns,
     StallDetector,
+    TcpInfo,
     has_given_up,
-    signs_of,
+    read_tcp_info,
 )
 
 OPEN, HALF_CLOSED, BROKEN = 1, 8, 7
@@ -35,15 +35,15 @@ def pair() -> Iterator[tuple[socket.socket, trio.socket.SocketType]]:
 @pytest.mark.parametrize(
     ("signs", "expected"),
     [
-        (SocketSigns(OPEN, 99.0, 99.0), False),
-        (SocketSigns(HALF_CLOSED, 99.0, 99.0), False),
-        (SocketSigns(HALF_CLOSED, 99.0, 99.0 - GAVE_UP_S), True),
-        (SocketSigns(BROKEN, 0.1, 0.1), False),
-        (SocketSigns(BROKEN, GAVE_UP_S, 0.1), True),
+        (TcpInfo(OPEN, 99.0, 99.0), False),
+        (TcpInfo(HALF_CLOSED, 99.0, 99.0), False),
+        (TcpInfo(HALF_CLOSED, 99.0, 99.0 - GAVE_UP_S), True),
+        (TcpInfo(BROKEN, 0.1, 0.1), False),
+        (TcpInfo(BROKEN, GAVE_UP_S, 0.1), True),
     ],
 )
 def test_a_late_half_close_means_giving_up_and_an_immediate_one_does_not(
-    signs: SocketSigns, *, expected: bool
+    signs: TcpInfo, *, expected: bool
 ) -> None:
     assert has_given_up(signs) is expected
 
@@ -55,10 +55,10 @@ async def test_a_client_that_half_closes_after_pipelining_is_still_answered(
     asker = ClientLiveness(server, StallDetector())
     client.sendall(b"SET k 1\r\nSET k 2\r\n")
     client.shutdown(socket.SHUT_WR)
-    while signs_of(server).state == OPEN:  # noqa: ASYNC110 - the kernel's turn
+    while read_tcp_info(server).state == OPEN:  # noqa: ASYNC110 - the kernel's turn
         await trio.sleep(0.001)
     assert asker.is_waiting()
-    while not has_given_up(signs_of(server)):
+    while not has_given_up(read_tcp_info(server)):
         await server.send(b"+OK\r\n")  # The client's kernel confirms it.
         await trio.sleep(0.01)
     assert asker.is_waiting()
@@ -80,7 +80,7 @@ class Clocks:
         self.pulse.beat()
 
     def is_too_late(self, data_s: float) -> bool:
-        return self.pulse.is_too_late(SocketSigns(OPEN, data_s, data_s))
+        return self.pulse.is_too_late(TcpInfo(OPEN, data_s, data_s))
 
 
 async def test_after_a_stall_a_keepalive_probe_confirms_that_the_client_is_there(
@@ -90,11 +90,11 @@ async def test_after_a_stall_a_keepalive_probe_confirms_that_the_client_is_there
     server.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     clocks = Clocks()
     asker = ClientLiveness(server, clocks.pulse)
-    while signs_of(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
+    while read_tcp_info(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
         await trio.sleep(0.01)
     clocks.go_on(7.0, 7.0)
     with trio.fail_after(60):
-        while signs_of(server).packet_s > PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's turn
+        while read_tcp_info(server).packet_s > PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's turn
             await trio.sleep(0.01)
     clocks.go_on(1.5, 1.5)
     assert server.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == KEEPALIVE_S
@@ -114,7 +114,7 @@ async def test_a_standstill_in_the_middle_of_a_change_leaves_the_client_time_to_
     server.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, answers)
     clocks = Clocks()
     asker = ClientLiveness(server, clocks.pulse)
-    while signs_of(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
+    while read_tcp_info(server).packet_s <= PROBE_NOW_S:  # noqa: ASYNC110 - the kernel's clock
         await trio.sleep(0.01)
     clocks.boot += 7.0  # Nothing has noticed this standstill before the question.
     clocks.awake += 7.0
@@ -131,9 +131,7 @@ def test_a_request_that_arrived_long_before_a_stall_ended_is_too_late() -> None:
     clocks.go_on(1.0, 1.0)
     assert clocks.is_too_late(6.0)
     assert not clocks.is_too_late(0.9), "it has come since"
-    assert not clocks.pulse.is_too_late(SocketSigns(OPEN, 6.0, 0.9)), (
-        "who reads replies still waits"
-    )
+    assert not clocks.pulse.is_too_late(TcpInfo(OPEN, 6.0, 0.9)), "who reads replies still waits"
     clocks.go_on(1.0, 1.0)
     for _ in range(60):
         clocks.go_on(1.0, 1.0)
@@ -146,8 +144,8 @@ def test_a_client_that_was_heard_as_the_process_resumed_still_waits(heard_s: flo
     clocks = Clocks()
     clocks.go_on(10.0, 10.0)
     clocks.go_on(0.25, 0.25)
-    assert not clocks.pulse.is_too_late(SocketSigns(OPEN, 10.25, heard_s))
-    assert clocks.pulse.is_too_late(SocketSigns(OPEN, 10.25, 0.25 + PROBE_NOW_S))
+    assert not clocks.pulse.is_too_late(TcpInfo(OPEN, 10.25, heard_s))
+    assert clocks.pulse.is_too_late(TcpInfo(OPEN, 10.25, 0.25 + PROBE_NOW_S))
 
 
 def test_time_in_suspend_adds_to_the_age_of_a_request() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.core.protocols.http.response_repair import mended_head
+from meshlb.core.protocols.http.response_repair import repair_head
 from meshlb.errors import UpstreamError
 
 GOOD = b"HTTP/1.1 200 OK\r\nA: b\r\n\r\n"
@@ -23,12 +23,12 @@ GOOD = b"HTTP/1.1 200 OK\r\nA: b\r\n\r\n"
     ],
 )
 def test_an_unambiguous_malformed_head_is_repaired(odd: bytes, good: bytes) -> None:
-    assert mended_head(odd) == good
+    assert repair_head(odd) == good
 
 
 def test_a_head_with_too_many_lines_is_not_looked_at() -> None:
     many = GOOD.replace(b"A: b\r\n", b"?\r\n" * 20_000)
-    assert mended_head(many) is many
+    assert repair_head(many) is many
 
 
 @pytest.mark.parametrize(
@@ -43,4 +43,4 @@ def test_a_head_with_too_many_lines_is_not_looked_at() -> None:
 )
 def test_a_bare_lf_next_to_a_framing_field_is_refused(lines: bytes, reason: str) -> None:
     with pytest.raises(UpstreamError, match=reason):
-        mended_head(b"HTTP/1.1 302 Found\r\n" + lines)
+        repair_head(b"HTTP/1.1 302 Found\r\n" + lines)
