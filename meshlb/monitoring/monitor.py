@@ -103,6 +103,8 @@ class Monitor:
     def _check_stickiness(self) -> None:
         plane, now = self.own.serving.plane, time.monotonic()
         self.rule_checks.step(plane.samples.take(), plane.pools, now)
+        if suspicious := self.rule_checks.suspicious(now):
+            self.own.serving.sample_more(suspicious)
         self.state.rule_faults = self.rule_checks.pack()
         if any(pool.rules for pool in plane.pools.values()):
             self.sessions.step(now)

@@ -54,6 +54,7 @@ from meshlb.workers.messages import (
     KeepConnections,
     MergeNames,
     OverrideSplits,
+    SampleMore,
     Secrets,
     SendConnections,
     ShareLimits,
@@ -378,6 +379,10 @@ class Serving:
     def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
         """Use these weights for splits, by their names; `caught_up` waits for all processes."""
         self._order(OverrideSplits(overrides))
+
+    def sample_more(self, pools: tuple[PoolName, ...]) -> None:
+        """Sample the requests of these pools more often for a while."""
+        self._order(SampleMore(pools))
 
     def use_issued(self, issued: IssuedCertificates) -> None:
         """Use these certificates where the cluster obtains them automatically."""

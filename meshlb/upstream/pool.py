@@ -327,6 +327,7 @@ class Pool:
 
     def replace(self, before: "Pool | None") -> None:
         """Take the place of `before`, whose backends retire unless this pool has them too."""
+        self.connector.meter.sample_more()
         if before is self:
             return
         if before is not None:

@@ -16,8 +16,12 @@ from meshlb.net.deferred import DeferredCalls
 from meshlb.upstream.backend import Backend
 
 RUN_SAMPLES: Final = 64
-RUN_EVERY_S: Final = 5.0
+RUN_EVERY_S: Final = 60.0
 """Pools take turns to sample a run of consecutive exchanges, to catch a login after a redirect."""
+
+QUICK_RUNS: Final = 12
+QUICK_RUN_EVERY_S: Final = 5.0
+"""After a start, a reload or a sign of a faulty rule, this many runs have the shorter pause."""
 
 WAITING_SAMPLES_MAX: Final = 512
 """The most samples that wait to be judged; the oldest ones are dropped."""
@@ -44,6 +48,7 @@ class SessionMeter:
             began one, and that had no key.
         sample_at: responses are sampled from this time on, by the reactor's clock.
         sampled: how many have been.
+        quick_runs: how many of the `QUICK_RUNS` are left.
     """
 
     known: int
@@ -51,12 +56,19 @@ class SessionMeter:
     keyless: int
     sample_at: float
 
-    __slots__ = ("_moved", "begun", "keyless", "known", "sample_at", "sampled")
+    __slots__ = ("_moved", "begun", "keyless", "known", "quick_runs", "sample_at", "sampled")
 
     def __init__(self, *, is_sticky: bool) -> None:
         self.known = self.begun = self.keyless = self.sampled = 0
         self.sample_at = -math.inf if is_sticky else math.inf
         self._moved = Counter[str]()
+        self.quick_runs = QUICK_RUNS
+
+    def sample_more(self) -> None:
+        """End a long pause between runs, and keep the next pauses short."""
+        if not self.quick_runs:
+            self.sample_at = -math.inf
+        self.quick_runs = QUICK_RUNS
 
     def count(self, decision: Decision[Backend]) -> None:
         """Count a new `decision`, unless no backend is available; see `count_session` in C."""
@@ -95,13 +107,19 @@ class SampleQueue(deque[SessionSample]):
 
     def __init__(self) -> None:
         super().__init__(maxlen=WAITING_SAMPLES_MAX)
-        self._next_run_at = -math.inf
+        self._next_run_at = self._next_quick_run_at = -math.inf
         self.unmade = DeferredCalls()
 
     def charge(self, meter: SessionMeter, now: float) -> None:
         """Count a sample of `meter`; after a whole run, let it wait for its next turn."""
         meter.sampled += 1
-        if not meter.sampled % RUN_SAMPLES:
+        if meter.sampled % RUN_SAMPLES:
+            return
+        if meter.quick_runs:
+            meter.quick_runs -= 1
+            self._next_quick_run_at = max(self._next_quick_run_at, now) + QUICK_RUN_EVERY_S
+            meter.sample_at = self._next_quick_run_at
+        else:
             meter.sample_at = self._next_run_at = max(self._next_run_at, now) + RUN_EVERY_S
 
     def take(self) -> tuple[SessionSample, ...]:

@@ -28,6 +28,7 @@ from meshlb.workers.messages import (
     KeepConnections,
     MergeNames,
     OverrideSplits,
+    SampleMore,
     Secrets,
     SendConnections,
     ShareLimits,
@@ -47,6 +48,7 @@ Notice = (
     | OverrideSplits
     | MergeNames
     | DateCookies
+    | SampleMore
 )
 """Messages that take effect at once."""
 
@@ -89,6 +91,9 @@ def apply(plane: DataPlane, notice: Notice) -> None:
                 listener.clients.accept_credit = 0
         case MergeNames(merges):
             plane.merge_names(merges=merges)
+        case SampleMore(pools):
+            for suspicious in filter(None, map(plane.pools.get, pools)):
+                suspicious.connector.meter.sample_more()
         case OverrideSplits(overrides):
             plane.override_splits(overrides)
         case _:

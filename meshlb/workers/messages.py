@@ -173,6 +173,12 @@ class MergeNames(NamedTuple):
     merges: bool
 
 
+class SampleMore(NamedTuple):
+    """The pools whose sticky rules may be faulty; see `SessionMeter.sample_more`."""
+
+    pools: tuple[PoolName, ...]
+
+
 class Linger(NamedTuple):
     """A command to keep serving the clients that an upgrade could not hand over.
 
@@ -408,6 +414,7 @@ Message = (
     | CloseRooms
     | BugReport
     | ReportRooms
+    | SampleMore
 )
 
 Essential = (

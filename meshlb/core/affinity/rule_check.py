@@ -151,6 +151,11 @@ class RuleCheck:
         if (fault := self._fault_with_enough_evidence(now)) is not None:
             self.fault = fault
 
+    def is_suspicious(self, now: float) -> bool:
+        """Return whether there is a fault, or a recent failure that more samples may confirm."""
+        recent = (it for it in self._observations.values() if now < it.at + RECOVERY_S)
+        return self.fault is not None or any(it.fault for it in recent)
+
     def _recovery_s(self, fault: RuleFault) -> float:
         """Return how long after its last failure `fault` ends."""
         if self._hits_since_failure < RECOVERY_HITS:

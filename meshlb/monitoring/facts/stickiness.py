@@ -138,6 +138,10 @@ class RuleChecks:
         checks[pool.name] = check
         return check
 
+    def suspicious(self, now: float) -> tuple[PoolName, ...]:
+        """Return the pools that should be sampled more often."""
+        return tuple(PoolName(pool) for pool, it in self._checks.items() if it.is_suspicious(now))
+
     def failing(self) -> dict[str, RuleCheck]:
         """Return the checks that have found a fault, by pool."""
         return {pool: check for pool, check in self._checks.items() if check.fault is not None}

@@ -1,6 +1,8 @@
 """A data plane counts how clients find their backends, and samples their exchanges."""
 
-from meshlb.workers.messages import SampleReport, decode, encode
+from meshlb.upstream.session_meter import QUICK_RUNS, RUN_SAMPLES
+from meshlb.workers import control
+from meshlb.workers.messages import SampleMore, SampleReport, decode, encode
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import scripted
 
@@ -30,3 +32,23 @@ async def test_each_tcp_connection_counts_once(tmp_path):
             await rig.exchange(get())
             await rig.accept_request()
         assert rig.plane.counters.sessions == {"app/known": 3, "app/new": 1, "app/keyless": 0}
+
+
+async def test_a_reload_or_a_suspicion_ends_the_long_pause_of_sampling(tmp_path):
+    async with scripted(tmp_path, sticky='sticky = [{ by = "cookie" }]') as rig:
+        rig.record()
+        plane = rig.plane
+
+        async def is_sampled() -> bool:
+            await (await rig.exchange(get())).message()
+            return bool(plane.samples.take())
+
+        for reason in ("reload", "suspicion"):
+            for _ in range((QUICK_RUNS + 1) * RUN_SAMPLES):
+                plane.samples.charge(plane.pools["app"].connector.meter, plane._reactor.now)
+            assert not await is_sampled()
+            if reason == "reload":
+                await plane.apply(plane.settings)
+            else:
+                control.apply(plane, *decode(encode(SampleMore(("removed", "app")))))
+            assert await is_sampled(), reason

@@ -182,3 +182,12 @@ def test_the_evidence_is_bounded() -> None:
     site.faults(2 * FOLLOWED_MAX)
     tables = [each for each in vars(site.check).values() if isinstance(each, dict | set)]
     assert max(map(len, tables)) == FOLLOWED_MAX
+
+
+def test_the_first_lost_session_raises_a_suspicion_for_a_while() -> None:
+    healthy, faulty = Site(), Site(name="PHPSESSID")
+    while not faulty.check.is_suspicious(faulty.now):
+        assert faulty.faults(1) == healthy.faults(1) == [None]
+        assert not healthy.check.is_suspicious(healthy.now)
+        assert faulty.now < 1_000
+    assert not faulty.check.is_suspicious(faulty.now + 600)

@@ -42,5 +42,6 @@ def test_a_fault_outlasts_upgrades_and_reloads_but_not_its_rule(pools) -> None:
     for now in (0, 600):
         checks.step((), {"app": pool_by("JSESSIONID")}, now)
     assert (list(checks.failing()), checks.pack()) == (["app"], packed)
+    assert checks.suspicious(600) == ("app",)
     checks.step((), pools, 601)
     assert checks.pack() == []
