@@ -1,4 +1,4 @@
-"""Threads that run jobs which would hold up the reactor.
+"""A thread that runs jobs which would hold up the reactor.
 
 Trio's threads are started and awaited by tasks. Here the reactor submits a job and gets a callback,
 however busy the tasks are.
@@ -7,24 +7,18 @@ Each side wakes the other through an eventfd, because Python releases its lock d
 queue would wake the thread while the lock is held, so that it has to sleep and be woken again.
 """
 
-import math
 import os
 from collections import deque
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import trio
 
-from meshlb.net.containment import end_owner, fatal, run_once
-from meshlb.net.descriptors import left_to_requests, next_free
+from meshlb.net.containment import fatal
 from meshlb.net.reactor import Reactor
 
 TRY_AGAIN_S: Final = 1.0
 """The pause before another attempt to start the thread, if the system had none to spare."""
-
-IDLE_CHECK_S: Final = 10.0
-"""How often each thread of a `JobThreadPool` is checked; it ends if it has no job then."""
 
 T = TypeVar("T")
 
@@ -42,7 +36,6 @@ class JobThread(Generic[T]):
         self._done = deque[tuple[Callable[[T], None], T]]()
         self._jobs_fd = self._results_fd = -1
         self.is_ending = False
-        self._must_end = trio.Event()
 
     def submit(self, job: Callable[[], T], take: Callable[[T], None]) -> None:
         """Run `job`, which must not raise, in the thread; the reactor calls `take` with its result.
@@ -55,7 +48,7 @@ class JobThread(Generic[T]):
                 os.eventfd_write(self._jobs_fd, 1)
 
     async def run(self) -> None:
-        """Run jobs until cancelled or aborted; then finish those already submitted."""
+        """Run jobs until cancelled; then finish those already submitted and deliver the results."""
         try:
             self._jobs_fd = os.eventfd(1, os.EFD_CLOEXEC)
             self._results_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -63,7 +56,7 @@ class JobThread(Generic[T]):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._keep_thread)
                 try:
-                    await self._must_end.wait()
+                    await trio.sleep_forever()
                 finally:
                     self.is_ending = True
                     os.eventfd_write(self._jobs_fd, 1)
@@ -74,11 +67,6 @@ class JobThread(Generic[T]):
                 os.close(fd)
             self._return_results()
             self.finish()
-
-    def abort(self) -> None:
-        """Take no more jobs, and make `run` return."""
-        self.is_ending = True
-        self._must_end.set()
 
     def finish(self) -> None:
         """Run any jobs that the job thread has left undone, in the calling thread."""
@@ -124,86 +112,3 @@ class CommitThread(JobThread[T]):
     @fatal("the commits of the stores")
     def _on_results(self, event: int) -> None:
         super()._on_results(event)
-
-
-class JobThreadPool:
-    """Runs jobs in up to `threads_max` threads, so that a slow job does not hold up the others."""
-
-    def __init__(self, reactor: Reactor, nursery: trio.Nursery, threads_max: int) -> None:
-        """Start no thread yet. Jobs that have not begun when `nursery` ends are dropped."""
-        self._reactor, self._nursery, self._threads_max = reactor, nursery, threads_max
-        self._thread_count = 0
-        self._idle: list[JobThread[object]] = []
-        self._waiting: dict[Callable[[Any], None], Callable[[], object]] = {}
-        """The jobs that have no thread yet, by their callbacks, oldest first."""
-
-    def submit(self, job: Callable[[], T], take: Callable[[T | Exception], None]) -> None:
-        """Run `job`; the reactor calls `take` with what it returns or raises.
-
-        `take` identifies the job. If it raises, its owner is ended like that of a `Handler`.
-        """
-        self._waiting[take] = job
-        while self._idle and self._waiting:
-            self._give_next_job(self._idle.pop())
-        if self._waiting and self._may_add_thread():
-            try:
-                self._nursery.start_soon(run_once, "threads", self._add_thread)
-                self._thread_count += 1
-            except RuntimeError:  # The nursery has ended.
-                self._waiting.clear()
-
-    def withdraw(self, take: Callable[[Any], None]) -> bool:
-        """Drop the job of `take` if it has not begun; return whether it was dropped."""
-        return self._waiting.pop(take, None) is not None
-
-    def _may_add_thread(self) -> bool:
-        """Return whether another thread may start; only the first may use reserved descriptors."""
-        if self._thread_count >= self._threads_max:
-            return False
-        return not self._thread_count or (next_free() or math.inf) < left_to_requests()
-
-    async def _add_thread(self) -> None:
-        try:
-            while self._waiting:
-                try:
-                    await self._run_until_idle(JobThread(self._reactor))
-                except* OSError:  # The system has no descriptors to spare.
-                    await trio.sleep(TRY_AGAIN_S)
-        finally:
-            self._thread_count -= 1
-
-    async def _run_until_idle(self, thread: JobThread[object]) -> None:
-        # The thread gets real jobs only once an empty one has shown that it could start.
-        thread.submit(lambda: None, lambda _: self._give_next_job(thread))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(thread.run)
-            try:
-                while not thread.is_ending:
-                    await trio.sleep(IDLE_CHECK_S)
-                    if thread in self._idle:
-                        thread.abort()
-            finally:
-                self._idle = [each for each in self._idle if each is not thread]
-
-    def _give_next_job(self, thread: JobThread[object]) -> None:
-        if thread.is_ending:
-            return
-        if (take := next(iter(self._waiting), None)) is None:
-            self._idle.append(thread)
-        else:
-            job = partial(_result_or_error, self._waiting.pop(take))
-            thread.submit(job, partial(self._deliver, thread, take))
-
-    def _deliver(self, thread: JobThread[object], take: Callable[[T], None], result: T) -> None:
-        self._give_next_job(thread)
-        try:
-            take(result)
-        except Exception:
-            end_owner(take)
-
-
-def _result_or_error(job: Callable[[], T]) -> T | Exception:
-    try:
-        return job()
-    except Exception as error:
-        return error

@@ -16,7 +16,7 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 if TYPE_CHECKING:  # Only nodes that serve files load this module.
-    from meshlb.proxy.content.static_files import FileConnector
+    from meshlb.proxy.content.static_files import FileConnector, FileServer
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -48,16 +48,16 @@ class FilesFirst(Action):
         self.pool, self.split = otherwise.pool, otherwise.split
 
     @property
-    def _connector(self) -> "FileConnector":
-        return cast("FileConnector", self.folder.connector)
+    def _server(self) -> "FileServer":
+        return cast("FileConnector", self.folder.connector).server
 
     def lacks(self, method: bytes, target: bytes) -> bool:
         """Return whether it is certain, without waiting for a disk, that there is no such file."""
-        return method not in (b"GET", b"HEAD") or self._connector.folder.lacks(target)
+        return method not in (b"GET", b"HEAD") or self._server.folder.lacks(target)
 
     async def has(self, target: bytes) -> bool:
         """Return whether the folder has a file for `target`."""
-        return await self._connector.has(target)
+        return await self._server.has(target)
 
     def with_pool(self, pool: Pool) -> Action:
         return FilesFirst(self.folder, ToPool(pool))

@@ -18,8 +18,10 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final, Self
 from urllib.parse import quote, unquote_to_bytes
+from weakref import WeakValueDictionary
 
 import structlog
+import trio
 
 from meshlb.config.schema import BackendSettings, PoolSettings, RouteSettings
 from meshlb.core.protocols.http.error_pages import ErrorPages, find_page
@@ -37,9 +39,9 @@ from meshlb.logs.throttle import LogThrottle
 from meshlb.model import Address, BackendName
 from meshlb.net.callbacks import answer_of
 from meshlb.net.descriptors import left_to_requests
-from meshlb.net.job_thread import JobThreadPool
-from meshlb.net.reactor import READ
+from meshlb.net.reactor import READ, Reactor
 from meshlb.net.stream import READ_BYTES
+from meshlb.net.thread_pool import JobThreadPool
 from meshlb.records import dataclass
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import Connector
@@ -74,6 +76,9 @@ LOG_EVERY_S: Final = 10.0
 
 _OPEN_FLAGS: Final = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 """These flags prevent waiting for a device or a pipe."""
+
+_thread_pools: Final = WeakValueDictionary[int, JobThreadPool]()
+"""The threads that all folders of a data plane share, by the `id` of its nursery."""
 
 _NOT_THERE: Final = frozenset(
     (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP, errno.ENXIO)
@@ -363,6 +368,36 @@ def _reply(response: FileResponse, fd: int, *, has_body: bool) -> FileReply:
     return FileReply(head + os.pread(fd, size_bytes, response.start))
 
 
+class FileServer:
+    """A folder, and the threads that read it."""
+
+    def __init__(self, folder: FileFolder, nursery: trio.Nursery) -> None:
+        """Run the threads in `nursery`; running nodes of releases up to 0.3.1 also call this."""
+        self.folder = folder
+        self._nursery = nursery
+        self._throttle = LogThrottle(LOG_EVERY_S)
+
+    def use_reactor(self, reactor: Reactor) -> None:
+        """Let `reactor` deliver the results of the threads."""
+        new = JobThreadPool(reactor, self._nursery, THREADS_MAX)
+        self.threads = _thread_pools.setdefault(id(self._nursery), new)
+
+    async def has(self, target: bytes) -> bool:
+        """Return whether there is a file for `target`; see `FileFolder.has`."""
+        with contextlib.ExitStack() as on_exit:
+
+            def ask(take: Callable[[bool | Exception], None]) -> None:
+                self.threads.submit(partial(self.folder.has, target), take)
+                on_exit.callback(self.threads.withdraw, take)
+
+            return await answer_of(ask)
+
+    def log_read_error(self, error: OSError) -> None:
+        """Log why an open file cannot be read, at a limited rate."""
+        if self._throttle.due(time.monotonic()):
+            log.warning("cannot send a static file to a client", reason=str(error))
+
+
 class _NoSocket:
     """The `SocketChannel` of a `FileUpstream`, which discards the body of a request."""
 
@@ -384,9 +419,9 @@ class _NoSocket:
 class FileUpstream(Upstream):
     """Gets the response to one request from threads, piece by piece as the client takes it."""
 
-    __slots__ = ("_is_reading", "_reply", "connector")
+    __slots__ = ("_is_reading", "_reply", "server")
 
-    connector: "FileConnector"
+    server: FileServer
 
     def open(self, interest: int = READ) -> None:
         """Begin without joining the reactor, as there is no socket."""
@@ -396,12 +431,12 @@ class FileUpstream(Upstream):
     def send_request(self, client: ResponseReceiver, head: bytes) -> bool:
         """Let a thread look for the file."""
         self.resume(client, begun_in=-1)
-        self._read_in_thread(partial(self.connector.folder.answer, head.removesuffix(b"\r\n")))
+        self._read_in_thread(partial(self.server.folder.answer, head.removesuffix(b"\r\n")))
         return True
 
     def _read_in_thread(self, job: Callable[[], FileReply]) -> None:
         self._is_reading = True
-        self.connector.threads.submit(job, self._take_result)
+        self.server.threads.submit(job, self._take_result)
 
     def _take_result(self, result: FileReply | Exception) -> None:
         self._is_reading = False
@@ -411,7 +446,7 @@ class FileUpstream(Upstream):
             if result.fd < 0 and not self.closed:
                 self.received(b"")  # The file has become shorter.
         elif isinstance(result, OSError):
-            self.connector.log_read_error(result)
+            self.server.log_read_error(result)
             self.received(b"")
         elif not isinstance(result, UpstreamError):
             raise result
@@ -431,38 +466,30 @@ class FileUpstream(Upstream):
         if self.closed:
             self._reply = None
             # Closing waits for the disk if it frees a file that has been replaced.
-            self.connector.threads.submit(reply.close, lambda _: None)
+            self.server.threads.submit(reply.close, lambda _: None)
         elif self._interest & READ:
             self._read_in_thread(reply.read_piece)
 
     def close(self) -> None:
         """End the response. The file is closed once no thread reads it."""
         self.spend()
-        if self.connector.threads.withdraw(self._take_result):
+        if self.server.threads.withdraw(self._take_result):
             self._is_reading = False
         self._read_on()
 
 
 class FileConnector(Connector):
-    """Connects requests to the files of `folder`, which `threads` read."""
+    """Connects to a `FileServer`."""
 
-    folder: FileFolder
-    threads: JobThreadPool
+    @property
+    def server(self) -> FileServer:
+        """The server, which has to be set before the first request."""
+        return self._server
 
-    async def has(self, target: bytes) -> bool:
-        """Return whether there is a file for `target`; see `FileFolder.has`."""
-        with contextlib.ExitStack() as on_exit:
-
-            def ask(take: Callable[[bool | Exception], None]) -> None:
-                self.threads.submit(partial(self.folder.has, target), take)
-                on_exit.callback(self.threads.withdraw, take)
-
-            return await answer_of(ask)
-
-    def log_read_error(self, error: OSError) -> None:
-        """Log why an open file cannot be read, at a limited rate."""
-        if self._throttle.due(self._reactor.now):
-            log.warning("cannot send a static file to a client", reason=str(error))
+    @server.setter
+    def server(self, server: FileServer) -> None:
+        self._server = server
+        server.use_reactor(self._reactor)
 
     def _open(self, backend: Backend, *, is_in_pieces: bool) -> Upstream:
         upstream = self._open_file(backend)
@@ -476,5 +503,5 @@ class FileConnector(Connector):
 
     def _open_file(self, backend: Backend) -> Upstream:
         upstream = FileUpstream(self._reactor, _NoSocket(), backend, self._parser)
-        upstream.connector = self
+        upstream.server = self._server
         return upstream

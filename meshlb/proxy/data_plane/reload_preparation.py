@@ -28,7 +28,6 @@ from meshlb.core.load.rate_limits import LimitPlan, LimitSharing
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import PoolName
-from meshlb.net.job_thread import JobThreadPool
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from meshlb.net.tls.to_backends import ClientTls
 from meshlb.net.tls.to_clients import ServerTls
@@ -179,7 +178,6 @@ class DataPlaneFactory(PoolContext):
     side: Callable[[], LimitSharing]
     issued: IssuedCertificates = NOTHING_ISSUED
     flow_ports: FlowPorts = field(default_factory=FlowPorts)
-    file_threads: JobThreadPool | None = None
 
     def table_ahead_s(self) -> float:
         """Return how far the table's clock is ahead of trio's."""
@@ -264,17 +262,15 @@ class DataPlaneFactory(PoolContext):
         """Return a pool that stands for the files of `route`, with `pages` for its errors."""
         from meshlb.proxy.content.static_files import (
             SETTINGS,
-            THREADS_MAX,
             FileConnector,
             FileFolder,
+            FileServer,
         )
 
         pool = self._unprobed_pool(FILES, SETTINGS)
         pool.replace(None)
         connector = FileConnector(FILES, SETTINGS, self, chooser=pool.chooser, tls=None)
-        if self.file_threads is None:
-            self.file_threads = JobThreadPool(self.reactor, nursery, THREADS_MAX)
-        connector.folder, connector.threads = FileFolder(route, pages), self.file_threads
+        connector.server = FileServer(FileFolder(route, pages), nursery)
         pool.connector = connector
         return pool
 

@@ -8,8 +8,9 @@ import pytest
 import trio
 
 from meshlb.net.callbacks import answer_of
-from meshlb.net.job_thread import IDLE_CHECK_S, JobThread, JobThreadPool
+from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
+from meshlb.net.thread_pool import IDLE_CHECK_S, JobThreadPool
 
 
 async def test_jobs_are_done_in_their_order_and_their_results_taken_by_the_reactor() -> None:

@@ -17,6 +17,7 @@ from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, NodeName, PoolName, SessionKey
 from meshlb.net.stream import ReactorStream
+from meshlb.proxy.content.static_files import _thread_pools
 from meshlb.proxy.data_plane.reload_preparation import ALONE, ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
@@ -235,7 +236,7 @@ class Rig:
     def in_use(self) -> dict[str, int]:
         """Everything that a connection may hold."""
         backends = [b for pool in self.plane.pools.values() for b in pool.backends.values()]
-        threads = self.plane._factory.file_threads
+        threads = _thread_pools.get(id(self.plane._nursery))
         idle_threads = len(threads._idle) if threads else 0  # Each has a descriptor.
         return {
             "clients": self.tally.connections,

@@ -1,0 +1,109 @@
+"""A pool of `JobThread`s, which grows while jobs wait and shrinks when they stop coming."""
+
+import socket
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import trio
+
+from meshlb.net.containment import end_owner, run_once
+from meshlb.net.descriptors import left_to_requests
+from meshlb.net.job_thread import TRY_AGAIN_S, JobThread
+from meshlb.net.reactor import Reactor
+
+IDLE_CHECK_S: Final = 10.0
+"""How often each thread is checked; it ends if it has no job then."""
+
+T = TypeVar("T")
+
+
+class _PooledThread(JobThread[object]):
+    def abort(self) -> None:
+        """Take no more jobs, after an internal error."""
+        self.is_ending = True
+
+
+class JobThreadPool:
+    """Runs jobs in up to `threads_max` threads, so that a slow job does not hold up the others."""
+
+    def __init__(self, reactor: Reactor, nursery: trio.Nursery, threads_max: int) -> None:
+        """Start no thread yet. Jobs that have not begun when `nursery` ends are dropped."""
+        self._reactor, self._nursery, self._threads_max = reactor, nursery, threads_max
+        self._thread_count = 0
+        self._idle: list[JobThread[object]] = []
+        self._waiting: dict[Callable[[Any], None], Callable[[], object]] = {}
+        """The jobs that have no thread yet, by their callbacks, oldest first."""
+
+    def submit(self, job: Callable[[], T], take: Callable[[T | Exception], None]) -> None:
+        """Run `job`; the reactor calls `take` with what it returns or raises.
+
+        `take` identifies the job. If it raises, its owner is ended like that of a `Handler`.
+        """
+        self._waiting[take] = job
+        while self._idle and self._waiting:
+            self._give_next_job(self._idle.pop())
+        if self._waiting and self._thread_count < self._threads_max:
+            try:
+                self._nursery.start_soon(run_once, "threads", self._add_thread)
+                self._thread_count += 1
+            except RuntimeError:  # The nursery has ended.
+                self._waiting.clear()
+
+    def withdraw(self, take: Callable[[Any], None]) -> bool:
+        """Drop the job of `take` if it has not begun; return whether it was dropped."""
+        return self._waiting.pop(take, None) is not None
+
+    def _has_descriptors(self) -> bool:
+        """Return whether a thread may start; only a lone one may use reserved descriptors."""
+        with socket.socket(socket.AF_UNIX) as newest:
+            return self._thread_count == 1 or newest.fileno() < left_to_requests()
+
+    async def _add_thread(self) -> None:
+        try:
+            while self._waiting:
+                try:
+                    if not self._has_descriptors():
+                        return
+                    await self._run_until_idle(_PooledThread(self._reactor))
+                except* OSError:  # The system has no descriptors to spare.
+                    await trio.sleep(TRY_AGAIN_S)
+        finally:
+            self._thread_count -= 1
+
+    async def _run_until_idle(self, thread: JobThread[object]) -> None:
+        # The thread gets real jobs only once an empty one has shown that it could start.
+        thread.submit(lambda: None, lambda _: self._give_next_job(thread))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(thread.run)
+            try:
+                while not thread.is_ending:
+                    await trio.sleep(IDLE_CHECK_S)
+                    if thread in self._idle:
+                        thread.is_ending = True
+            finally:
+                self._idle = [each for each in self._idle if each is not thread]
+            nursery.cancel_scope.cancel()
+
+    def _give_next_job(self, thread: JobThread[object]) -> None:
+        if thread.is_ending:
+            return
+        if (take := next(iter(self._waiting), None)) is None:
+            self._idle.append(thread)
+        else:
+            job = partial(_result_or_error, self._waiting.pop(take))
+            thread.submit(job, partial(self._deliver, thread, take))
+
+    def _deliver(self, thread: JobThread[object], take: Callable[[T], None], result: T) -> None:
+        self._give_next_job(thread)
+        try:
+            take(result)
+        except Exception:
+            end_owner(take)
+
+
+def _result_or_error(job: Callable[[], T]) -> T | Exception:
+    try:
+        return job()
+    except Exception as error:
+        return error
