@@ -36,8 +36,9 @@ async def test_each_tcp_connection_counts_once(tmp_path):
 
 
 async def test_a_reload_or_a_suspicion_ends_the_long_pause_of_sampling(tmp_path):
-    async with scripted(tmp_path, sticky='sticky = [{ by = "cookie" }]') as rig:
-        rig.record()
+    async with scripted(tmp_path, "s1", "s2", sticky='sticky = [{ by = "cookie" }]') as rig:
+        rig.record("s1")
+        rig.record("s2")
         plane = rig.plane
 
         async def is_sampled() -> bool:
