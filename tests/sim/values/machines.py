@@ -58,7 +58,7 @@ class History:
                     self.replace,
                     self.retire,
                     self.find_again,
-                    self.restart,
+                    self.reinstall_all_but_one,
                     self.stop_all,
                 ]
             )
@@ -195,7 +195,7 @@ class History:
             self.world.kill(host)
             self.cluster.run(SETTLED_S)
 
-    def restart(self) -> None:
+    def reinstall_all_but_one(self) -> None:
         """All but one machine, which is off, are set up anew, and go on without it."""
         if self.size < 3 or not self.settle():
             return

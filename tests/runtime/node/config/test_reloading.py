@@ -247,6 +247,17 @@ async def test_an_order_does_not_end_while_discovery_fails(tmp_path: Path, monke
             assert len(mesh.overrides.all()) == count
 
 
+async def test_a_reload_warns_once_when_it_drops_a_cookie_prefix(tmp_path: Path) -> None:
+    sticky = FILE + '[pool.app]\nsticky = [{ by = "app-cookie", name = "ID" }]\n'
+    prefix = 'old_proxy = { cookie = "ID", part = "prefix" }'
+    async with running(tmp_path, sticky + prefix) as scene:
+        scene.reloader.begin()
+        scene.path.write_text(sticky)
+        for warns in (True, False):
+            await scene.reloader.reload()
+            assert ("set_cookie = false" in "".join(scene.reloader.warnings)) == warns
+
+
 async def test_a_reload_keeps_a_weight_override_and_says_when_it_hides_a_change(
     tmp_path: Path,
 ) -> None:
