@@ -937,7 +937,9 @@ class PinView:
     pool: str
     backend: str
     by: str
-    """Where the key comes from, as in a `sticky` rule."""
+    """Where the key comes from; a `url-path` rule has `path` here, and `certificate` `header`."""
+    rule: str = ""
+    """The `by` of the `sticky` rule; the same as `by` if several rules may have made the pin."""
     epoch: int
     """How often the pin has moved."""
     rank: str

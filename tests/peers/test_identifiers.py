@@ -67,3 +67,5 @@ def test_commands_accept_the_identifiers_that_are_shown(
     asyncio.run(visit(node, "/doc/plan", "ann"))
     assert "recognised by url-path" in said("explain", "plan")
     assert "url-path" in said("pins")
+    for words in (["explain", "plan"], ["pins"]):
+        assert '"by": "path"' in said(*words, "--json"), "programs rely on it"

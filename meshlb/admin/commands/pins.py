@@ -94,7 +94,7 @@ class PinCommands:
             return None
         sessions = found.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
         matching = [each.rule for each in sessions if each.key == session_key]
-        fields["by"] = _configured_source(fields["by"], matching or _rules_of(found))
+        fields["rule"] = _configured_source(fields["by"], matching or _rules_of(found))
         backend = found.backends.get(name)
         state = backend.state.value if backend is not None else "removed"
         endpoint = "" if backend is None else found.connector.endpoints.of(session_key, backend)
@@ -106,8 +106,8 @@ class PinCommands:
     def _fields_of(self, key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
         """Return `_pin_fields`; the backend of a forward proxy's client is an IP address."""
         ip = pinned_address(key, pin, lambda each: self._mesh.table.look_up(each, now))
-        by = _configured_source(pin.by.value, _rules_of(self._serving.plane.pools.get(pin.pool)))
-        return _pin_fields(key, pin, now) | {"backend": ip or pin.backend, "by": by}
+        rule = _configured_source(pin.by.value, _rules_of(self._serving.plane.pools.get(pin.pool)))
+        return _pin_fields(key, pin, now) | {"backend": ip or pin.backend, "rule": rule}
 
     def _explanation(self, session_key: SessionKey, **fields: Any) -> Explanation:
         primary, backup = self._mesh.holders(session_key)

@@ -7,7 +7,7 @@ function showPins(pins) {
     [["Key (hashed)"], ["Pool", "labelled"], ["Backend", "labelled"], ["By", "labelled"], ["Rank"],
       ["Pinned by", "labelled"], ["Moves", "number"], ["Expires in", "number"]],
     pins.map((pin) => [
-      code(pin.key.slice(0, 16)), pin.pool, pin.backend, pin.by, state(pin.rank), pin.made_by,
+      code(pin.key.slice(0, 16)), pin.pool, pin.backend, pin.rule || pin.by, state(pin.rank), pin.made_by,
       number(pin.epoch), duration(pin.expires_in_s),
     ])));
 }
@@ -22,7 +22,7 @@ function showExplanation(found) {
   const copy = found.backup ? `with a copy at ${found.backup}` : "without a backup";
   update(byId("answer"),
     element("p", {}, `Pinned to ${found.backend} (`, state(found.backend_state),
-      `) by node ${found.made_by} at ${moment(found.made_at)}; recognised by ${found.by}, `,
+      `) by node ${found.made_by} at ${moment(found.made_at)}; recognised by ${found.rule || found.by}, `,
       `moved ${counted(found.epoch, "time")}, expires in ${duration(found.expires_in_s)} unless used.`,
       found.home && ` Kept by ${found.home}, ${copy}.`),
     element("ul", {}, ...found.history.map((step) => element("li", {}, `${moment(step.at)}: ${step.what}`))));

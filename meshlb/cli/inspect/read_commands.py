@@ -330,7 +330,7 @@ def _show_explanation(answer: views.Explanation) -> None:
     facts = {
         "backend": f"{answer.backend} ({state}) of pool {answer.pool}",
         "address": answer.endpoint,
-        "recognised by": answer.by,
+        "recognised by": answer.rule or answer.by,
         "pinned by": f"{answer.made_by}, {plain_text.moment(answer.made_at)}",
         "moved": show.times(answer.epoch),
         "rank": RANKS.get(answer.rank, answer.rank),

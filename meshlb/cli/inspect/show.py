@@ -394,7 +394,7 @@ def pins(listed: Sequence[PinView]) -> None:
             Text(pin.key),
             Text(pin.pool),
             Text(pin.backend),
-            pin.by,
+            pin.rule or pin.by,
             state(pin.rank),
             Text(pin.made_by),
             str(pin.epoch),
