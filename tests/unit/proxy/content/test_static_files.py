@@ -24,6 +24,12 @@ def test_a_path_without_links_is_opened_in_one_call(tmp_path, monkeypatch) -> No
         assert answer(tmp_path, b"/a.txt").endswith(b"public")
 
 
+def test_a_file_is_served_if_the_kernel_lacks_openat2(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("meshlb.files.lookup_cache._OPENAT2", -1)
+    (tmp_path / "a.txt").write_text("public")
+    assert answer(tmp_path, b"/a.txt").endswith(b"public")
+
+
 @pytest.mark.parametrize("folder", ["site", "current"])
 @pytest.mark.parametrize("fallback", ["../secret", "link", "up/secret"])
 def test_a_fallback_outside_of_the_folder_is_not_served(tmp_path, folder, fallback) -> None:
