@@ -61,4 +61,8 @@ OF_HAPROXY_BACKENDS: Final = {
 NOT_CHECKED: Final = "meshlb probes every backend, by opening a connection: see `health`"
 NO_ALPN: Final = "HAProxy 2.8 and later offered HTTP/2: set `http2 = true`"
 ONLY_THE_PAGE: Final = "meshlb sends its body and media type, but not its status or other headers"
+
+DOT_SEGMENT: Final = r"/\.\.(?:/|$)"
+"""Matches a path that has the segment `..`."""
+
 NO_DOT_SEGMENTS: Final = {"paths may have `..`": "a route refuses them, as they bypass a rule"}

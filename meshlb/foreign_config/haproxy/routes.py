@@ -10,7 +10,7 @@ from dataclasses import field, replace
 from itertools import groupby, takewhile
 from typing import Final
 
-from meshlb.foreign_config.defaults import NO_DOT_SEGMENTS
+from meshlb.foreign_config.defaults import DOT_SEGMENT, NO_DOT_SEGMENTS
 from meshlb.foreign_config.draft import (
     MISSES_CAPITALS,
     REFUSED,
@@ -230,7 +230,7 @@ class ListenerRoutes:
     def _refuse_dot_segments(self, place: SourceLine) -> None:
         """Keep `/admin/../x` from passing a rule for `/admin` that has no `refuse` or login."""
         self.draft.defaults.update(NO_DOT_SEGMENTS)
-        self._add(Target("", {"refuse": 403}, place=place), paths_of(r"/\.\.(?:/|$)") or ALWAYS)
+        self._add(Target("", {"refuse": 403}, place=place), paths_of(DOT_SEGMENT) or ALWAYS)
 
     def rows(self) -> list[Row]:
         """Return the routes, with the comments above their rules."""

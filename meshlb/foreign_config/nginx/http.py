@@ -42,7 +42,8 @@ from meshlb.foreign_config.nginx.pools import (
     tls_versions,
 )
 from meshlb.foreign_config.nginx.redirects import is_error
-from meshlb.foreign_config.nginx.routes import RouteDraft, ServerRoutes
+from meshlb.foreign_config.nginx.routes import read_routes
+from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
 from meshlb.foreign_config.nginx.syntax import NO_SUCH_FILE, Directive, Files, Scope
 from meshlb.foreign_config.notes import NO_HTTP3, unset
@@ -334,7 +335,7 @@ class _Http:
         found.append((_BEFORE_EXPRESSIONS, ALWAYS, closing))
         for server in {id(each): each for each in socket.servers}.values():
             self.common.losses += socket.losses.get(id(server), ())
-            answers = ServerRoutes(self.common, server.scope, listener, self.timeouts).read()
+            answers = read_routes(ServerDraft(self.common, server.scope, listener, self.timeouts))
             is_default = server is socket.servers[0]
             names = [each for each in server.names if socket.owners.get(each) is server]
             for turn, group in groupby(sorted(names, key=lookup_order), lookup_order):

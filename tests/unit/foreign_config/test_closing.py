@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from meshlb.cli.setup.importing import import_
-from meshlb.foreign_config.nginx.routes import BREAKS_MAX
+from meshlb.foreign_config.nginx.rewrite_script import BREAKS_MAX
 from meshlb.migration.convert import Conversion
 from tests.unit.migration.importing import http_answer, imported, listener_of, served
 from tests.unit.transcript import rows

@@ -1,0 +1,39 @@
+"""The pools and paths at which requests arrive after an import of nginx."""
+
+import pytest
+
+from tests.unit.migration.importing import ends, imported
+from tests.unit.transcript import rows
+
+SITES = r"""
+rewrite ^/a/b /new redirect; location ~ c$ { proxy_pass http://b; } location = /a/b { deny all; }
+    /a/b: /new, /a/b/c: /new, /c: b-80
+location /a { rewrite ^/old$ /new permanent; proxy_pass http://app/x; }
+    /a/b: app-80:/x/b
+location / { rewrite ^/old$ /new permanent; proxy_pass http://app/x; }
+    /old: /new, /a: app-80:/xa
+location /api { rewrite ^/api/(.*) /$1 break; proxy_pass http://app; }
+    /api/users: app-80:/users, /api-docs: app-80
+location /app { proxy_pass http://app/app/; } location / { proxy_pass http://b; }
+    /app/a: app-80, /app-manager: app-80:/app/-manager, /a: b-80
+location /b/ { location ~ \.c$ { return 403; } proxy_pass http://b; }
+    /b/x.c: 403, /b/xc: b-80
+location /a { proxy_pass http://app$uri$is_args$args; }
+    /a/b: app-80
+location /a { proxy_pass http://app$request_uri; }
+    /a/b: app-80
+location ~ ^/a/(.*)$ { proxy_pass http://app/$1?$args; }
+    /a/b: app-80:/b
+location ~ ^/a/(.*)$ { proxy_pass http://app/x/$1$is_args$args; }
+    /a/b: app-80:/x/b
+location ~ ^/a(/.*)$ { proxy_pass http://app$1; }
+    /a/b: app-80:/b
+"""
+
+
+@pytest.mark.parametrize(("server", "answers"), rows(SITES))
+def test_requests_end_where_the_locations_of_nginx_lead_them(server: str, answers: str) -> None:
+    expected = dict(each.split(": ") for each in answers.split(", "))
+    assert ends(imported(f"server {{ proxy_redirect off; {server} }}"), *expected) == [
+        *expected.values()
+    ]
