@@ -392,7 +392,7 @@ class IngressTranslator:
     def _created(self, name: ObjectId) -> str:
         if name.kind == _INGRESS:
             return str(self.objects.ingresses[name.name]["created"])
-        return str(self.gateway.attachments[name].kept["created"])
+        return str(self.gateway.attachments[name].manifest["created"])
 
     def _is_left_out(self, name: ObjectId) -> bool:
         return name in self._left_out.get(name.name.namespace, ())

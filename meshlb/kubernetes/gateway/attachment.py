@@ -32,12 +32,13 @@ class Attachment:
     """A route with its parents.
 
     Attributes:
+        manifest: the route's Kubernetes object, trimmed to the fields that meshlb reads.
         sites: maps a site to {has TLS: port}, such as `{"a.example": {False: 80, True: 443}}`.
-        matches_count: its cost against the limit of each host; see `_weight_of`.
+        matches_count: its cost against the limit of each host; see `_cost_of_match`.
         paths_count: its cost against the path limit of its namespace.
     """
 
-    kept: Object
+    manifest: Object
     parents: tuple[RouteParent, ...]
     sites: Mapping[str, Mapping[bool, int]]
     matches_count: int
@@ -51,12 +52,12 @@ FILTER_CHARACTERS_PER_MATCH: Final = 1_024
 """Each match gets a copy of its rule's filters, and counts again per this many characters."""
 
 
-def _weight_of_rule(rule: Object) -> int:
+def _cost_of_rule(rule: Object) -> int:
     of_filters = len(str(rule.get("filters"))) // FILTER_CHARACTERS_PER_MATCH
-    return sum(_weight_of(each) + of_filters for each in rule.get("matches") or [{}])
+    return sum(_cost_of_match(each) + of_filters for each in rule.get("matches") or [{}])
 
 
-def _weight_of(match: Object) -> int:
+def _cost_of_match(match: Object) -> int:
     """Return a match's cost against the limits: 1, plus the cost of its regular expressions."""
     compiled = [each for key in ("headers", "queryParams") for each in match.get(key) or ()]
     for place in (match.get("path"), match.get("method")):
@@ -77,6 +78,19 @@ class Scope(NamedTuple):
     gateway: Name
     listeners: dict[tuple[bool, str], GatewayListener]
 
+    def add(self, listener: GatewayListener) -> None:
+        """Give a listener its host, unless an earlier listener has it."""
+        self.listeners.setdefault((listener.has_tls, host_of(listener.hostname)), listener)
+
+    def reserve_host(self, listener: GatewayListener) -> None:
+        """Add a listener that serves nothing, if a wildcard would open its host to others.
+
+        That is the case if the wildcard's listener may allow namespaces which this one excludes.
+        """
+        wider = self.listener_of(host_of(listener.hostname), has_tls=listener.has_tls)
+        if wider and listener.namespaces not in (wider.namespaces, {"from": "All"}):
+            self.add(listener)
+
     def listener_of(self, host: str, *, has_tls: bool) -> GatewayListener | None:
         """Return the most specific listener for a host; no other one gets its requests."""
         found = (self.listeners.get((has_tls, each)) for each in (host, *wider_hosts(host)))
@@ -89,24 +103,19 @@ class Scope(NamedTuple):
 
 
 def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
-    """Return the listeners in use, grouped by `GatewayListener.scope`.
-
-    A listener that lacks its certificate serves nothing. It is still included if its host would
-    otherwise fall to a wildcard listener that allows other namespaces.
-    """
+    """Return the listeners that own a host, grouped by `GatewayListener.scope`."""
     scopes: dict[str, Scope] = {}
     for name, gateway in gateways.items():
-        for each in gateway.listeners:
-            if each.scope is not None:
-                scope = scopes.setdefault(each.scope, Scope(name, {}))
-                scope.listeners.setdefault((each.has_tls, host_of(each.hostname)), each)
-        by_port = {each.port: each.scope for each in gateway.listeners if each.scope is not None}
-        for each in gateway.listeners:
-            if each.scope is None and "Accepted" not in each.faults and each.port in by_port:
-                scope, host = scopes[by_port[each.port]], host_of(each.hostname)
-                wider = scope.listener_of(host, has_tls=each.has_tls)
-                if wider and each.namespaces not in (wider.namespaces, {"from": "All"}):
-                    scope.listeners.setdefault((each.has_tls, host), each)
+        scope_at_port: dict[int, Scope] = {}
+        for listener in gateway.listeners:
+            if listener.scope is not None:
+                scope = scopes.setdefault(listener.scope, Scope(name, {}))
+                scope.add(listener)
+                scope_at_port[listener.port] = scope
+        for listener in gateway.listeners:
+            lacks_certificate = listener.scope is None and "Accepted" not in listener.faults
+            if lacks_certificate and listener.port in scope_at_port:
+                scope_at_port[listener.port].reserve_host(listener)
     return scopes
 
 
@@ -136,17 +145,17 @@ def covers(wide: str, host: str) -> bool:
 
 def attach(
     route: ObjectId,
-    kept: Object,
+    manifest: Object,
     lookup: Lookup,
     gateways: Mapping[Name, Gateway],
     scopes: Mapping[str, Scope],
 ) -> Attachment:
     """Return where a route is served; parents other than `gateways` are left out."""
-    named = kept["spec"].get("hostnames")
-    hosts = [host_of(each) for each in named if _is_hostname(each)] if named else [ANY_HOST]
+    hostnames = manifest["spec"].get("hostnames")
+    hosts = [host_of(each) for each in hostnames if _is_hostname(each)] if hostnames else [ANY_HOST]
     parents: list[RouteParent] = []
     sites: dict[str, dict[bool, int]] = {}
-    for reference in kept["spec"].get("parentRefs") or ():
+    for reference in manifest["spec"].get("parentRefs") or ():
         if (reference.get("group", GROUP), reference.get("kind", "Gateway")) != (GROUP, "Gateway"):
             continue
         name = Name(reference.get("namespace") or route.name.namespace, reference.get("name", ""))
@@ -161,11 +170,11 @@ def attach(
         for each in matching:
             for key in _sites_at(each, hosts, scopes):
                 sites.setdefault(key, {})[each.has_tls] = each.port
-    rules = (kept["spec"].get("rules") or [{}]) if parents else ()
-    matches = sum(map(_weight_of_rule, rules))
+    rules = (manifest["spec"].get("rules") or [{}]) if parents else ()
+    matches = sum(map(_cost_of_rule, rules))
     # A backend costs about as much memory as a path.
     paths = max(matches, sum(len(rule.get("backendRefs") or ()) for rule in rules))
-    return Attachment(kept, tuple(parents), sites, matches, paths * (len(sites) or 1))
+    return Attachment(manifest, tuple(parents), sites, matches, paths * (len(sites) or 1))
 
 
 def _is_named(listener: GatewayListener, reference: Object) -> bool:

@@ -57,32 +57,34 @@ def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) ->
     port_name = next((name for name, number in ports if number == port), "")
     by_section: dict[str, BackendTls] = {}
     found: list[PolicyFindings] = []
-    for policy, kept, section in policies_for(_KIND, service, lookup):
+    for policy, manifest, section in policies_for(_KIND, service, lookup):
         if section and all(section != name for name, _ in ports):
             fault = Fault("TargetNotFound", f"the Service {service} has no port named {section}")
-            found.append(PolicyFindings(policy, kept, fault))
+            found.append(PolicyFindings(policy, manifest, fault))
         elif section in by_section:
-            found.append(conflicted(policy, kept, by_section[section].policies[0].id))
+            found.append(conflicted(policy, manifest, by_section[section].policies[0].id))
         elif section in ("", port_name):
-            by_section[section] = _translate(policy, kept, lookup, files)
+            by_section[section] = _translate(policy, manifest, lookup, files)
             found += by_section[section].policies
     chosen = by_section.get(port_name) or by_section.get("") or BackendTls()
     return BackendTls(chosen.options, chosen.fault, tuple(found))
 
 
-def _translate(policy: ObjectId, kept: Object, lookup: Lookup, files: SecretFiles) -> BackendTls:
+def _translate(
+    policy: ObjectId, manifest: Object, lookup: Lookup, files: SecretFiles
+) -> BackendTls:
     ca = refused = unresolved = None
     try:
-        options = _names(kept["spec"])
+        options = _names(manifest["spec"])
     except ValueError as error:
         refused = Fault("Invalid", str(error))
     else:
-        if references := kept["spec"]["validation"].get("caCertificateRefs"):
+        if references := manifest["spec"]["validation"].get("caCertificateRefs"):
             ca, unresolved = _authorities(policy.name, references, lookup, files)
             options["ca"] = str(ca)
             if unresolved and ca is None:
                 refused = Fault("NoValidCACertificate", unresolved.message)
-    found = (PolicyFindings(policy, kept, refused, unresolved, ca),)
+    found = (PolicyFindings(policy, manifest, refused, unresolved, ca),)
     if refused:
         return BackendTls(None, f"the {policy} is invalid: {refused.message}", found)
     return BackendTls(options, "", found)

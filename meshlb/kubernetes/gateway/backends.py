@@ -61,12 +61,12 @@ class _Port(NamedTuple):
 
 
 def backends_of(
-    route: ObjectId, kept: Object, rule_index: int, lookup: Lookup, hosts: HostTranslator
+    route: ObjectId, manifest: Object, rule_index: int, lookup: Lookup, hosts: HostTranslator
 ) -> RuleBackends:
     """Return where a rule sends its requests; raise `OSError` if a file cannot be written."""
-    rules, where = kept["spec"].get("rules"), f"rules[{rule_index}]"
+    rules, where = manifest["spec"].get("rules"), f"rules[{rule_index}]"
     rule = rules[rule_index] if isinstance(rules, list) and rule_index < len(rules) else {}
-    annotations = kept["annotations"]
+    annotations = manifest["annotations"]
     try:
         references = _references(rule, where)
         ports = [_resolve(route, each, lookup, hosts) for each, _ in references]

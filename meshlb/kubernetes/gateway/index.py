@@ -98,22 +98,24 @@ class GatewayIndex:
         policies = (each for route in self.routes.values() for each in route.findings.policies)
         return {*_certificates_of(self.gateways), *(each.file for each in policies if each.file)}
 
-    def put(self, changed: ObjectId, kept: Object | None) -> None:
+    def put(self, changed: ObjectId, manifest: Object | None) -> None:
         """Store an object's new version (None if deleted), and mark its dependents as stale."""
         kind, name = changed
         if kind == "Namespace":
             self.relabelled.add(name.name)
         elif kind in POLICY_KINDS:
-            services = services_of(name, kept)
+            services = services_of(name, manifest)
             for each in services | services_of(name, Lookup(self._objects).get(kind, name)):
-                self._put(ObjectId(kind, Name(each, name.name)), kept if each in services else None)
-        self._put(changed, kept)
+                self._put(
+                    ObjectId(kind, Name(each, name.name)), manifest if each in services else None
+                )
+        self._put(changed, manifest)
 
-    def _put(self, changed: ObjectId, kept: Object | None) -> None:
+    def _put(self, changed: ObjectId, manifest: Object | None) -> None:
         kind, (namespace, name) = changed
         known = self._objects.setdefault((kind, namespace), {})
-        if kept is not None:
-            known[name] = kept
+        if manifest is not None:
+            known[name] = manifest
         else:
             known.pop(name, None)
             if not known:
@@ -165,12 +167,12 @@ class GatewayIndex:
 
     def attach(self, name: ObjectId) -> bool:
         """Attach a route to its parents, and return whether it has to be translated."""
-        kept = Lookup(self._objects).get(*name)
+        manifest = Lookup(self._objects).get(*name)
         lookup, old = Lookup(self._objects), self.attachments.get(name)
-        if kept is None:
+        if manifest is None:
             self.attachments.pop(name, None)
         else:
-            self.attachments[name] = attach(name, kept, lookup, self.gateways, self.scopes)
+            self.attachments[name] = attach(name, manifest, lookup, self.gateways, self.scopes)
         self._read_by_parents.relate(name, lookup.asked)
         return self.attachments.get(name) != old
 
@@ -181,7 +183,7 @@ class GatewayIndex:
             if attachment.parents and fault is None:
                 new = translate_route(name, attachment, lookup, hosts)
             else:
-                found = RouteFindings(attachment.kept, attachment.parents)
+                found = RouteFindings(attachment.manifest, attachment.parents)
                 new = GatewayRoute(refused(found, fault) if fault else found)
         self._read_by_rules.relate(name, lookup.asked)
         return self._store(name, new)
@@ -189,20 +191,20 @@ class GatewayIndex:
     def substitute(self, name: ObjectId) -> set[str]:
         """Close a route that `translate` has failed on, unless its last translation is safe."""
         old, attachment = self.routes.get(name), self.attachments[name]
-        kept = attachment.kept
+        manifest = attachment.manifest
         if (
             old
             and old.sites == attachment.sites
-            and (old.findings.kept["spec"] == kept["spec"] or not may_restrict(kept))
+            and (old.findings.manifest["spec"] == manifest["spec"] or not may_restrict(manifest))
         ):
             return set()
         fault = Fault("UnsupportedValue", BUG_REASON)
         return self._store(name, closed_route(name, attachment, fault))
 
-    def sites_asked_by(self, name: ObjectId, kept: Object | None = None) -> set[str]:
+    def sites_asked_by(self, name: ObjectId, manifest: Object | None = None) -> set[str]:
         """Return the sites that a route has or may get, without relying on `attach`."""
         keys, lookup = set(self.sites_of.values.get(name, ())), Lookup(self._objects)
-        spec = (kept or lookup.get(*name) or {}).get("spec", {})
+        spec = (manifest or lookup.get(*name) or {}).get("spec", {})
         with suppress(AttributeError, TypeError):  # Its form is unknown, so it names no site.
             parents = {
                 Name(each.get("namespace") or name.name.namespace, each.get("name"))
@@ -229,7 +231,7 @@ class GatewayIndex:
 
     def age(self, name: ObjectId) -> tuple[str, Name]:
         """Return when a translated route was created, and its name."""
-        return self.routes[name].findings.kept["created"], name.name
+        return self.routes[name].findings.manifest["created"], name.name
 
     def oldest_at(self, key: str) -> tuple[str, Name] | None:
         """Return the `age` of a site's oldest route; cached, as hosts below a wildcard need it."""

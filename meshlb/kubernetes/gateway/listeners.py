@@ -38,9 +38,9 @@ _HOSTNAME: Final = re.compile(r"(?:\*\.)?[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63}){0,
 _LISTENER_KEYS: Final = ("name", "port", "protocol", "hostname", "tls", "allowedRoutes")
 
 
-def class_fault(kept: Object) -> Fault | None:
+def class_fault(manifest: Object) -> Fault | None:
     """Return why a GatewayClass of this controller is not accepted; None if it is."""
-    if kept["spec"].get("parametersRef"):
+    if manifest["spec"].get("parametersRef"):
         return Fault("InvalidParameters", "remove `parametersRef` from the GatewayClass")
     return None
 
@@ -54,11 +54,13 @@ def gateways_of(
         OSError: the file for a Secret cannot be written.
     """
     readers = []
-    for name, kept in lookup.all("Gateway", namespace).items():
-        its_class = lookup.get("GatewayClass", Name("", kept["spec"].get("gatewayClassName", "")))
+    for name, manifest in lookup.all("Gateway", namespace).items():
+        its_class = lookup.get(
+            "GatewayClass", Name("", manifest["spec"].get("gatewayClassName", ""))
+        )
         if its_class and its_class["spec"].get("controllerName", "") == settings.gateway_controller:
-            reader = _GatewayReader(Name(namespace, name), kept, lookup, files, settings)
-            readers.append((reader, class_fault(its_class) or _gateway_fault(kept["spec"])))
+            reader = _GatewayReader(Name(namespace, name), manifest, lookup, files, settings)
+            readers.append((reader, class_fault(its_class) or _gateway_fault(manifest["spec"])))
     found, room = {}, settings.gateways_per_namespace
     for reader, fault in sorted(readers, key=lambda each: each[0].rank):
         room -= not reader.is_shared
@@ -78,24 +80,24 @@ class _GatewayReader:
     def __init__(
         self,
         name: Name,
-        kept: Object,
+        manifest: Object,
         lookup: Lookup,
         files: SecretFiles,
         settings: KubernetesSettings,
     ) -> None:
-        self.name, self._kept, self._lookup = name, kept, lookup
+        self.name, self._manifest, self._lookup = name, manifest, lookup
         self._files, self._settings = files, settings
         self.is_shared = str(name) == settings.gateway
         front = (self.is_shared and settings.status_service) or settings.gateway_service
         self._front = Name(*(front or "/").split("/"))
         if front and not self.is_shared:
-            self._front = service_name(self._front, name, kept["uid"])
+            self._front = service_name(self._front, name, manifest["uid"])
         self._service = lookup.get("Service", self._front) if front else None
-        self.rank = self._service is None, kept["created"], name
+        self.rank = self._service is None, manifest["created"], name
 
     def read(self, refusal: Fault | None) -> Gateway:
         """Return the Gateway, which serves nothing if there is a `refusal`."""
-        listed = self._kept["spec"].get("listeners") or ()
+        listed = self._manifest["spec"].get("listeners") or ()
         listeners = [self._listener(each, reads_secrets=refusal is None) for each in listed]
         listeners = self._within_ports(_without_conflicts(listeners))
         accepted = [each for each in listeners if "Accepted" not in each.faults]
@@ -104,7 +106,7 @@ class _GatewayReader:
         if refusal is not None:
             idle = Fault("Invalid", refusal.message)
             unserved = tuple(_with_faults(each, Programmed=idle) for each in listeners)
-            return Gateway(self._kept, unserved, {"Accepted": refusal, "Programmed": idle})
+            return Gateway(self._manifest, unserved, {"Accepted": refusal, "Programmed": idle})
         ports = {} if self.is_shared else self._ports(accepted)
         placed, addresses = (
             tuple(self._placed(each, ports) for each in listeners),
@@ -113,7 +115,9 @@ class _GatewayReader:
         fault = self._why_unreachable(ports, addresses)
         if all(each.scope is None for each in placed):
             fault = Fault("Invalid", "no listener can be served; see their conditions")
-        return Gateway(self._kept, placed, {"Programmed": fault} if fault else {}, addresses, ports)
+        return Gateway(
+            self._manifest, placed, {"Programmed": fault} if fault else {}, addresses, ports
+        )
 
     def _listener(self, given: Object, *, reads_secrets: bool) -> GatewayListener:
         allowed, protocol = given.get("allowedRoutes") or {}, given.get("protocol")
@@ -130,7 +134,7 @@ class _GatewayReader:
         if len(made.kinds) < len(set(asked)):
             expected = "expected only HTTPRoute and GRPCRoute in `allowedRoutes.kinds`"
             made = _with_faults(made, ResolvedRefs=Fault("InvalidRouteKinds", expected))
-        if fault := _listener_fault(given, self._kept["spec"]):
+        if fault := _listener_fault(given, self._manifest["spec"]):
             return _with_faults(made, Accepted=fault)
         if made.has_tls and reads_secrets:
             references = (given.get("tls") or {}).get("certificateRefs") or ()

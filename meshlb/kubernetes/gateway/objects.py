@@ -1,6 +1,6 @@
 """The input and result types of the Gateway API's translation.
 
-`kept` is a trimmed object, with its `uid`, `created`, `generation`, `annotations` and whole `spec`.
+`manifest` is a trimmed object: `uid`, `created`, `generation`, `annotations` and whole `spec`.
 """
 
 from collections.abc import Mapping
@@ -111,14 +111,14 @@ class Gateway:
     """A Gateway of one of the controller's classes.
 
     Attributes:
-        kept: the version of the object that was read.
+        manifest: the version of the object that was read.
         faults: by the type of the condition.
         addresses: where clients reach it.
         ports: for each port that its own Service needs, the port of the nodes; None until the
             Service has one.
     """
 
-    kept: Object
+    manifest: Object
     listeners: tuple[GatewayListener, ...] = ()
     faults: Mapping[str, Fault] = field(default_factory=dict)
     addresses: tuple[str, ...] = ()
@@ -135,7 +135,7 @@ class PolicyFindings:
     """
 
     id: ObjectId
-    kept: Object
+    manifest: Object
     refused: Fault | None = None
     unresolved: Fault | None = None
     file: Path | None = None
@@ -182,14 +182,14 @@ class RouteFindings:
     """What became of an HTTPRoute or a GRPCRoute.
 
     Attributes:
-        kept: the version of the object that was translated.
+        manifest: the version of the object that was translated.
         parents: none if the route is only for other controllers.
         unresolved: why `ResolvedRefs` is false.
         partly_invalid: why some of its rules answer 500, for `PartiallyInvalid`.
         notes: what else has no effect.
     """
 
-    kept: Object
+    manifest: Object
     parents: tuple[RouteParent, ...] = ()
     unresolved: Fault | None = None
     partly_invalid: Fault | None = None

@@ -66,14 +66,14 @@ def rules_of_policies(
     found, applied = [], {}
     for service in services:
         winner = None
-        for policy, kept, _ in policies_for("XBackendTrafficPolicy", service, lookup):
-            rules, fault = _of_policy(kept["spec"])
+        for policy, manifest, _ in policies_for("XBackendTrafficPolicy", service, lookup):
+            rules, fault = _of_policy(manifest["spec"])
             if rules and winner:
-                found.append(conflicted(policy, kept, winner))
+                found.append(conflicted(policy, manifest, winner))
                 continue
-            found.append(PolicyFindings(policy, kept, fault))
+            found.append(PolicyFindings(policy, manifest, fault))
             if rules:
-                winner, applied[kept["created"], policy] = policy, rules
+                winner, applied[manifest["created"], policy] = policy, rules
     return applied[min(applied)] if applied else (), found
 
 

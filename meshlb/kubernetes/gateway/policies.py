@@ -9,13 +9,17 @@ from meshlb.kubernetes.kinds import Name
 POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
 
 
-def services_of(policy: Name, kept: Object | None) -> set[str]:
+def services_of(policy: Name, manifest: Object | None) -> set[str]:
     """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` indexes it by these."""
-    return {f"{policy.namespace}/{each.get('name')}" for each in _targets(kept)} if kept else set()
+    return (
+        {f"{policy.namespace}/{each.get('name')}" for each in _targets(manifest)}
+        if manifest
+        else set()
+    )
 
 
-def _targets(kept: Object) -> list[Object]:
-    listed = kept["spec"].get("targetRefs") if isinstance(kept["spec"], dict) else None
+def _targets(manifest: Object) -> list[Object]:
+    listed = manifest["spec"].get("targetRefs") if isinstance(manifest["spec"], dict) else None
     return [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
 
 
@@ -23,9 +27,9 @@ def policies_for(kind: str, service: Name, lookup: Lookup) -> list[tuple[ObjectI
     """Return each policy for a Service with its `sectionName`, the oldest first."""
     policies = lookup.all(kind, str(service))
     found = {
-        (kept["created"], name, target.get("sectionName") or "")
-        for name, kept in policies.items()
-        for target in _targets(kept)
+        (manifest["created"], name, target.get("sectionName") or "")
+        for name, manifest in policies.items()
+        for target in _targets(manifest)
         if target.get("name") == service.name
         and (target.get("group") or "", target.get("kind")) == ("", "Service")
     }
@@ -35,7 +39,7 @@ def policies_for(kind: str, service: Name, lookup: Lookup) -> list[tuple[ObjectI
     ]
 
 
-def conflicted(policy: ObjectId, kept: Object, winner: ObjectId) -> PolicyFindings:
+def conflicted(policy: ObjectId, manifest: Object, winner: ObjectId) -> PolicyFindings:
     """Return the findings for a policy that has the same target as an older one."""
     fault = Fault("Conflicted", f"the {winner} has the same target, and takes precedence")
-    return PolicyFindings(policy, kept, fault)
+    return PolicyFindings(policy, manifest, fault)

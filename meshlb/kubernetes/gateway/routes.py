@@ -65,14 +65,14 @@ def translate_route(
     name: ObjectId, attachment: Attachment, lookup: Lookup, hosts: HostTranslator
 ) -> GatewayRoute:
     """Return the translation of a route; raises `OSError` if a file cannot be written."""
-    kept = attachment.kept
-    rules = rules_of(kept["spec"], is_grpc=name.kind == "GRPCRoute")
+    manifest = attachment.manifest
+    rules = rules_of(manifest["spec"], is_grpc=name.kind == "GRPCRoute")
     routes: dict[tuple[bool, int], list[RankedRoute]] = {
         side: [] for sides in attachment.sites.values() for side in sides.items()
     }
     targets, pools, faults = [], list[tuple[PoolName, PoolSettings]](), {}
     for index, rule in enumerate(rules):
-        backends = backends_of(name, kept, index, lookup, hosts)
+        backends = backends_of(name, manifest, index, lookup, hosts)
         targets.append(backends)
         if fault := _add_rule(rule, backends, routes):
             faults[index] = fault
@@ -80,7 +80,7 @@ def translate_route(
             wanted = ((n, _with_pause(pool, rule.pause_s)) for n, pool in backends.pools.items())
             pools += (each for each in wanted if each not in pools)
     findings = RouteFindings(
-        kept,
+        manifest,
         attachment.parents,
         next(filter(None, (each.unresolved for each in targets)), None),
         notes=tuple(dict.fromkeys(note for each in targets for note in each.notes)),
@@ -102,7 +102,7 @@ def translate_route(
 
 def closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> GatewayRoute:
     """Return a translation that reads only the matches of a route, and answers 503 to them."""
-    listed = attachment.kept["spec"].get("rules", [{}])
+    listed = attachment.manifest["spec"].get("rules", [{}])
     bare = [{"matches": each["matches"]} if "matches" in each else {} for each in listed]
     routes = [
         RankedRoute(precedence, RouteSettings.model_validate(options | {"refuse": 503}))
@@ -110,21 +110,21 @@ def closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> Gatewa
         for precedence, options in replace(rule, fault=fault).routes({}, scheme="http", port=80)
     ]
     return GatewayRoute(
-        refused(RouteFindings(attachment.kept, attachment.parents), fault),
+        refused(RouteFindings(attachment.manifest, attachment.parents), fault),
         attachment.sites,
         {side: routes for sides in attachment.sites.values() for side in sides.items()},
         matches_count=attachment.matches_count,
     )
 
 
-def may_restrict(kept: Object) -> bool:
+def may_restrict(manifest: Object) -> bool:
     """Return whether a route does more than send paths to backends, and so may keep clients out."""
     try:
         return any(
             not rule.get("backendRefs")
             or any(each.get("filters") for each in (rule, *rule["backendRefs"]))
             or any(each.keys() - {"path"} for each in rule.get("matches") or ())
-            for rule in kept["spec"].get("rules") or [{}]
+            for rule in manifest["spec"].get("rules") or [{}]
         )
     except (AttributeError, TypeError):  # Other versions of the definitions may allow other forms.
         return True

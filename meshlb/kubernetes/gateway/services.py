@@ -130,7 +130,7 @@ class GatewayServices:
         try:
             while True:
                 wanted, pause_s = gateways(), 0.0
-                needs = {n: (g.kept["uid"], g.ports) for n, g in (wanted or {}).items()}
+                needs = {n: (g.manifest["uid"], g.ports) for n, g in (wanted or {}).items()}
                 if wanted is None:
                     self.fault, self._due_at = "", 0.0
                 elif needs != seen or trio.current_time() >= self._due_at:
@@ -177,7 +177,7 @@ class GatewayServices:
         copies = (each for each in listed if _UID_LABEL in each["metadata"].get("labels", {}))
         uses = Counter(port for each in (model, *copies) for port in _targets(each).values())
         uses.update(self._own_ports)
-        wanted = {service_name(self._model, n, g.kept["uid"]): n for n, g in gateways.items()}
+        wanted = {service_name(self._model, n, g.manifest["uid"]): n for n, g in gateways.items()}
         counts = Counter(owner.namespace for owner in made.values())
         for name, owner in wanted.items():
             with self._writing(owner):
@@ -232,7 +232,9 @@ class GatewayServices:
         """Return the `old` port if it can stay, or else a new one, which is added to `uses`."""
         if old is not None and old in self._chooser.ports and uses[old] == 1:
             return old
-        port = self._chooser.choose(gateway.kept["uid"], owner.namespace, uses, trio.current_time())
+        port = self._chooser.choose(
+            gateway.manifest["uid"], owner.namespace, uses, trio.current_time()
+        )
         if port is None:
             raise ApiError("no port is free; widen `kubernetes.gateway_ports`", 403)
         uses[port] += 1
@@ -262,7 +264,7 @@ def _targets(service: Object) -> dict[int, int]:
 
 def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]) -> Object:
     """Return a Gateway's Service. Its annotations may be what keeps a load balancer internal."""
-    given, uid = model["metadata"], gateway.kept["uid"]
+    given, uid = model["metadata"], gateway.manifest["uid"]
     copied = {
         k: v
         for k, v in given.get("annotations", {}).items()
@@ -275,7 +277,7 @@ def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, i
             "annotations": {
                 **copied,
                 GATEWAY_ANNOTATION: str(owner),
-                _CLASS_ANNOTATION: gateway.kept["spec"]["gatewayClassName"],
+                _CLASS_ANNOTATION: gateway.manifest["spec"]["gatewayClassName"],
                 _COPIED_ANNOTATION: " ".join(sorted(copied)),
             },
             "ownerReferences": [

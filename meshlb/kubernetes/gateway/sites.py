@@ -76,7 +76,7 @@ def conflicts(key: str, routes: Mapping[ObjectId, GatewayRoute]) -> dict[ObjectI
     oldest: dict[bool, ObjectId] = {}
     for name, route in routes.items():
         # A route without `hostnames` must not shut out the other kind for all namespaces.
-        is_named = route.findings.kept["spec"].get("hostnames") and not route.is_solver
+        is_named = route.findings.manifest["spec"].get("hostnames") and not route.is_solver
         claimed = route.sites[key] if is_named else {}
         first = (oldest.get(has_tls, name) for has_tls in claimed)
         foreign = (each for each in first if each.name.namespace != name.name.namespace)

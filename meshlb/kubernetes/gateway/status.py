@@ -127,14 +127,14 @@ class StatusMerge:
     """Merges the status that a controller wants into that of one object, at the time `now`."""
 
     controller: str
-    kept: Object
+    manifest: Object
     now: str
 
     def changes(self, wanted: Object) -> Object:
         """Return the fields of the status that have to be replaced; each is a list."""
         changed = {}
         for key, own in wanted.items():
-            old, new = self.kept["status"].get(key) or [], own
+            old, new = self.manifest["status"].get(key) or [], own
             if key == "conditions":
                 new = self._conditions(old, own)
             elif key == "listeners":
@@ -166,7 +166,7 @@ class StatusMerge:
         return {**wanted, "conditions": conditions}
 
     def _conditions(self, old: Iterable[Object], wanted: Iterable[Object]) -> list[Object]:
-        stamp = {"observedGeneration": self.kept["generation"], "lastTransitionTime": self.now}
+        stamp = {"observedGeneration": self.manifest["generation"], "lastTransitionTime": self.now}
         own, merged = {each["type"]: {**each, **stamp} for each in wanted}, list[Object]()
         for each in old:
             if (new := own.pop(each.get("type"), None)) is not None:

@@ -107,39 +107,43 @@ class StatusUpdates:
             self._changed.add(about)
 
     def _update_for(self, about: ObjectId) -> _Update | None:
-        kept = self._mirror.get(GATEWAY_KINDS[about.kind], about.name)
-        if kept is None or (wanted := self._wanted(about, kept)) is None:
+        manifest = self._mirror.get(GATEWAY_KINDS[about.kind], about.name)
+        if manifest is None or (wanted := self._wanted(about, manifest)) is None:
             return None
         try:
-            changes = status.StatusMerge(self._controller, kept, timestamp()).changes(wanted)
+            changes = status.StatusMerge(self._controller, manifest, timestamp()).changes(wanted)
         except (TypeError, AttributeError):  # A definition without a schema allows any status.
-            empty = {**kept, "status": {}}
+            empty = {**manifest, "status": {}}
             changes = status.StatusMerge(self._controller, empty, timestamp()).changes(wanted)
         if not changes:
             self._written.pop(about, None)
             return None
-        digest = hash((kept["uid"], kept["generation"], repr(wanted)))
+        digest = hash((manifest["uid"], manifest["generation"], repr(wanted)))
         written, versions = self._written.get(about, (None, ()))
-        if written == digest and kept["version"] in versions:
+        if written == digest and manifest["version"] in versions:
             return None
-        return _Update(kept["version"], digest, changes)
+        return _Update(manifest["version"], digest, changes)
 
-    def _wanted(self, about: ObjectId, kept: Object) -> Object | None:
+    def _wanted(self, about: ObjectId, manifest: Object) -> Object | None:
         """Return the status; None for another controller's object, or before its translation."""
 
         def is_latest(read: Object) -> bool:
-            return all(read[key] == kept[key] for key in ("uid", "generation"))
+            return all(read[key] == manifest[key] for key in ("uid", "generation"))
 
         if about.kind == "GatewayClass":
-            is_own = kept["spec"].get("controllerName") == self._controller
-            return status.of_class(class_fault(kept)) if is_own else None
+            is_own = manifest["spec"].get("controllerName") == self._controller
+            return status.of_class(class_fault(manifest)) if is_own else None
         if about.kind == "Gateway":
             gateway = self._findings.gateways.get(about.name)
-            if gateway is None or not is_latest(gateway.kept):
+            if gateway is None or not is_latest(gateway.manifest):
                 return None
             return status.of_gateway(about.name, gateway, self._findings.attached)
         if about.kind in POLICY_KINDS:
             uses = self._policies.get(about, {})
-            return status.of_policy(uses) if all(is_latest(u.kept) for u in uses.values()) else None
+            return (
+                status.of_policy(uses)
+                if all(is_latest(u.manifest) for u in uses.values())
+                else None
+            )
         route = self._findings.routes.get(about)
-        return status.of_route(route) if route and is_latest(route.kept) else None
+        return status.of_route(route) if route and is_latest(route.manifest) else None

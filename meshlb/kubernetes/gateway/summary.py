@@ -68,7 +68,7 @@ class GatewaySummary:
         for about, uses in policies_in(findings).items():
             worst = max(uses.values(), key=lambda each: each.refused or ())
             texts = _messages([worst.refused, worst.unresolved])
-            summary._add(about, worst.kept, texts, is_served=not worst.refused)
+            summary._add(about, worst.manifest, texts, is_served=not worst.refused)
         return summary
 
     def log_changes(self, old: "GatewaySummary") -> None:
@@ -91,7 +91,7 @@ class GatewaySummary:
             texts += [f"listener {listener.name}: {each}" for each in own if each not in texts]
         is_served = any(each.scope is not None for each in gateway.listeners)
         self.gateways += is_served
-        self._add(about, gateway.kept, texts, is_served=is_served)
+        self._add(about, gateway.manifest, texts, is_served=is_served)
 
     def _add_route(self, about: ObjectId, route: RouteFindings) -> None:
         texts = [f"Gateway {p.gateway}: {p.refused.message}" for p in route.parents if p.refused]
@@ -100,11 +100,11 @@ class GatewaySummary:
         if texts or route.unresolved or route.partly_invalid or route.notes:
             if is_served:
                 texts += [*_messages([route.unresolved, route.partly_invalid]), *route.notes]
-            self._add(about, route.kept, texts, is_served=is_served)
+            self._add(about, route.manifest, texts, is_served=is_served)
 
-    def _add(self, about: ObjectId, kept: Object, texts: list[str], *, is_served: bool) -> None:
+    def _add(self, about: ObjectId, manifest: Object, texts: list[str], *, is_served: bool) -> None:
         if different := list(dict.fromkeys(texts)):
-            self.uids[about] = kept["uid"]
+            self.uids[about] = manifest["uid"]
             if is_served:
                 self.notes[about] = different
             else:
