@@ -67,9 +67,10 @@ class KeptFiles:
             length, offset = INDEX_PLACE.unpack(os.pread(self.descriptor, INDEX_PLACE.size, 0))
             if length:
                 index = marshal.loads(os.pread(self.descriptor, length, offset))
-                homes, self.folders, self.sources, self.places, self.extensions = index
+                self.folders, self.extensions = index["folders"], index["extensions"]
+                self.sources, self.places = index["sources"], index["places"]
                 sys.path_importer_cache.update({f: _KeptFolder(f, self) for f in self.folders})
-                self.homes = homes
+                self.homes = index["homes"]
         return bool(self.homes)
 
     def read(self, path: str) -> bytes | None:

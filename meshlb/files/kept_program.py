@@ -51,10 +51,15 @@ DISK: Final = "/var/tmp"
 FREE_BYTES_MIN: Final = 256 << 20
 """The room that `DISK` must have, some ten times the copy; otherwise the copy is in memory."""
 
-_CHILD: Final = (
-    "import marshal,os,sys;m=sys.modules[{name!r}]=type(os)({name!r});"
-    "exec(marshal.loads(os.pread({fd},{length},{offset})),vars(m));m.run_child({fd})"
+_CHILD_BOOTSTRAP: Final = (
+    "import marshal,os,sys;"
+    "module=sys.modules[{name!r}]=type(os)({name!r});"
+    "code=marshal.loads(os.pread({fd},{length},{offset}));"
+    "exec(code,vars(module));"
+    "module.run_child({fd})"
 )
+"""The program for a child's `python -c`. It loads `kept_imports` from the copy, because the
+installed file may belong to another release. It is one line, as `ps` shows it."""
 
 
 class _Copy(KeptFiles):
@@ -67,14 +72,14 @@ class _Copy(KeptFiles):
         self._paths: list[str] = []
         name = kept_imports.__name__
         code = marshal.dumps(kept_imports.__loader__.get_code(name))  # type: ignore[union-attr]  # files and archives have it
-        self._start = bytes(INDEX_PLACE.size) + code
-        self.child = _CHILD.format(
+        self._header = bytes(INDEX_PLACE.size) + code
+        self.bootstrap = _CHILD_BOOTSTRAP.format(
             name=name, fd=self.descriptor, length=len(code), offset=INDEX_PLACE.size
         )
         try:
             with open(self.descriptor, "wb", closefd=False) as file:
-                file.write(self._start)
-            self._installed = os.stat(__file__)
+                file.write(self._header)
+            self._stat_at_start = os.stat(__file__)
             for package in PACKAGES:
                 self._list_package(package)
         except OSError:
@@ -122,36 +127,41 @@ class _Copy(KeptFiles):
         try:
             self._write_all()
         except OSError:
-            os.ftruncate(self.descriptor, len(self._start))  # The disk may be full.
+            os.ftruncate(self.descriptor, len(self._header))  # The disk may be full.
             raise
 
     def _write_all(self) -> None:
         sources: dict[str, tuple[float, int]] = {}
         places: dict[str, tuple[float, int]] = {}
         with open(self.descriptor, "wb", buffering=1 << 16, closefd=False) as file:
-            offset = file.seek(len(self._start))
+            offset = file.seek(len(self._header))
             for path in self._paths:
                 if path.endswith(".py"):
-                    about = os.stat(path)
-                    sources[path] = about.st_mtime, about.st_size
-                    kept, content = _form_to_keep(path, about)
+                    stat = os.stat(path)
+                    sources[path] = stat.st_mtime, stat.st_size
+                    kept_path, content = _form_to_keep(path, stat)
                 else:
-                    kept, content = path, _read(path)
-                places[kept] = len(content), offset
+                    kept_path, content = path, _read(path)
+                places[kept_path] = len(content), offset
                 offset += file.write(content)
-            tables = pack_by_folder(sources), pack_by_folder(places)
-            index = (self._homes, self.folders, *tables, self.extensions)
+            index = {  # `KeptFiles` describes these.
+                "homes": self._homes,
+                "folders": self.folders,
+                "sources": pack_by_folder(sources),
+                "places": pack_by_folder(places),
+                "extensions": self.extensions,
+            }
             length = file.write(marshal.dumps(index))
-        if os.stat(__file__).st_ctime_ns != self._installed.st_ctime_ns:
+        if os.stat(__file__).st_ctime_ns != self._stat_at_start.st_ctime_ns:
             raise OSError(0, "they were replaced while the node started")
         os.pwrite(self.descriptor, INDEX_PLACE.pack(length, offset), 0)
         self._paths = []
 
 
-def _form_to_keep(path: str, about: os.stat_result) -> tuple[str, bytes]:
+def _form_to_keep(path: str, stat: os.stat_result) -> tuple[str, bytes]:
     """Return the path and content of a module's bytecode if up to date (PEP 552), or its source."""
     cached = cache_from_source(path)
-    stamp = struct.pack("<4xII", int(about.st_mtime) & 0xFFFFFFFF, about.st_size)
+    stamp = struct.pack("<4xII", int(stat.st_mtime) & 0xFFFFFFFF, stat.st_size)
     with suppress(OSError):
         bytecode = b"" if path.endswith(RUN_AS_TEXT) else _read(cached)
         if bytecode.startswith(MAGIC_NUMBER + stamp):
@@ -205,4 +215,4 @@ def child_python(*options: str) -> tuple[list[str], list[int]]:
     copy = kept_imports.in_use()
     if not isinstance(copy, _Copy):
         return [sys.executable, *options], []
-    return [sys.executable, *options, "-c", copy.child], copy.descriptors()
+    return [sys.executable, *options, "-c", copy.bootstrap], copy.descriptors()

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.redis.clients.pipeline import (
-    PLACES_MAX,
-    TURNS_MIN,
+    COMBINED_WRITES_MIN,
+    REQUESTS_MAX,
     UNDER_WAY_MAX,
     PendingReply,
     Pipeline,
@@ -40,7 +40,7 @@ def test_replies_have_the_order_of_requests_and_changes_that_of_their_client(
             begun += len(places)
             reads = [place.plan.may_overlap for group in open_groups for _, place in group]
             assert len(open_groups) == 1 or (all(reads) and len(reads) <= UNDER_WAY_MAX)
-        assert 0 < len(pipeline) <= PLACES_MAX
+        assert 0 < len(pipeline) <= REQUESTS_MAX
         for number, place in open_groups.pop(data.draw(st.integers(0, len(open_groups) - 1))):
             pipeline.answer(place, bytes([number]))
         assert pipeline.is_idle == (not open_groups)
@@ -95,5 +95,5 @@ def test_what_a_task_has_to_do_is_done_before_anything_else_begins() -> None:
 def test_a_client_has_so_many_requests_under_way_and_no_more() -> None:
     pipeline = Pipeline()
     while pipeline.has_room:
-        pipeline.add(plan("ABC"[len(pipeline) % TURNS_MIN]))
-    assert len(pipeline) == len(pipeline.begin()) == PLACES_MAX
+        pipeline.add(plan("ABC"[len(pipeline) % COMBINED_WRITES_MIN]))
+    assert len(pipeline) == len(pipeline.begin()) == REQUESTS_MAX

@@ -47,8 +47,8 @@ RECORDED_AS: Final = {
 }
 """The source and name of rules whose `by` is not a `KeySource`. No other rule can have these."""
 
-NOTHING_SAID: Final[Mapping[str, bytes]] = {}
-"""The elements of a message without a SOAP Header."""
+NO_IDS: Final[Mapping[str, bytes]] = {}
+"""The session ids, by name, of a message that has none in its body or `Location`."""
 
 _set_cookie_fields = re.compile(rb"(?:^|\n)(?i:set-cookie):([^\r\n]*+)").findall
 _date_field = re.compile(rb"(?:^|\n)(?i:date):([^\r\n]*+)").search
@@ -233,7 +233,7 @@ def cookies_given(lines: bytes, now: float) -> list[SetCookie]:
 
 
 def extract_given(
-    rule: KeyRule, cookies: Iterable[SetCookie], said: Mapping[str, bytes] = NOTHING_SAID
+    rule: KeyRule, cookies: Iterable[SetCookie], new_ids: Mapping[str, bytes] = NO_IDS
 ) -> list[bytes]:
     """Return the raw session keys that a response issues for `rule`, as the client will send them.
 
@@ -244,14 +244,14 @@ def extract_given(
     response.
 
     Args:
-        said: the texts of the SOAP Header elements that rules ask for, by name.
+        new_ids: the texts of the SOAP Header elements that rules ask for, by name.
 
     Returns:
         The values. There may be several cookies with one name, for different paths: which of them
         comes first in a request depends on the page.
     """
     given = rule.source.given
-    values = [] if given is None else given(rule, cookies, said)
+    values = [] if given is None else given(rule, cookies, new_ids)
     return [value for value in dict.fromkeys(values) if value]
 
 
@@ -289,7 +289,7 @@ SOURCES: Final[Mapping[str, SourceRules]] = {
     StickyBy.CERTIFICATE: SourceRules(names=None, needs_name=False),
     KeySource.HEADER: SourceRules(
         find=lambda rule, request: request.host if rule.is_by_host else request.field(rule.token),
-        given=lambda rule, _, said: [said.get(rule.name, b"")],
+        given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         names=_TOKEN,
         has_case=False,
         decode=unquote_to_bytes,
@@ -308,7 +308,7 @@ SOURCES: Final[Mapping[str, SourceRules]] = {
     ),
     KeySource.SOAP: SourceRules(
         find=lambda rule, request: request.soap_elements.get(rule.name),
-        given=lambda rule, _, said: [said.get(rule.name, b"")],
+        given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
         names=_ELEMENT,
     ),
 }

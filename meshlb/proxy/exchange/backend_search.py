@@ -129,7 +129,7 @@ class BackendSearch:
     def _route(self, pool: Pool) -> Decision[Backend]:
         kept, now = self._exchange.kept, self._context.table_now
         if kept is not None and (endpoint := kept.login_endpoint) is not None:
-            return pool.chooser.route_near(endpoint.whole, self._request, self._client, now)
+            return pool.chooser.route_favouring(endpoint.whole, self._request, self._client, now)
         return pool.chooser.route(self._request, self._client, now)
 
     async def _route_in_upgrade(self, pool: Pool) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 from meshlb.bounded import Memo
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.issued_session_ids import begins_session, may_ask_for_id
-from meshlb.core.affinity.session_key import NOTHING_SAID
+from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.fields import field_value
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.protocols.http.soap import is_plain_xml, open_envelope
@@ -39,7 +39,7 @@ class UnparsedHead(RequestHead):
         self._parser, self._head = parser, head
         self.method, self.target, _ = head.split(b" ", 2)
         self.lb_cookies = lb_cookies.split(b";") if lb_cookies else []
-        self.soap_elements = NOTHING_SAID
+        self.soap_elements = NO_IDS
 
     def field(self, name: bytes) -> bytes | None:
         """Do as `RequestHead.field`."""
@@ -222,14 +222,17 @@ def claim_for_response(
         envelope = open_envelope(parse(), chooser.soap_names)
     if envelope is not None and not envelope.feed(body):
         return False
-    said = NOTHING_SAID if envelope is None else envelope.found
+    new_ids = NO_IDS if envelope is None else envelope.found
     if chooser.location_rules:
         response = parse()
         if (prefix := route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, session.backend.address)
-        said = {**said, **chooser.location_in(response.status, response.forward, request.target)}
+        new_ids = {
+            **new_ids,
+            **chooser.location_in(response.status, response.forward, request.target),
+        }
     if after is None:
-        return not chooser.learn(lines, session.backend, context.table_now, said)
+        return not chooser.learn(lines, session.backend, context.table_now, new_ids)
     claim = AwaitedClaim(context.reactor, fd, after, lambda: received)
     claim.response = lambda: (parse(), body)
-    return claim if session.connector.learn(lines, session.backend, claim, said) else True
+    return claim if session.connector.learn(lines, session.backend, claim, new_ids) else True

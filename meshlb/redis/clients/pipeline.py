@@ -19,17 +19,17 @@ from meshlb.redis.keys.changes import CommandPlan
 UNDER_WAY_MAX: Final = 64
 """Reads of one client that run at the same time. Further ones wait."""
 
-PLACES_MAX: Final = 512
+REQUESTS_MAX: Final = 512
 """The most unanswered requests of a client, and so of a combined change; more are not read yet."""
 
-TURNS_MIN: Final = 3
+COMBINED_WRITES_MIN: Final = 3
 """Writes to different keys are combined only if at least this many would run in sequence.
 
 Fewer are made one after the other, because changing several keys atomically takes two round trips.
 """
 
 Work = Callable[[], Awaitable[bytes]]
-"""Returns a reply; runs in a task."""
+"""Runs requests that need a task of their own, and returns their replies."""
 
 
 class PendingReply:
@@ -50,20 +50,22 @@ class PendingReply:
 class Pipeline:
     """The requests of a connection; its length counts the requests whose reply was not sent."""
 
-    __slots__ = ("_has_change", "_is_left", "_places", "_under_way", "_waiting")
+    __slots__ = ("_awaits_task", "_has_change", "_requests", "_under_way", "_waiting")
 
     def __init__(self) -> None:
-        self._places: deque[PendingReply] = deque()
+        self._requests: deque[PendingReply] = deque()
+        """All requests whose reply was not sent, in the order of their arrival."""
         self._waiting: deque[PendingReply] = deque()
-        """The last requests in `_places`, which have not started."""
+        """The last requests in `_requests`, which have not started."""
         self._under_way = 0
+        """The number of requests that have started, and have no reply yet."""
         self._has_change = False
         """Whether a change is under way."""
-        self._is_left = False
-        """Whether a task has yet to run some of the requests."""
+        self._awaits_task = False
+        """Whether a reply is `Work` that `pop_ready` has yet to return; no request starts then."""
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._requests)
 
     @property
     def is_idle(self) -> bool:
@@ -73,17 +75,17 @@ class Pipeline:
     @property
     def has_room(self) -> bool:
         """Whether there is room for another request."""
-        return len(self._places) < PLACES_MAX
+        return len(self._requests) < REQUESTS_MAX
 
     def add(self, plan: CommandPlan) -> None:
         """Add a request behind all others."""
-        place = PendingReply(plan)
-        self._places.append(place)
-        self._waiting.append(place)
+        request = PendingReply(plan)
+        self._requests.append(request)
+        self._waiting.append(request)
 
     def begin(self) -> Sequence[PendingReply]:
         """Return the next requests to submit together; none if they have to wait."""
-        if not self._waiting or self._is_left:
+        if not self._waiting or self._awaits_task:
             return ()
         if self._waiting[0].plan.may_overlap:
             if self._has_change or self._under_way >= UNDER_WAY_MAX:
@@ -93,37 +95,37 @@ class Pipeline:
             return ()
         else:
             self._has_change = True
-            count = self._together()
+            count = self._count_to_combine()
         self._under_way += count
         if count == 1:
             return [self._waiting.popleft()]
         return [self._waiting.popleft() for _ in range(count)]
 
-    def _together(self) -> int:
+    def _count_to_combine(self) -> int:
         """Return how many of the waiting requests to combine into one change."""
         if len(self._waiting) == 1:
             return 1
-        runs = [[*run] for _, run in groupby(self._waiting, attrgetter("key"))]
-        turns = sum(not all(place.plan.may_overlap for place in run) for run in runs)
-        if turns < TURNS_MIN:
-            return len(runs[0])
-        reads = takewhile(lambda place: place.plan.may_overlap, reversed(self._waiting))
-        return len(self._waiting) - sum(1 for _ in reads)
+        same_key_runs = [[*run] for _, run in groupby(self._waiting, attrgetter("key"))]
+        writes = sum(not all(request.plan.may_overlap for request in run) for run in same_key_runs)
+        if writes < COMBINED_WRITES_MIN:
+            return len(same_key_runs[0])
+        last_reads = takewhile(lambda request: request.plan.may_overlap, reversed(self._waiting))
+        return len(self._waiting) - sum(1 for _ in last_reads)
 
-    def answer(self, place: PendingReply, reply: bytes | Work) -> None:
+    def answer(self, request: PendingReply, reply: bytes | Work) -> None:
         """Set the reply to a request."""
-        place.reply = reply
-        self._is_left = self._is_left or not isinstance(reply, bytes)
+        request.reply = reply
+        self._awaits_task = self._awaits_task or not isinstance(reply, bytes)
         self._under_way -= 1
         self._has_change = self._has_change and self._under_way > 0
 
     def pop_ready(self) -> tuple[bytes, Work | None]:
         """Return the replies that can be sent now, and the work for a task if that is next."""
         replies: list[bytes] = []
-        while self._places and (reply := self._places[0].reply) is not None:
-            self._places.popleft()
+        while self._requests and (reply := self._requests[0].reply) is not None:
+            self._requests.popleft()
             if not isinstance(reply, bytes):
-                self._is_left = False
+                self._awaits_task = False
                 return b"".join(replies), reply
             replies.append(reply)
         return b"".join(replies), None

@@ -177,11 +177,11 @@ class Attempt:
             return _ChangeResult(current, encode(after), outcome, before)
         match content, self._rewriting:
             case (Elements(), Rewriting() as new):
-                yield from retry_until_loaded(partial(content.rewrite, new))
+                yield from retry_until_loaded(partial(content.adopt_parts, new))
             case (Items(), ItemMove() as moving):
-                content.rewrite(moving)
+                content.adopt_parts(moving)
             case (EntryStream(), Chunking() as chunks):
-                content.rewrite(chunks)
+                content.adopt_parts(chunks)
         value = _encode_if_fits(after)
         if _needs_split(value, content, current) and self._parts.may_divide:
             yield _NeedsSplit(content)
@@ -299,7 +299,7 @@ class Attempt:
         new: Rewriting | ItemMove | Chunking
         while True:
             try:
-                new = await in_turns(elements.rewriting(new_name))
+                new = await in_turns(elements.plan_parts(new_name))
                 break
             except MissingError as missing:
                 if not await self._fetch(missing):
@@ -315,7 +315,7 @@ class Attempt:
             self._stored.update(new.contents)
         await self._parts.store(self.key, new)
         self._rewriting = new
-        elements.rewrite(new)  # type: ignore[arg-type]  # it is what they have made
+        elements.adopt_parts(new)  # type: ignore[arg-type]  # it is what they have made
         return True
 
 

@@ -289,7 +289,7 @@ class Elements(dict[bytes, V], Generic[V]):
                 del own[name]
         return own, sorted(self.removed())
 
-    def rewriting(self, new_name: Callable[[], bytes]) -> Generator[None, None, Rewriting]:
+    def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, Rewriting]:
         """Build replacements for the parts with the most pending changes, to shrink the value.
 
         Yields after each part.
@@ -335,7 +335,7 @@ class Elements(dict[bytes, V], Generic[V]):
         settled = [name for part in chosen for name in differing[part]]
         return Rewriting(self.parts, PartList(starts, parts), new, settled)
 
-    def rewrite(self, new: Rewriting) -> None:
+    def adopt_parts(self, new: Rewriting) -> None:
         """Use the new parts, which are stored, unless the list of parts has changed meanwhile."""
         if new.before != self.parts:
             return

@@ -3,6 +3,9 @@
 A short list has all its items in the value of its key. The value of a long list has only the items
 at both ends, where queues work. The items between them are in parts: separate values that are never
 changed. So adding an item writes little, and popping one only occasionally reads a part.
+
+When an end has grown, `plan_parts` proposes new parts, the caller stores them, and `adopt_parts`
+removes their items from the value.
 """
 
 from bisect import bisect_left, bisect_right
@@ -56,7 +59,7 @@ class Items:
 
     def __init__(self, items: Iterable[bytes] = ()) -> None:
         self.left, self.right = [*items], list[bytes]()
-        """The items before and behind all parts."""
+        """The items in front of and behind all parts."""
         self.parts = ItemParts((), ())
         self._find: Find = lambda name: None
 
@@ -96,7 +99,7 @@ class Items:
 
     # Reading -----------------------------------------------------------------------------
 
-    def _places(self) -> list[int]:
+    def _part_starts(self) -> list[int]:
         """Return the index at which each part begins, and then the index behind the last one."""
         return [*accumulate(self.parts.counts, initial=len(self.left))]
 
@@ -106,15 +109,15 @@ class Items:
             return []
         if stop <= len(self.left):
             return self.left[start:stop]
-        places = self._places()
-        first = max(0, bisect_right(places, start) - 1)
-        names = self.parts.names[first : bisect_left(places, stop)]
+        starts = self._part_starts()
+        first = max(0, bisect_right(starts, start) - 1)
+        names = self.parts.names[first : bisect_left(starts, stop)]
         contents = self.contents(names)
         middle = [item for name in names for item in contents[name].values()]
         return [
             *self.left[start:stop],
-            *middle[max(0, start - places[first]) : max(0, stop - places[first])],
-            *self.right[max(0, start - places[-1]) : max(0, stop - places[-1])],
+            *middle[max(0, start - starts[first]) : max(0, stop - starts[first])],
+            *self.right[max(0, start - starts[-1]) : max(0, stop - starts[-1])],
         ]
 
     # Changing ----------------------------------------------------------------------------
@@ -143,12 +146,12 @@ class Items:
         if start >= stop:
             self.replace(())
             return
-        places = self._places()
-        first, last = bisect_left(places, start), bisect_right(places, stop) - 1
+        starts = self._part_starts()
+        first, last = bisect_left(starts, start), bisect_right(starts, stop) - 1
         if first >= last:
             self.replace(self.between(start, stop))
             return
-        left, right = self.between(start, places[first]), self.between(places[last], stop)
+        left, right = self.between(start, starts[first]), self.between(starts[last], stop)
         self.left, self.right = left, right
         names, counts = self.parts
         if last - first < len(names):
@@ -158,38 +161,38 @@ class Items:
         """Replace all items with these."""
         self.left, self.right, self.parts = [*items], [], ItemParts((), ())
 
-    def __setitem__(self, place: int, item: bytes) -> None:
-        place_in_right = place - len(self) + len(self.right)
-        if place < len(self.left):
-            self.left[place] = item
-        elif place_in_right >= 0:
-            self.right[place_in_right] = item
+    def __setitem__(self, index: int, item: bytes) -> None:
+        index_in_right = index - len(self) + len(self.right)
+        if index < len(self.left):
+            self.left[index] = item
+        elif index_in_right >= 0:
+            self.right[index_in_right] = item
         else:
             items = [*self]
-            items[place] = item
+            items[index] = item
             self.replace(items)
 
     # Parts -------------------------------------------------------------------------------
 
-    def rewriting(self, new_name: Callable[[], bytes]) -> Generator[None, None, ItemMove]:
+    def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, ItemMove]:
         """Return new parts for all items except those at the ends. Yields after each part."""
         left = self.left[_count_within(END_BYTES_MAX, self.left) :]
         kept = _count_within(END_BYTES_MAX, reversed(self.right))
         right = self.right[: len(self.right) - kept]
-        before = yield from _pieces(left, new_name)
-        right_pieces = yield from _pieces(right, new_name)
+        left_parts = yield from _split_into_parts(left, new_name)
+        right_parts = yield from _split_into_parts(right, new_name)
         after = ItemParts(
-            [*before, *self.parts.names, *right_pieces],
-            [*map(len, before.values()), *self.parts.counts, *map(len, right_pieces.values())],
+            [*left_parts, *self.parts.names, *right_parts],
+            [*map(len, left_parts.values()), *self.parts.counts, *map(len, right_parts.values())],
         )
-        return ItemMove(self.parts, after, {**before, **right_pieces}, left, right)
+        return ItemMove(self.parts, after, {**left_parts, **right_parts}, left, right)
 
-    def rewrite(self, new: ItemMove) -> None:
+    def adopt_parts(self, new: ItemMove) -> None:
         """Use the new parts, which are stored, unless the list has changed in the meantime."""
-        left, right = len(self.left) - len(new.left), len(new.right)
-        are_there = self.left[max(0, left) :] == new.left and self.right[:right] == new.right
-        if self.parts == new.before and are_there:
-            del self.left[left:], self.right[:right]
+        left_start, right_stop = max(0, len(self.left) - len(new.left)), len(new.right)
+        has_items = self.left[left_start:] == new.left and self.right[:right_stop] == new.right
+        if self.parts == new.before and has_items:
+            del self.left[left_start:], self.right[:right_stop]
             self.parts = new.after
 
 
@@ -199,16 +202,16 @@ def _count_within(size_bytes_max: int, items: Iterable[bytes]) -> int:
     return sum(1 for _ in takewhile(lambda size: size <= size_bytes_max, sizes))
 
 
-def _pieces(
+def _split_into_parts(
     items: Sequence[bytes], new_name: Callable[[], bytes]
 ) -> Generator[None, None, dict[bytes, Content]]:
     """Return `items` divided into parts with new names."""
-    pieces: dict[bytes, Content] = {}
+    parts: dict[bytes, Content] = {}
     start = 0
     while start < len(items):
         following = items[start : start + PART_BYTES_MAX // ITEM_BYTES]
         count = max(1, _count_within(PART_BYTES_MAX, following))
-        pieces[new_name()] = dict(enumerate(items[start : start + count]))
+        parts[new_name()] = dict(enumerate(items[start : start + count]))
         start += count
         yield
-    return pieces
+    return parts

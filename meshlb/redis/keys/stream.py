@@ -295,7 +295,7 @@ class EntryStream:
         size_bytes = sum(entry.size_bytes for entry in entries)
         return len(entries) >= TAIL_ENTRIES_MAX or size_bytes > TAIL_BYTES_MAX
 
-    def rewriting(self, new_name: object = None) -> Generator[None, None, Chunking]:
+    def plan_parts(self, new_name: object = None) -> Generator[None, None, Chunking]:
         """Return new chunks for the entries of the tail. Yields after each chunk."""
         movable = self._movable
         new: list[Chunk] = []
@@ -311,7 +311,7 @@ class EntryStream:
             yield
         return Chunking(self.parts, Chunks(self.uid, [*self.chunks, *new]), contents)
 
-    def rewrite(self, new: Chunking) -> None:
+    def adopt_parts(self, new: Chunking) -> None:
         """Use the new chunks, which are stored, unless the stream has changed in the meantime."""
         moved = [entry for content in new.contents.values() for entry in content.values()]
         if self.parts == new.before and self.tail[: len(moved)] == moved:

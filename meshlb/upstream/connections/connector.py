@@ -30,7 +30,7 @@ from meshlb.core.affinity.issued_session_ids import (
     begins_session,
     has_id_field,
 )
-from meshlb.core.affinity.session_key import NOTHING_SAID
+from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
@@ -273,15 +273,15 @@ class Connector:
 
     def holds_for_room(self, response: ResponseHead, asked: bytes, upstream: Upstream) -> bool:
         """Do as `holds`, for a room in the `Location` of the response to the target `asked`."""
-        said = self._chooser.location_in(response.status, response.forward, asked)
-        return bool(said) and self.learn(response.forward, upstream.backend, upstream, said)
+        new_ids = self._chooser.location_in(response.status, response.forward, asked)
+        return bool(new_ids) and self.learn(response.forward, upstream.backend, upstream, new_ids)
 
     def learn(
         self,
         lines: bytes,
         backend: Backend,
         claimant: Claimant,
-        said: Mapping[str, bytes] = NOTHING_SAID,
+        new_ids: Mapping[str, bytes] = NO_IDS,
     ) -> bool:
         """Pin the session that `backend` begins with a response, if there is one.
 
@@ -290,12 +290,12 @@ class Connector:
         Args:
             lines: the field lines of the response, which may have a session key.
             backend: the sender of the response.
-            said: the elements of the SOAP Header that rules refer to, with their values.
+            new_ids: the elements of the SOAP Header that rules refer to, with their values.
 
         Returns:
             Whether `claimant.claimed` will be called, once all claims are decided.
         """
-        proposals = self._chooser.learn(lines, backend, self._table_now(), said)
+        proposals = self._chooser.learn(lines, backend, self._table_now(), new_ids)
         proposals += self.endpoints.endpoint_proposals(proposals, backend)
         undecided, waits = len(proposals), False
 

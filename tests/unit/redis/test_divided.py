@@ -379,7 +379,7 @@ async def test_a_scan_with_a_huge_count_returns_only_part_of_a_large_key() -> No
 async def test_a_long_tail_of_a_list_moves_into_parts() -> None:
     items, names = list_items.Items(), itertools.count()
     items.right = [bytes(100)] * 200
-    move = await in_turns(items.rewriting(lambda: b"%d" % next(names)))
+    move = await in_turns(items.plan_parts(lambda: b"%d" % next(names)))
     assert 0 < 100 * (200 - len(move.right)) <= list_items.END_BYTES_MAX
 
 

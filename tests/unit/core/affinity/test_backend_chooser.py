@@ -154,7 +154,7 @@ def test_a_preferred_backend_is_used_unless_a_pin_overrides_it():
 
     def ask(*fields: bytes) -> Decision[Backend]:
         head = b"\r\n".join((b"GET / HTTP/1.1", b"Host: shop", *fields)) + b"\r\n\r\n"
-        return world.chooser.route_near(near, world.parser.parse(head), b"192.0.2.1", NOW)
+        return world.chooser.route_favouring(near, world.parser.parse(head), b"192.0.2.1", NOW)
 
     known = world.ask()
     assert [name(ask()), name(ask()), name(ask(cookie_field(known)))] == ["s3", "s3", "s1"]

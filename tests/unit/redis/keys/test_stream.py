@@ -24,7 +24,7 @@ def stream_of(*ids: int) -> EntryStream:
 
 def chunking(stream: EntryStream) -> Chunking:
     """New chunks, as one that stores them gets them."""
-    steps = stream.rewriting()
+    steps = stream.plan_parts()
     while True:
         try:
             next(steps)
@@ -40,7 +40,7 @@ def divided(*chunks: list[int]) -> EntryStream:
         stream.tail = stream_of(*ids).tail
         new = chunking(stream)
         stored.update(new.contents)
-        stream.rewrite(new)
+        stream.adopt_parts(new)
     stream.find = stored.get
     return stream
 
@@ -67,19 +67,19 @@ def test_many_entries_or_large_ones_need_a_chunk() -> None:
 def test_an_entry_that_may_come_to_nothing_is_in_no_chunk() -> None:
     stream = stream_of(1, 2)
     stream.add(Entry(EntryId(3, 0), []))
-    stream.rewrite(chunking(stream))
+    stream.adopt_parts(chunking(stream))
     assert [entry.id.ms for entry in stream.tail] == [3]
 
 
 def test_only_the_entries_that_are_still_there_move_to_a_chunk() -> None:
     new = chunking(stream_of(1, 2))
     moved = stream_of(1, 2, 3)
-    moved.rewrite(new)
+    moved.adopt_parts(new)
     assert [entry.id.ms for entry in moved.tail] == [3]
     assert moved.length == 3
     for other in (moved, stream_of(2, 3, 4), stream_of(1), stream_of()):
         before = other.copied()
-        other.rewrite(new)
+        other.adopt_parts(new)
         assert other == before
 
 
@@ -113,7 +113,7 @@ def test_a_chunk_goes_with_the_last_of_its_entries() -> None:
 def test_expired_chunks_are_dropped_from_the_stream() -> None:
     stream = stream_of(1, 2)
     stream.drop_expired(100)
-    stream.rewrite(chunking(stream))
+    stream.adopt_parts(chunking(stream))
     stream.add(Entry(EntryId(3, 0), []))
     stream.drop_expired(100 + CHUNK_S - 1)
     assert stream.length == 3
