@@ -56,7 +56,7 @@ LOG_FLUSH_S = 1.1
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class RowSettings:
     """The settings of a row, and the pages that its clients ask for."""
 
     sticky: str = "cookie"
@@ -77,7 +77,7 @@ class Site:
     """meshlb samples 1 % of the requests; the rivals trace nothing."""
 
 
-INGRESS = Site(has_log=True, has_fields=True, routes=20)
+INGRESS = RowSettings(has_log=True, has_fields=True, routes=20)
 EVERYTHING = replace(
     INGRESS,
     sticky="app-cookie",
@@ -86,24 +86,24 @@ EVERYTHING = replace(
 )
 
 ROWS = {
-    "bare": Site(),
-    "access-log": Site(has_log=True),
-    "request-id": Site(has_fields=True),
-    "traced": Site(is_traced=True),
-    "no-sticky-rule": Site("none"),
-    "app-cookie": Site("app-cookie"),
-    "header-key": Site("header"),
-    "source-ip": Site("source-ip"),
-    "forwarded-ip": Site("source-ip", is_behind_proxy=True),
-    "escaped-paths": Site(
+    "bare": RowSettings(),
+    "access-log": RowSettings(has_log=True),
+    "request-id": RowSettings(has_fields=True),
+    "traced": RowSettings(is_traced=True),
+    "no-sticky-rule": RowSettings("none"),
+    "app-cookie": RowSettings("app-cookie"),
+    "header-key": RowSettings("header"),
+    "source-ip": RowSettings("source-ip"),
+    "forwarded-ip": RowSettings("source-ip", is_behind_proxy=True),
+    "escaped-paths": RowSettings(
         routes=20, paths=("/search/blue%20shoes/{page}", "/wiki/K%C3%B6ln/{page}")
     ),
-    "chunked": Site(paths=("/stream/{page}",)),
-    "compressed": Site(compresses=True, paths=("/html/{page}",)),
-    "buffered-form": Site(buffers=True),
-    "tls-backend": Site(backend="tls"),
-    "h2-backend": Site(backend="h2"),
-    "client-certificate": Site("certificate"),
+    "chunked": RowSettings(paths=("/stream/{page}",)),
+    "compressed": RowSettings(compresses=True, paths=("/html/{page}",)),
+    "buffered-form": RowSettings(buffers=True),
+    "tls-backend": RowSettings(backend="tls"),
+    "h2-backend": RowSettings(backend="h2"),
+    "client-certificate": RowSettings("certificate"),
     "ingress": INGRESS,
     "everything": EVERYTHING,
     "everything-plain-backend": replace(EVERYTHING, backend="plain"),
@@ -113,7 +113,7 @@ WITH_MANY_SESSIONS = "header-key,source-ip,forwarded-ip,ingress,everything"
 """One row for each kind of key, because it takes long to begin so many sessions."""
 
 
-def as_haproxy(site: Site) -> Start:
+def as_haproxy(site: RowSettings) -> Start:
     strings = "stick-table type string len 64 size 1m expire 30m\n"
     sticky = {
         "cookie": "cookie LB insert indirect nocache",
@@ -160,7 +160,7 @@ NGINX_LOG = """
 """
 
 
-def as_nginx(site: Site) -> Start:
+def as_nginx(site: RowSettings) -> Start:
     key = {
         "cookie": "$cookie_lb",
         "app-cookie": "$cookie_jsessionid",
@@ -202,7 +202,7 @@ def as_nginx(site: Site) -> Start:
     return partial(nginx, http=http, location="\n".join(lines), sticky=sticky, forward=forward)
 
 
-def as_meshlb(site: Site) -> Start:
+def as_meshlb(site: RowSettings) -> Start:
     sticky = {
         "cookie": '{ by = "cookie", name = "LB" }',
         "app-cookie": '{ by = "app-cookie", name = "JSESSIONID" }',
@@ -243,7 +243,7 @@ def as_meshlb(site: Site) -> Start:
 PROXIES = {"haproxy": as_haproxy, "nginx": as_nginx, "meshlb": as_meshlb}
 
 
-def load_of(site: Site, sessions: int) -> Load:
+def load_of(site: RowSettings, sessions: int) -> Load:
     request = replace(PAGES, paths=site.paths)
     if site.buffers:
         request = replace(FORM.request, paths=site.paths)
@@ -311,7 +311,7 @@ def bench(
 
 
 @contextmanager
-def collector_for(site: Site) -> Iterator[None]:
+def collector_for(site: RowSettings) -> Iterator[None]:
     """Run a collector for the nodes that start meanwhile, if `site` is traced."""
     if not site.is_traced:
         yield
@@ -327,9 +327,9 @@ def collector_for(site: Site) -> Iterator[None]:
 def start(
     application: Application,
     name: str,
-    site: Site,
+    site: RowSettings,
     load: Load,
-    kinds: Mapping[str, Callable[[Site], Start]],
+    kinds: Mapping[str, Callable[[RowSettings], Start]],
     *,
     workers: int = 0,
 ) -> dict[str, Backend]:
@@ -347,7 +347,7 @@ def start(
 
 def measure(
     proxies: Mapping[str, Backend],
-    site: Site,
+    site: RowSettings,
     load: Load,
     root: Path,
     *,

@@ -52,7 +52,7 @@ def _closed() -> list[int]:
     return [room for client, room in _clients.items() if client.fileno() in ready]
 
 
-class Site:
+class LoadedNodes:
     """Three nodes, each with a process for its clients."""
 
     def __init__(self, root: Path, rule: str, tunnels: int, rooms: int) -> None:
@@ -97,7 +97,7 @@ def bench(
     for flag in ("false", "true"):
         print(f"opening {tunnels:,} WebSockets with shared = {flag}", flush=True)
         rule = f'{{ by = "query", name = "room", ttl = "{ttl}", shared = {flag} }}'
-        sites[f"shared = {flag}"] = Site(root / flag, rule, tunnels, rooms)
+        sites[f"shared = {flag}"] = LoadedNodes(root / flag, rule, tunnels, rooms)
     print(f"measuring for {seconds} s, and then {ROUNDS} rounds of messages", flush=True)
     time.sleep(15)  # New tunnels are judged once.
     before = {name: site.cpu_s() for name, site in sites.items()}

@@ -39,7 +39,7 @@ Ports = dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class SessionSetup:
     """What the tiers of one comparison have in common."""
 
     root: Path
@@ -52,7 +52,7 @@ class Site:
     core: int = PROXY_CORE
 
     @classmethod
-    def set_up(cls, root: Path, beside: str = "") -> "Site":
+    def set_up(cls, root: Path, beside: str = "") -> "SessionSetup":
         """Start the backends."""
         origins = {f"s{number}": free_port() for number in (1, 2, 3)}
         servers = "".join(ORIGIN.format(name=name, port=port) for name, port in origins.items())
@@ -65,7 +65,7 @@ class Site:
 class Tier:
     """Three nodes of one product, which start at once."""
 
-    def __init__(self, name: str, site: Site) -> None:
+    def __init__(self, name: str, site: SessionSetup) -> None:
         self.name, self.product, self.site = name, name, site
         self.folder = Path(tempfile.mkdtemp(dir=site.root))
         self.authority = Authority(self.folder) if site.has_tls else None

@@ -31,7 +31,7 @@ from tests.bench import curves
 from tests.bench.frame import LOAD_CORE, PROXY_CORE, ending, in_turn, rows_named
 from tests.bench.load import pinned
 from tests.bench.proxies import PEERS_MEET_S
-from tests.bench.session_tiers import RIVALS, Site, Tier
+from tests.bench.session_tiers import RIVALS, SessionSetup, Tier
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, PYTHON
 
@@ -101,7 +101,10 @@ def bench(
     wanted = rows_named(rows, dict.fromkeys([*NEW_SESSIONS, *WITH_TLS, *STORED, *NODE_ROWS])).keys()
     require("node", *["redis-server", "etcd"] * bool(wanted & {*STORED, VALUE_MEMORY}))
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    site, load = Site.set_up(root, beside), Load(rounds, seconds, rate, burst, pins, values, disk_s)
+    site, load = (
+        SessionSetup.set_up(root, beside),
+        Load(rounds, seconds, rate, burst, pins, values, disk_s),
+    )
     with_store = replace(site, has_store=True)
     found: dict[str, Figures] = {}
     with ExitStack() as stack:
@@ -124,7 +127,7 @@ def bench(
 
 
 @contextmanager
-def started(site: Site, *rivals: str) -> Iterator[list[Tier]]:
+def started(site: SessionSetup, *rivals: str) -> Iterator[list[Tier]]:
     """Start the tiers of the rivals and of meshlb, and wait until they are idle."""
     tiers = [Tier(name, site) for name in (*rivals, *["beside"] * bool(site.beside), "meshlb")]
     with ending([node for tier in tiers for node in tier.nodes]):
@@ -207,7 +210,7 @@ class Cost(NamedTuple):
 
 
 def _compare(
-    groups: Sequence[tuple[Site, Mapping[str, str]]], wanted: Collection[str], load: Load
+    groups: Sequence[tuple[SessionSetup, Mapping[str, str]]], wanted: Collection[str], load: Load
 ) -> None:
     """Print the CPU time of each wanted operation, and then what clients have seen of them."""
     seen: dict[str, dict[str, Cost]] = {}
@@ -274,7 +277,7 @@ Figures = dict[str, float]
 
 
 def _measure_pins(
-    site: Site, wanted: Collection[str], load: Load, found: dict[str, Figures]
+    site: SessionSetup, wanted: Collection[str], load: Load, found: dict[str, Figures]
 ) -> None:
     with started(site, "HAProxy") as tiers, clients_of(tiers) as clients:
         found[EMPTY] = {tier.name: tier.resident_bytes() / 1e6 for tier in tiers}
@@ -320,7 +323,7 @@ def _written_since(before: Mapping[Tier, float], per: float) -> Figures:
 
 
 @contextmanager
-def _idle_meanwhile(site: Site, load: Load, found: dict[str, Figures]) -> Iterator[None]:
+def _idle_meanwhile(site: SessionSetup, load: Load, found: dict[str, Figures]) -> Iterator[None]:
     """Watch the disks of further nodes, which have no clients."""
     with started(replace(site, core=LOAD_CORE)) as tiers:
         before, began_at = _written(tiers), time.monotonic()
@@ -331,7 +334,7 @@ def _idle_meanwhile(site: Site, load: Load, found: dict[str, Figures]) -> Iterat
 
 
 @contextmanager
-def _pinning_meanwhile(site: Site, load: Load, found: dict[str, Figures]) -> Iterator[None]:
+def _pinning_meanwhile(site: SessionSetup, load: Load, found: dict[str, Figures]) -> Iterator[None]:
     """Watch the disks of further nodes, which get new sessions at the low rate."""
     with started(site) as tiers, clients_of(tiers) as clients:
         clients.open("header")
@@ -354,7 +357,7 @@ def _restart_ms(tier: Tier, pins: int) -> float:
     return 1e3 * (time.monotonic() - began_at)
 
 
-def _help_ms(site: Site, rounds: int) -> Figures:
+def _help_ms(site: SessionSetup, rounds: int) -> Figures:
     def run(python: str) -> list[float]:
         began_at = time.monotonic()
         argv = [Path(python).with_name("meshlb"), "--help"]

@@ -28,7 +28,7 @@ from tests.bench.frame import chosen
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, tool
 from tests.peers.harness.child import PATIENCE_S, wait_until
-from tests.peers.harness.lasting import GrpcChat, Site, clients_of, earlier
+from tests.peers.harness.lasting import GrpcChat, LastingSite, clients_of, earlier
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import is_there, upgraded
@@ -87,7 +87,7 @@ class Proxy(NamedTuple):
     upgrade: Callable[[], object]
 
 
-def _places(site: Site, folder: Path, workers: int) -> dict[str, Any]:
+def _places(site: LastingSite, folder: Path, workers: int) -> dict[str, Any]:
     assert site.grpc is not None
     folder.mkdir()
     ports = {"port": free_port(), "app": site.backend.port, "rpc": site.grpc.port}
@@ -95,7 +95,7 @@ def _places(site: Site, folder: Path, workers: int) -> dict[str, Any]:
 
 
 @contextmanager
-def haproxy(site: Site, folder: Path, workers: int) -> Iterator[Proxy]:
+def haproxy(site: LastingSite, folder: Path, workers: int) -> Iterator[Proxy]:
     places, config = _places(site, folder, workers), folder / "config"
     (folder / "both.pem").write_bytes(site.files.cert.read_bytes() + site.files.key.read_bytes())
     config.write_text(HAPROXY.format(**places))
@@ -114,7 +114,7 @@ def haproxy(site: Site, folder: Path, workers: int) -> Iterator[Proxy]:
 
 
 @contextmanager
-def nginx(site: Site, folder: Path, workers: int) -> Iterator[Proxy]:
+def nginx(site: LastingSite, folder: Path, workers: int) -> Iterator[Proxy]:
     places, config, pid_file = _places(site, folder, workers), folder / "config", folder / "pid"
     user = "" if os.geteuid() else "user root;"
     config.write_text(NGINX.format(**places, user=user, cert=site.files.cert, key=site.files.key))
@@ -152,7 +152,9 @@ def nginx(site: Site, folder: Path, workers: int) -> Iterator[Proxy]:
 
 
 @contextmanager
-def meshlb(site: Site, folder: Path, *, nodes: int, workers: int, program: str) -> Iterator[Mesh]:
+def meshlb(
+    site: LastingSite, folder: Path, *, nodes: int, workers: int, program: str
+) -> Iterator[Mesh]:
     plan = Plan(tables=site.tables, secret=new_secret(), workers=workers, redis_port=free_port())
     mesh = Mesh(folder, plan, size=nodes)
     for node in mesh.nodes:
@@ -200,7 +202,12 @@ def redis_clients(mesh: Mesh, count: int, cut: dict[str, str]) -> Iterator[None]
 
 
 def measure(
-    site: Site, proxies: Sequence[Proxy], kinds: Sequence[str], *, rounds: int, megabytes: int
+    site: LastingSite,
+    proxies: Sequence[Proxy],
+    kinds: Sequence[str],
+    *,
+    rounds: int,
+    megabytes: int,
 ) -> dict[str, str]:
     """Upgrade all `proxies` while clients of these `kinds` use them; return what they noticed."""
     ports = [proxy.port for proxy in proxies]
@@ -240,7 +247,7 @@ def memory_of(pid: int) -> str:
     return ", ".join(f"{name} {size_bytes / 1e6:.1f} MB" for name, size_bytes in sizes.items())
 
 
-def measure_memory(site: Site, mesh: Mesh) -> None:
+def measure_memory(site: LastingSite, mesh: Mesh) -> None:
     (node,) = mesh.nodes
     with clients_of(site, [("websocket1", node.port)] * 100 * max(1, mesh.plan.workers)) as clients:
         asyncio.run(upgraded(node))
@@ -264,7 +271,7 @@ def bench(
     memory: int = 0,
 ) -> None:
     curves.announce()
-    site = Site(root / "site", has_grpc=not memory)
+    site = LastingSite(root / "site", has_grpc=not memory)
     if memory:
         with meshlb(site, root, nodes=1, workers=workers, program=program) as mesh:
             measure_memory(site, mesh)

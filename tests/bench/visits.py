@@ -113,7 +113,7 @@ class Origin(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class VisitSetup:
     """What all tiers have in common."""
 
     root: Path
@@ -124,7 +124,9 @@ class Site:
     curve: str
 
     @classmethod
-    def set_up(cls, root: Path, *, nodes: int = 3, workers: int = 0, curve: str = CURVE) -> "Site":
+    def set_up(
+        cls, root: Path, *, nodes: int = 3, workers: int = 0, curve: str = CURVE
+    ) -> "VisitSetup":
         """Make a certificate, and start the backends."""
         socketio.install()
         origins = [Origin(f"s{number}", free_port(), free_port()) for number in (1, 2, 3)]
@@ -159,7 +161,7 @@ def bench(
 ) -> None:
     curves.announce(curve)
     visits = rows_named(rows, VISITS)
-    site = Site.set_up(root, workers=workers, curve=curve)
+    site = VisitSetup.set_up(root, workers=workers, curve=curve)
     for title, visit in visits.items():
         rivals, nodes = start_rivals(site, visit), start_meshlb(site, visit)
         with ending([*rivals, *nodes]):
@@ -170,7 +172,7 @@ def bench(
 
 
 def _compare(
-    site: Site, visit: Visit, tiers: dict[str, Tier], rounds: int, seconds: float
+    site: VisitSetup, visit: Visit, tiers: dict[str, Tier], rounds: int, seconds: float
 ) -> dict[str, list[float]]:
     """Return the `COLUMNS` of each tier. Failures are added up, since a median could hide them."""
     time.sleep(SETTLE_S)
@@ -191,7 +193,9 @@ def _used_s(tier: Tier) -> float:
     return sum(Scheduling.of(node).running_s for node in tier)
 
 
-def measure(site: Site, visit: Visit, tier: Tier, idle_cores: float, **job: float) -> list[float]:
+def measure(
+    site: VisitSetup, visit: Visit, tier: Tier, idle_cores: float, **job: float
+) -> list[float]:
     """Return the first three `COLUMNS` of one round; `job` has more arguments for `visits.js`."""
     ports = [node.port for node in tier]
     argv = site.script(kind=visit.client, ports=ports, warmUp=visit.warm_up_s, **job)
@@ -216,7 +220,7 @@ def measure(site: Site, visit: Visit, tier: Tier, idle_cores: float, **job: floa
 # The tiers
 
 
-def start_meshlb(site: Site, visit: Visit) -> Sequence[Node]:
+def start_meshlb(site: VisitSetup, visit: Visit) -> Sequence[Node]:
     tables = partial(_tables, site, visit)
     plan = Plan(tables=tables, secret=new_secret(), workers=site.workers)
     mesh = Mesh(site.new_folder(), plan, size=site.nodes)
@@ -226,7 +230,7 @@ def start_meshlb(site: Site, visit: Visit) -> Sequence[Node]:
     return mesh.nodes
 
 
-def _tables(site: Site, visit: Visit, node: Node) -> str:
+def _tables(site: VisitSetup, visit: Visit, node: Node) -> str:
     servers, log = site.servers(visit), 'access_log = "access.log"'
     lines = ["[[listener]]", 'name = "web"', f'bind = "127.0.0.1:{node.port}"']
     lines.append(f'protocol = "{visit.protocol}"')
@@ -244,7 +248,7 @@ def _tables(site: Site, visit: Visit, node: Node) -> str:
     return "\n".join([*lines, 'pool = "app"', *pool])
 
 
-def start_rivals(site: Site, visit: Visit) -> Tier:
+def start_rivals(site: VisitSetup, visit: Visit) -> Tier:
     """Start nginx for UDP, Squid as a forward proxy, and otherwise HAProxy."""
     peers = {free_port(): free_port() for _ in range(site.nodes)}
     make = {"udp": _nginx, "forward": _squid}.get(visit.protocol) or partial(_haproxy, peers)
@@ -255,7 +259,9 @@ def start_rivals(site: Site, visit: Visit) -> Tier:
     return nodes
 
 
-def _haproxy(peers: dict[int, int], site: Site, visit: Visit, config: Path, port: int) -> Backend:
+def _haproxy(
+    peers: dict[int, int], site: VisitSetup, visit: Visit, config: Path, port: int
+) -> Backend:
     both, is_web = config.with_name("both.pem"), visit.protocol == "http"
     both.write_bytes(site.files.cert.read_bytes() + site.files.key.read_bytes())
     members = "\n".join(f"peer n{name} 127.0.0.1:{each}" for name, each in peers.items())
@@ -289,7 +295,7 @@ listen app
     return haproxy_with(config, config.parent, port)
 
 
-def _nginx(site: Site, visit: Visit, config: Path, port: int) -> Backend:
+def _nginx(site: VisitSetup, visit: Visit, config: Path, port: int) -> Backend:
     servers = " ".join(f"server {address};" for address in site.servers(visit).values())
     config.write_text(f"""
 load_module {NGINX_STREAM};
@@ -304,7 +310,7 @@ stream {{
     return Backend("nginx", [tool("nginx"), "-e", "stderr", "-c", str(config)], config.parent, port)
 
 
-def _squid(site: Site, visit: Visit, config: Path, port: int) -> Backend:
+def _squid(site: VisitSetup, visit: Visit, config: Path, port: int) -> Backend:
     config.write_text(f"""
 http_port 127.0.0.1:{port}
 acl backends dst 127.0.0.1

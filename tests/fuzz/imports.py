@@ -11,7 +11,7 @@ from meshlb.config.loader import parse
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
 from tests.unit.foreign_config.squid.test_ports import OFFICE
-from tests.unit.foreign_config.test_keepalived import HELD, SERVED
+from tests.unit.foreign_config.test_keepalived import VIRTUAL_SERVER, VRRP_INSTANCE
 
 PUBLISHED = Path(__file__).parents[1] / "unit" / "migration" / "published"
 KINDS = tuple(SourceKind)
@@ -63,4 +63,7 @@ def seeds() -> Iterator[bytes]:
         for path in sorted(PUBLISHED.glob(f"{kind.value}/*")):
             yield bytes([number]) + path.read_bytes()
     yield bytes([KINDS.index(SourceKind.SQUID)]) + OFFICE.read_bytes()
-    yield bytes([KINDS.index(SourceKind.KEEPALIVED)]) + (HELD + SERVED).replace("%s", "").encode()
+    yield (
+        bytes([KINDS.index(SourceKind.KEEPALIVED)])
+        + (VRRP_INSTANCE + VIRTUAL_SERVER).replace("%s", "").encode()
+    )

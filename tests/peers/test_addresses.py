@@ -48,7 +48,7 @@ address = "{shop}:80"
 """
 
 
-class Machine:
+class NodeHost:
     """A host with a node."""
 
     def __init__(self, host: Host, folder: Path) -> None:
@@ -157,14 +157,14 @@ class Shoppers:
             client.close()
 
 
-class Tier:
+class FloatingTier:
     """Three nodes, a client, and somebody who looks at all kernels all the time."""
 
     def __init__(self, network: Network, folder: Path) -> None:
         self.network = network
         hosts = [network.host() for _ in range(3)]
         self.client = network.host()
-        self.machines = [Machine(host, folder / f"lb-{n}") for n, host in enumerate(hosts, 1)]
+        self.machines = [NodeHost(host, folder / f"lb-{n}") for n, host in enumerate(hosts, 1)]
         self.facts = {
             "join": [f"{host.address}:7946" for host in hosts],
             "secret": new_secret(),
@@ -175,7 +175,7 @@ class Tier:
         self._ends = threading.Event()
         self._watcher = threading.Thread(target=self._watch)
 
-    def __enter__(self) -> "Tier":
+    def __enter__(self) -> "FloatingTier":
         with self.client.entered():
             self._shop = ThreadingHTTPServer((self.client.address, 80), Shop)
         threading.Thread(target=self._shop.serve_forever).start()
@@ -234,19 +234,19 @@ class Tier:
 
 
 @pytest.fixture
-def tier(tmp_path: Path) -> Iterator[Tier]:
-    with Network() as network, Tier(network, tmp_path) as made:
+def tier(tmp_path: Path) -> Iterator[FloatingTier]:
+    with Network() as network, FloatingTier(network, tmp_path) as made:
         made.wait_all_answer("each address answers")
         yield made
 
 
-def holder(tier: Tier) -> Machine:
+def holder(tier: FloatingTier) -> NodeHost:
     """A node with an address."""
     name = tier.places()[ADDRESSES[0]]
     return next(machine for machine in tier.machines if machine.folder.name == name)
 
 
-def test_the_addresses_of_a_killed_node_answer_at_the_others(tier: Tier) -> None:
+def test_the_addresses_of_a_killed_node_answer_at_the_others(tier: FloatingTier) -> None:
     assert sorted(tier.places().values()) == ["lb-1", "lb-2", "lb-3"], "evenly spread"
     lost = holder(tier)
     lost.node.kill()
@@ -260,7 +260,9 @@ def test_the_addresses_of_a_killed_node_answer_at_the_others(tier: Tier) -> None
 
 
 @pytest.mark.parametrize("how", ["drain", "stop"])
-def test_no_request_is_lost_when_a_node_hands_its_address_over(tier: Tier, how: str) -> None:
+def test_no_request_is_lost_when_a_node_hands_its_address_over(
+    tier: FloatingTier, how: str
+) -> None:
     moving = holder(tier)
     before = moving.folder.name
     with Shoppers(tier.client, ADDRESSES[0]) as shoppers:
@@ -280,7 +282,7 @@ def test_no_request_is_lost_when_a_node_hands_its_address_over(tier: Tier, how: 
     assert not tier.doubles
 
 
-def test_an_upgraded_node_keeps_its_address_and_answers_all_the_time(tier: Tier) -> None:
+def test_an_upgraded_node_keeps_its_address_and_answers_all_the_time(tier: FloatingTier) -> None:
     upgraded = holder(tier)
     upgraded.node.signal(signal.SIGUSR2)
     answers = []

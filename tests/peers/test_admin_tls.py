@@ -16,7 +16,7 @@ from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, Child, wait_until
 from tests.peers.harness.network import Host, Network
-from tests.peers.test_joining import Machine
+from tests.peers.test_joining import EmptyMachine
 
 INIT = ("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
 ALL_PROTOCOLS = socket.htons(3)
@@ -29,9 +29,9 @@ routes = [{ status_page = true, from = ["10.0.0.0/8"] }]
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Machine]]:
+def machines(tmp_path: Path) -> Iterator[list[EmptyMachine]]:
     with Network() as network, ExitStack() as stack:
-        made = [Machine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
+        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
         for machine in made:
             stack.callback(machine.node.kill)
         yield made
@@ -66,7 +66,7 @@ def captured(host: Host) -> Iterator[bytearray]:
             reader.join()
 
 
-def flags(node: Machine, scheme: str = "https") -> tuple[str, ...]:
+def flags(node: EmptyMachine, scheme: str = "https") -> tuple[str, ...]:
     return (
         f"--admin={scheme}://{node.host.address}:7900",
         f"--token-file={node.folder / 'token'}",
@@ -74,13 +74,13 @@ def flags(node: Machine, scheme: str = "https") -> tuple[str, ...]:
     )
 
 
-def run(machine: Machine, *words: str) -> str:
+def run(machine: EmptyMachine, *words: str) -> str:
     done = machine.says(*words)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def refusal(client: Machine, *words: str) -> str:
+def refusal(client: EmptyMachine, *words: str) -> str:
     done = client.says("members", *words)
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stderr
@@ -93,7 +93,7 @@ def get(host: Host, connection: HTTPConnection, path: str, token: str = "") -> t
     return response.status, response.read()
 
 
-def scrape(nodes: list[Machine], host: Host, scheme: str, folder: Path) -> None:
+def scrape(nodes: list[EmptyMachine], host: Host, scheme: str, folder: Path) -> None:
     """Run Prometheus until it has the metrics of all nodes."""
     files = nodes[0].folder
     job = {
@@ -133,7 +133,7 @@ def test_a_capture_has_secrets_only_without_tls(machines, scheme, tmp_path):
     first, second, client = machines
     has_tls, folder, value = scheme == "https", first.folder, "the-cart-of-a-user"
 
-    def redis(node: Machine, *words: str) -> str:
+    def redis(node: EmptyMachine, *words: str) -> str:
         tls = ["--tls", "--cacert", str(folder / "ca.pem")] * has_tls
         argv = ["redis-cli", *tls, "-h", node.host.address, "-a", secrets["redis-password"], *words]
         with client.host.entered():

@@ -33,7 +33,7 @@ from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.test_events import events
+from tests.peers.test_events import recent_events
 
 READ = {
     b"string": lambda redis, key: redis.get(key),
@@ -304,8 +304,8 @@ def test_pages_are_logged_but_not_each_of_them(
     client(mesh.plan.redis_port).set("a", "1")
     run(node, "backup", *file)  # It asks for two pages of values.
     run(node, "restore", *file)
-    wait_until(lambda: "POST /v1/restore/values" in str(events(node)), "it is logged")
-    assert sum("POST /v1/backup/range" in each["text"] for each in events(node)) == 1
+    wait_until(lambda: "POST /v1/restore/values" in str(recent_events(node)), "it is logged")
+    assert sum("POST /v1/backup/range" in each["text"] for each in recent_events(node)) == 1
 
 
 def test_a_cluster_without_sessions_does_not_replace_a_backup_that_has_some(

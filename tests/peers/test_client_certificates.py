@@ -47,7 +47,7 @@ public class Visit {
 
 
 @dataclass(frozen=True)
-class Site:
+class ClientSetup:
     """What a client needs for its visits."""
 
     folder: Path
@@ -75,13 +75,13 @@ def run(program: str, *arguments: object) -> list[str]:
     return done.stdout.splitlines()
 
 
-def visit_by_curl(site: Site) -> list[str]:
+def visit_by_curl(site: ClientSetup) -> list[str]:
     files = ("--cacert", site.ca, "--cert", site.client.cert, "--key", site.client.key)
     closing = ("--http1.1", "--header", "Connection: close")
     return run("curl", "-sS", "--noproxy", "*", *files, *closing, *[site.url] * VISITS)
 
 
-def visit_by_java(site: Site) -> list[str]:
+def visit_by_java(site: ClientSetup) -> list[str]:
     source, trusted = site.folder / "Visit.java", site.folder / "trusted.p12"
     source.write_text(JAVA_CLIENT)
     store = ("-keystore", trusted, "-storepass", PASSWORD)
@@ -94,7 +94,7 @@ def visit_by_java(site: Site) -> list[str]:
     return run("java", "-XX:TieredStopAtLevel=1", *options, source, *[site.url] * VISITS)
 
 
-def visit_by_chromium(site: Site) -> list[str]:
+def visit_by_chromium(site: ClientSetup) -> list[str]:
     browser = Browser(site.folder)
     browser.set_environment(HOME=str(site.folder))
     store = site.folder / ".pki" / "nssdb"
@@ -117,7 +117,7 @@ def visit_by_chromium(site: Site) -> list[str]:
 
 @pytest.mark.parametrize("visit", [visit_by_curl, visit_by_java, visit_by_chromium])
 def test_a_client_keeps_its_identity_and_its_backend_when_it_resumes_at_other_nodes(
-    tmp_path: Path, start_mesh: StartMesh, visit: Callable[[Site], list[str]]
+    tmp_path: Path, start_mesh: StartMesh, visit: Callable[[ClientSetup], list[str]]
 ) -> None:
     origins = []
     for name in ("s1", "s2", "s3"):
@@ -130,7 +130,7 @@ def test_a_client_keeps_its_identity_and_its_backend_when_it_resumes_at_other_no
     mesh = start_mesh(backends=origins, sticky=['{ by = "certificate" }'], listener=listener)
 
     with round_robin(mesh.nodes) as entrance:
-        answers = visit(Site(tmp_path, entrance, authority.ca, authority.sign("ann")))
+        answers = visit(ClientSetup(tmp_path, entrance, authority.ca, authority.sign("ann")))
 
     backend = answers[0].split()[0]
     assert answers == [f"{backend} CN=ann"] * VISITS

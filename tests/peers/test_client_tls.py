@@ -23,7 +23,7 @@ NAME = "shop.example"
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 REQUEST = f"GET / HTTP/1.1\r\nHost: {NAME}\r\nConnection: close\r\n\r\n".encode()
 
-NGINX = """
+NGINX_WITH_TLS = """
     server {{
         listen 127.0.0.1:{port} ssl;
         ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {cert}; ssl_certificate_key {key};
@@ -143,7 +143,7 @@ def test_nginx_behind_tls_is_asked_and_probed_by_its_name(
 ) -> None:
     port = free_port()
     files = authority.sign("behind", names=("behind.example",))
-    server = NGINX.format(port=port, cert=files.cert, key=files.key)
+    server = NGINX_WITH_TLS.format(port=port, cert=files.cert, key=files.key)
     behind = backends.nginx_with(server, "n1", tmp_path, port)
     backends.start([behind])
     tls = f'tls = {{ ca = "{authority.ca}", server_name = "behind.example" }}'

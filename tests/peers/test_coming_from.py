@@ -7,14 +7,16 @@ import pytest
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.http import fetch
 from tests.peers.harness.recipes import COMING_FROM, Recipe
-from tests.peers.test_common_jobs import VISITS, Visitor, two
+from tests.peers.test_common_jobs import VISITS, Visitor, two_servers
 
 
 @pytest.mark.parametrize(("section", "count"), [("Envoy", 2), ("Traefik", 3)])
 def test_a_cookie_leads_to_one_server_through_every_node(
     start_backends: StartBackends, start_mesh: StartMesh, section: str, count: int
 ) -> None:
-    recipe = Recipe(section, two("10.0.1.{}:9001", start_backends("plain", count)), COMING_FROM)
+    recipe = Recipe(
+        section, two_servers("10.0.1.{}:9001", start_backends("plain", count)), COMING_FROM
+    )
     ports = recipe.ports(start_mesh(tables=recipe.tables, size=2), 80)
 
     async def visit() -> None:

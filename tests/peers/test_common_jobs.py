@@ -36,8 +36,8 @@ from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import COMING_FROM, PAGE, Recipe, Tables, code, code_blocks, put
 from tests.peers.harness.shops import shop
 from tests.peers.harness.socketio import SocketIOClients
-from tests.peers.test_soap import Caller
-from tests.peers.test_websockets import Client
+from tests.peers.test_soap import SoapClient
+from tests.peers.test_websockets import StickyClient
 
 VISITS = 6
 PASSWORD = "open-sesame"
@@ -51,7 +51,7 @@ LogLevel Connect
 """
 
 
-def two(addresses: str, servers: Sequence[Backend]) -> dict[str, str]:
+def two_servers(addresses: str, servers: Sequence[Backend]) -> dict[str, str]:
     """Where the two servers are that a section calls 10.0.1.1 and 10.0.1.2, or alike."""
     return {
         addresses.format(number): f"127.0.0.1:{server.port}"
@@ -114,7 +114,7 @@ def test_a_browser_is_sent_to_https_and_keeps_its_backend_until_that_dies(
     authority = Authority(tmp_path)
     authority.sign("site", names=("localhost",))
     servers = start_backends("plain", 2)
-    places = {**two("10.0.1.{}:9001", servers), "/etc/meshlb": tmp_path}
+    places = {**two_servers("10.0.1.{}:9001", servers), "/etc/meshlb": tmp_path}
     recipe = Recipe("A site with HTTPS", places)
     mesh = recipe.alone(tmp_path)
     mesh.start()
@@ -138,7 +138,7 @@ def test_a_single_page_application_gets_its_files_and_its_api(
     site.mkdir()
     (site / "index.html").write_text("the page")
     (site / "app.js").write_text(script)
-    places = {**two("10.0.1.{}:9001", start_backends("plain", 2)), "/srv/site": site}
+    places = {**two_servers("10.0.1.{}:9001", start_backends("plain", 2)), "/srv/site": site}
     recipe = Recipe("Static files and an API", places)
     mesh = recipe.alone(tmp_path)
     mesh.start()
@@ -157,7 +157,9 @@ def test_both_backends_know_a_login_and_it_outlives_the_one_that_made_it(tmp_pat
     store = f"127.0.0.1:{free_port()}"
     in_shops = {"PASSWORD": PASSWORD, "mesh.internal:6379": store}
     servers = [shop("Express", name, tmp_path, in_shops) for name in ("s1", "s2")]
-    places = two("10.0.1.{}:9001", servers) | redis_password(tmp_path) | {"0.0.0.0:6379": store}
+    places = (
+        two_servers("10.0.1.{}:9001", servers) | redis_password(tmp_path) | {"0.0.0.0:6379": store}
+    )
     recipe = Recipe("A session store", places)
     mesh = recipe.alone(tmp_path)
     mesh.start()
@@ -186,8 +188,8 @@ def test_a_monitoring_cluster_reaches_its_control_centre_through_one_proxy_or_no
     backends.start([*centres, *proxies])
     _, balancing, direct = code_blocks(INTERNET_PROXY, "toml")
     places = {
-        **two("10.0.1.{}:3128", proxies),
-        **two("10.0.2.{}:443", centres),
+        **two_servers("10.0.1.{}:3128", proxies),
+        **two_servers("10.0.2.{}:443", centres),
         "/etc/meshlb/control-ca.pem": authority.ca,
         "/etc/meshlb/control.pem": here.cert,
         "/etc/meshlb/control.key": here.key,
@@ -250,13 +252,13 @@ def test_websockets_come_back_by_cookie_as_with_haproxy(
     start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
 ) -> None:
     servers = start_backends("echo", 2)
-    places = two("10.0.1.{}:9001", servers)
+    places = two_servers("10.0.1.{}:9001", servers)
     old = haproxy(put(code("Sticky WebSockets", "haproxy"), places), tmp_path)
     recipe = Recipe("Sticky WebSockets", places)
     mesh = start_mesh(tables=recipe.tables, size=2)
 
     for first, ports in ((0, [old.port]), (100, recipe.ports(mesh, 80))):
-        clients = [Client(number, ports, {}) for number in range(first, first + 10)]
+        clients = [StickyClient(number, ports, {}) for number in range(first, first + 10)]
         asyncio.run(drop_and_return(clients))
         assert {len(set(client.backends)) for client in clients} == {1}
         assert {client.backends[0] for client in clients} == {"s1", "s2"}
@@ -269,7 +271,7 @@ def test_websockets_come_back_by_cookie_as_with_haproxy(
     assert {asyncio.run(fetch(port, fields=forged)).backend for _ in range(4)} == {"s1", "s2"}
 
 
-async def drop_and_return(clients: Sequence[Client]) -> None:
+async def drop_and_return(clients: Sequence[StickyClient]) -> None:
     async with asyncio.TaskGroup() as group:
         for client in clients:
             group.create_task(client.drop_and_return(VISITS))
@@ -278,7 +280,9 @@ async def drop_and_return(clients: Sequence[Client]) -> None:
 def test_all_clients_of_a_room_reach_one_server_through_any_node(
     start_backends: StartBackends, start_mesh: StartMesh
 ) -> None:
-    recipe = Recipe("One server for each room", two("10.0.1.{}:9001", start_backends("plain", 2)))
+    recipe = Recipe(
+        "One server for each room", two_servers("10.0.1.{}:9001", start_backends("plain", 2))
+    )
     ports = recipe.ports(start_mesh(tables=recipe.tables, size=2), 80)
     with httpx.Client(timeout=60) as client:
         for room in range(VISITS):
@@ -334,7 +338,9 @@ def visitors(network: int) -> list[Visitor]:
 def test_durations_are_renewed_by_use_and_run_out_without(
     start_backends: StartBackends, start_mesh: StartMesh
 ) -> None:
-    recipe = Recipe("Stickiness as in a cloud", two("10.0.1.{}:9001", start_backends("plain", 2)))
+    recipe = Recipe(
+        "Stickiness as in a cloud", two_servers("10.0.1.{}:9001", start_backends("plain", 2))
+    )
     mesh = start_mesh(tables=recipe.tables, size=2)
     ports = {port: recipe.ports(mesh, port) for port in (80, 1883)}
 
@@ -382,7 +388,7 @@ def test_durations_are_renewed_by_use_and_run_out_without(
 def test_an_address_leads_to_one_server_as_with_ip_hash(
     start_backends: StartBackends, start_mesh: StartMesh, tmp_path: Path
 ) -> None:
-    places = two("10.0.1.{}:9001", start_backends("plain", 2))
+    places = two_servers("10.0.1.{}:9001", start_backends("plain", 2))
     port = free_port()
     text = put(
         code("Stickiness by address", "nginx"), {**places, "listen 80": f"listen 127.0.0.1:{port}"}
@@ -418,7 +424,7 @@ def test_socketio_clients_keep_their_server_and_hear_those_of_the_other(
 ) -> None:
     socketio.install()
     servers = [chat_server(name, tmp_path) for name in ("io-1", "io-2")]
-    recipe = Recipe(SOCKET_IO, two("10.0.1.{}:3000", servers) | redis_password(tmp_path))
+    recipe = Recipe(SOCKET_IO, two_servers("10.0.1.{}:3000", servers) | redis_password(tmp_path))
     mesh = start_mesh(tables=recipe.tables, size=2)
     brokers = recipe.ports(mesh, 6379) if broker == "nodes" else [real_redis(tmp_path).port] * 2
     (tmp_path / "node_modules").symlink_to(socketio.FOLDER / "node_modules")
@@ -526,7 +532,7 @@ def tinyproxy(text: str, root: Path) -> Backend:
 def soap_cluster(services: Sequence[Backend], folder: Path) -> tuple[Recipe, Mesh]:
     """Start three nodes with the page's own `[node]` and `[cluster]`."""
     mesh = Mesh(folder, Plan())
-    places = two("10.0.1.{}:9763", services) | redis_password(folder)
+    places = two_servers("10.0.1.{}:9763", services) | redis_password(folder)
     places["/etc/meshlb/secret"] = private_file(folder / "secret", new_secret())
     for number, node in enumerate(mesh.nodes, start=1):
         places[f"10.0.0.{number}:7946"] = node.cluster_address
@@ -549,8 +555,8 @@ def test_three_types_of_session_keep_their_service_and_their_state_after_a_node_
 ) -> None:
     recipe, mesh = soap_cluster(start_backends("soap", 2), tmp_path)
     ports = recipe.ports(mesh, 8280)
-    callers = {element(CLIENT_ID, f"client-{number}"): Caller(ports) for number in range(6)}
-    anonymous = Caller(ports)
+    callers = {element(CLIENT_ID, f"client-{number}"): SoapClient(ports) for number in range(6)}
+    anonymous = SoapClient(ports)
     services = [caller.count(name)[0] for name, caller in callers.items()]
     assert set(services) == {"s1", "s2"}
     service, _ = anonymous.count()

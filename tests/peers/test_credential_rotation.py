@@ -13,7 +13,7 @@ import redis
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.network import Network
 from tests.peers.test_admin_tls import INIT, STATUS_PAGE, flags, get, run
-from tests.peers.test_joining import Machine
+from tests.peers.test_joining import EmptyMachine
 
 NAMED = '[[admin.tokens]]\nname = "graphs"\nrole = "read"\ntoken_file = "graphs.token"\n'
 CREDENTIALS = ("token", "token graphs", "redis-password", "ca")
@@ -21,9 +21,9 @@ SHARED = ("graphs.token", "redis-password", "issuer.pem", "ca.pem")
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Machine]]:
+def machines(tmp_path: Path) -> Iterator[list[EmptyMachine]]:
     with Network() as network, ExitStack() as stack:
-        made = [Machine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
+        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
         for machine in made:
             stack.callback(machine.node.kill)
         invitation = made[0].begins(*INIT, "--tls", "--redis").split()[-1]
@@ -33,14 +33,14 @@ def machines(tmp_path: Path) -> Iterator[list[Machine]]:
         yield made
 
 
-def status_at(node: Machine, token: Path, ca: Path) -> int:
+def status_at(node: EmptyMachine, token: Path, ca: Path) -> int:
     context = ssl.create_default_context(cafile=ca)
     api = HTTPSConnection(node.host.address, 7900, context=context, timeout=PATIENCE_S)
     with closing(api):
         return get(node.host, api, "/metrics", token.read_text().strip())[0]
 
 
-def logged_in(node: Machine, folder: Path) -> redis.Connection:
+def logged_in(node: EmptyMachine, folder: Path) -> redis.Connection:
     """Return a connection with the password in `folder`."""
     connection = redis.SSLConnection(
         host=node.host.address,
@@ -53,7 +53,7 @@ def logged_in(node: Machine, folder: Path) -> redis.Connection:
     return connection
 
 
-def rotate(node: Machine, words: str) -> str:
+def rotate(node: EmptyMachine, words: str) -> str:
     return run(node, "keys", "rotate", *words.split(), *flags(node))
 
 

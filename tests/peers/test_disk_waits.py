@@ -18,7 +18,6 @@ from meshlb.store.files import overrides_file
 from meshlb.wire.seal import cluster_label
 from tests.fakes.certificates import DAY, Authority
 from tests.fakes.webhook_receiver import receiving
-from tests.peers import test_certificates
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.authority import Pebble
 from tests.peers.harness.child import PATIENCE_S, wait_until
@@ -31,6 +30,8 @@ from tests.peers.harness.network import Network
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgraded
 from tests.peers.harness.workloads import App, host_of, namespace, site, tls_secret
+from tests.peers.test_certificates import tables as acme_tables
+from tests.peers.test_certificates import wait_issued
 from tests.peers.test_pushing import own_part
 from tests.peers.test_replaced_certificates import HASH, rename_onto
 
@@ -276,12 +277,12 @@ def test_no_event_loop_waits_for_a_disk(start_backends: StartBackends, tmp_path:
 def test_no_loop_waits_while_a_certificate_is_issued(tmp_path: Path) -> None:
     disk, pebble = WatchedDisk(tmp_path / "disk"), Pebble(tmp_path / "pebble", ["127.0.0.1"])
     pebble.start()
-    tables = test_certificates.tables(pebble, 'challenge = "tls-alpn-01"')
+    tables = acme_tables(pebble, 'challenge = "tls-alpn-01"')
     mesh = Mesh(tmp_path, Plan(tables=tables, secret=new_secret()), size=1)
     disk.use(mesh.nodes[0])
     disk.begin()
     mesh.start()
-    test_certificates.wait_issued(mesh, pebble)
+    wait_issued(mesh, pebble)
     assert mesh.nodes[0].terminate() == 0
     check_calls(disk)
 

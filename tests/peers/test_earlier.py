@@ -23,7 +23,7 @@ from tests.peers.conftest import StartNode
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
-from tests.peers.harness.lasting import STAYING, GrpcChat, Site, clients_of, earlier
+from tests.peers.harness.lasting import STAYING, GrpcChat, LastingSite, clients_of, earlier
 from tests.peers.harness.mesh import Node, replace_in_file
 from tests.peers.harness.upgrades import is_there, node_is_ready, order, tunnels, upgraded
 
@@ -33,8 +33,8 @@ with_and_without_workers = pytest.mark.parametrize("workers", [0, 2])
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path / "site")
+def site(tmp_path: Path) -> LastingSite:
+    return LastingSite(tmp_path / "site")
 
 
 def upgrade(node: Node) -> int:
@@ -50,7 +50,7 @@ def left(node: Node) -> int:
 
 @contextmanager
 def chat(
-    site: Site, node: Node, *, source: str = "127.0.0.1", certificate: Files | None = None
+    site: LastingSite, node: Node, *, source: str = "127.0.0.1", certificate: Files | None = None
 ) -> Iterator[ClientConnection]:
     context = ssl.create_default_context(cafile=site.ca)
     if certificate is not None:
@@ -89,7 +89,7 @@ def test_no_encrypted_connection_is_cut_by_upgrades_that_fail_or_succeed(
     start_node: StartNode, tmp_path: Path, workers: int
 ) -> None:
     pytest.importorskip("grpc", reason="grpcio is not installed", exc_type=ImportError)
-    site = Site(tmp_path / "site", has_grpc=True)
+    site = LastingSite(tmp_path / "site", has_grpc=True)
     node = start_node(tables=site.tables, workers=workers)
     kinds = [(kind, node.port) for kind in (*STAYING, "requests1", "requests2")]
     with (
@@ -126,7 +126,7 @@ def _ends(pid: int) -> bool:
 
 @with_and_without_workers
 def test_pins_counts_and_a_stop_of_the_node_cover_earlier_processes(
-    start_node: StartNode, site: Site, workers: int
+    start_node: StartNode, site: LastingSite, workers: int
 ) -> None:
     node = start_node(tables=partial(site.tables, ttl="20s"), workers=workers)
     kinds = ("websocket1", "websocket2", "events1", "events2", "login")
@@ -158,7 +158,7 @@ def test_pins_counts_and_a_stop_of_the_node_cover_earlier_processes(
 
 @with_and_without_workers
 def test_connections_of_earlier_processes_count_towards_the_limit_of_a_listener(
-    start_node: StartNode, site: Site, workers: int
+    start_node: StartNode, site: LastingSite, workers: int
 ) -> None:
     node = start_node(tables=site.tables, workers=workers)
     with chat(site, node) as first, chat(site, node), ThreadPoolExecutor() as threads:
@@ -174,7 +174,7 @@ def test_connections_of_earlier_processes_count_towards_the_limit_of_a_listener(
 
 @with_and_without_workers
 def test_a_changed_guard_reaches_the_clients_of_earlier_processes(
-    start_node: StartNode, site: Site, workers: int
+    start_node: StartNode, site: LastingSite, workers: int
 ) -> None:
     node = start_node(tables=site.tables, workers=workers)
     with ExitStack() as stack:
@@ -194,7 +194,7 @@ def test_a_changed_guard_reaches_the_clients_of_earlier_processes(
 
 @with_and_without_workers
 def test_clients_with_certificates_outlast_an_upgrade_until_a_list_or_a_route_refuses_them(
-    start_node: StartNode, site: Site, tmp_path: Path, workers: int
+    start_node: StartNode, site: LastingSite, tmp_path: Path, workers: int
 ) -> None:
     authority, revoked = Authority(tmp_path, "clients"), tmp_path / "revoked.pem"
     certificates = [authority.sign(name) for name in ("ann", "bob", "eve")]
@@ -226,7 +226,7 @@ tls = {{ client_ca = "{authority.ca}", client_crl = "{revoked}","""
 
 @pytest.mark.parametrize("change", ["route", "maintenance"])
 def test_a_login_ends_once_its_requests_would_be_treated_differently(
-    start_node: StartNode, site: Site, change: str
+    start_node: StartNode, site: LastingSite, change: str
 ) -> None:
     node = start_node(tables=site.tables)
     trust = ssl.create_default_context(cafile=site.ca)
@@ -251,7 +251,7 @@ def test_a_login_ends_once_its_requests_would_be_treated_differently(
         assert client.sock.recv(1) == b""
 
 
-def test_a_long_response_without_tls_stays_too(start_node: StartNode, site: Site) -> None:
+def test_a_long_response_without_tls_stays_too(start_node: StartNode, site: LastingSite) -> None:
     node = start_node(backends=[site.backend], shutdown_timeout="1s")
     with socket.create_connection(node.door, PATIENCE_S) as client, client.makefile("rb") as body:
         client.sendall(b"GET /events HTTP/1.1\r\nHost: shop\r\n\r\n")
@@ -262,7 +262,7 @@ def test_a_long_response_without_tls_stays_too(start_node: StartNode, site: Site
 
 
 def test_operators_wait_for_earlier_processes_or_limit_their_time(
-    start_node: StartNode, site: Site
+    start_node: StartNode, site: LastingSite
 ) -> None:
     node = start_node(tables=site.tables)
     with chat(site, node) as client, ThreadPoolExecutor() as threads:
@@ -289,7 +289,7 @@ def hanging(pid: int) -> Iterator[None]:
 
 
 def test_hung_earlier_processes_are_killed_except_the_one_that_the_supervisor_watches(
-    start_node: StartNode, site: Site
+    start_node: StartNode, site: LastingSite
 ) -> None:
     node = start_node(tables=site.tables, shutdown_timeout="1s")
     with ExitStack() as stack:
@@ -309,7 +309,9 @@ def test_hung_earlier_processes_are_killed_except_the_one_that_the_supervisor_wa
     assert node.terminate() == 0
 
 
-def test_a_node_that_stops_leaves_no_hung_earlier_worker(start_node: StartNode, site: Site) -> None:
+def test_a_node_that_stops_leaves_no_hung_earlier_worker(
+    start_node: StartNode, site: LastingSite
+) -> None:
     node = start_node(tables=site.tables, workers=1, shutdown_timeout="1s")
     with chat(site, node) as client:
         upgrade(node)
@@ -320,7 +322,7 @@ def test_a_node_that_stops_leaves_no_hung_earlier_worker(start_node: StartNode, 
 
 
 def test_ten_upgrades_leave_only_processes_with_connections_and_a_crash_ends_them(
-    start_node: StartNode, site: Site
+    start_node: StartNode, site: LastingSite
 ) -> None:
     node = start_node(tables=site.tables)
     pids, chats = [node.pid], {}

@@ -11,7 +11,7 @@ from tests.peers.harness.mesh import Node
 from tests.peers.harness.upgrades import upgraded
 
 
-def events(node: Node, match: str = "") -> list[dict[str, Any]]:
+def recent_events(node: Node, match: str = "") -> list[dict[str, Any]]:
     return list(node.ask(f"/v1/events?match={match}")[1]["events"])
 
 
@@ -30,13 +30,15 @@ def test_events_include_those_of_workers_and_survive_an_upgrade_as_do_the_times_
     wait_until(lambda: "not_served" in findings(node), "the pool has no backend")
     node.ask("/v1/state", method="PUT", body={"state": "draining"})
     assert asyncio.run(fetch(node.port, "/", {})).status == 503
-    wait_until(lambda: any("worker" in each["fields"] for each in events(node)), "a worker reports")
-    before, since = events(node), findings(node)
+    wait_until(
+        lambda: any("worker" in each["fields"] for each in recent_events(node)), "a worker reports"
+    )
+    before, since = recent_events(node), findings(node)
     assert "Backend s1 of pool app is down" in str(before)
 
     node.ask("/v1/state", method="PUT", body={"state": "up"})
     asyncio.run(upgraded(node))
-    wait_until(lambda: len(events(node, "upgrade")) >= 2, "the upgrade is listed")
-    assert events(node)[: len(before)] == before
-    began = datetime.fromisoformat(events(node, "upgrade")[0]["at"]).timestamp()
+    wait_until(lambda: len(recent_events(node, "upgrade")) >= 2, "the upgrade is listed")
+    assert recent_events(node)[: len(before)] == before
+    began = datetime.fromisoformat(recent_events(node, "upgrade")[0]["at"]).timestamp()
     assert max(findings(node)["not_served"], since["not_served"]) < began

@@ -43,7 +43,7 @@ backend = [{{ name = "s1", address = "127.0.0.1:{port}" }}]
 """
 
 
-class Site:
+class ExchangeSite:
     """A node, and backends behind it that know what they have to hear."""
 
     def __init__(self, folder: Path) -> None:
@@ -104,7 +104,7 @@ pytestmark = pytest.mark.parametrize("workers", [0, 2])
 def test_what_is_said_arrives_whole_however_an_exchange_ends(
     workers: int, start_mesh: StartMesh, tmp_path: Path
 ) -> None:
-    site = Site(tmp_path)
+    site = ExchangeSite(tmp_path)
     start_mesh(size=1, tables=site.tables, workers=workers)
     # What is encrypted costs much more.
     ways = [*site.ways.values(), *site.plain_ways * 8]
@@ -115,7 +115,7 @@ def test_what_is_said_arrives_whole_however_an_exchange_ends(
 def test_what_is_said_arrives_whole_while_the_node_changes_its_process(
     workers: int, start_mesh: StartMesh, tmp_path: Path
 ) -> None:
-    site = Site(tmp_path)
+    site = ExchangeSite(tmp_path)
     mesh: Mesh = start_mesh(size=1, tables=site.tables, workers=workers)
     clients = threading.Thread(
         target=site.exchanges.run, args=(site.plain_ways, NUMBERS), kwargs={"at_a_time": AT_A_TIME}

@@ -53,7 +53,7 @@ backend = [{{ name = "n1", address = "{s1}" }}]
 """
 
 
-class Site:
+class InstalledNode:
     """A node with its files in `top/etc`."""
 
     def __init__(self, top: Path, s1: str, s2: str) -> None:
@@ -89,20 +89,20 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path, start_backends: StartBackends) -> Site:
+def site(tmp_path: Path, start_backends: StartBackends) -> InstalledNode:
     (top := tmp_path / "site").mkdir()
-    return Site(top, *(f"127.0.0.1:{each.port}" for each in start_backends("plain", 2)))
+    return InstalledNode(top, *(f"127.0.0.1:{each.port}" for each in start_backends("plain", 2)))
 
 
 @contextmanager
-def missing(name: str, site: Site) -> Iterator[None]:
+def missing(name: str, site: InstalledNode) -> Iterator[None]:
     aside = (site.etc / name).rename(site.top / name)
     yield
     aside.rename(site.etc / name)
 
 
 @contextmanager
-def edited(name: str, old: str, new: str, site: Site) -> Iterator[None]:
+def edited(name: str, old: str, new: str, site: InstalledNode) -> Iterator[None]:
     before = (path := site.etc / name).read_text()
     path.write_text(before.replace(old, new, 1))
     yield
@@ -110,7 +110,7 @@ def edited(name: str, old: str, new: str, site: Site) -> Iterator[None]:
 
 
 @contextmanager
-def full_disk(site: Site, room_bytes: int = 0) -> Iterator[None]:
+def full_disk(site: InstalledNode, room_bytes: int = 0) -> Iterator[None]:
     before = resource.prlimit(site.node.pid, resource.RLIMIT_FSIZE)
     resource.prlimit(site.node.pid, resource.RLIMIT_FSIZE, (room_bytes, before[1]))
     yield
@@ -118,7 +118,7 @@ def full_disk(site: Site, room_bytes: int = 0) -> Iterator[None]:
 
 
 @contextmanager
-def reporting(site: Site, **fields: object) -> Iterator[None]:
+def reporting(site: InstalledNode, **fields: object) -> Iterator[None]:
     """Add the fault of another member to the node's answers; a real one would heal at some time."""
 
     class Relay(BaseHTTPRequestHandler):
@@ -148,7 +148,7 @@ class Row(NamedTuple):
     line: str
     code: int
     said: str
-    fault: Callable[[Site], AbstractContextManager[Any]] = nullcontext
+    fault: Callable[[InstalledNode], AbstractContextManager[Any]] = nullcontext
     keeps_files: bool = False
 
 
@@ -264,7 +264,7 @@ listen web
 """
 
 
-def wrong_results(site: Site, rows: list[Row]) -> Iterator[str]:
+def wrong_results(site: InstalledNode, rows: list[Row]) -> Iterator[str]:
     for row in rows:
         with row.fault(site):
             before = row.keeps_files and site.files()
@@ -276,7 +276,7 @@ def wrong_results(site: Site, rows: list[Row]) -> Iterator[str]:
             yield f"`{row.line}`: expected {row.code}, {row.said!r}; got {done.returncode}, {said}"
 
 
-def test_no_command_exits_with_0_if_a_part_fails(site: Site) -> None:
+def test_no_command_exits_with_0_if_a_part_fails(site: InstalledNode) -> None:
     (site.top / "ca.pem").write_text("another one")
     (site.top / "haproxy.cfg").write_text(HAPROXY)
     (site.etc / "long.toml").write_text("#" * 1_000_000 + site.node.config.read_text())
@@ -293,7 +293,7 @@ def test_no_command_exits_with_0_if_a_part_fails(site: Site) -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_a_dry_run_leaves_no_log_and_no_other_mode(site: Site) -> None:
+def test_a_dry_run_leaves_no_log_and_no_other_mode(site: InstalledNode) -> None:
     (site.etc / "environment").touch()
     (site.etc / "password").chmod(0o600)
     if os.geteuid() == 0:  # The folder's group says that the node is another user.
@@ -305,7 +305,7 @@ def test_a_dry_run_leaves_no_log_and_no_other_mode(site: Site) -> None:
     assert (site.top / "web.log").exists()
 
 
-def test_the_playbook_of_the_manual_changes_nothing_the_second_time(site: Site) -> None:
+def test_the_playbook_of_the_manual_changes_nothing_the_second_time(site: InstalledNode) -> None:
     require("ansible-playbook")
     (play,) = re.findall(r"(?s)```yaml\n(.*?)```", (REPOSITORY / "docs/reloading.md").read_text())
     play = play.replace("/etc/meshlb", str(site.etc)).replace(

@@ -25,7 +25,7 @@ from tests.peers.harness import socketio
 from tests.peers.harness.backends import require, tool
 from tests.peers.harness.child import PATIENCE_S, Child, wait_until
 from tests.peers.harness.socketio import FOLDER
-from tests.peers.test_names import Machine, Town
+from tests.peers.test_names import AddressServer, NamedNetwork
 
 NODE = """
 node = {{ name = "lb-{number}", workers = {workers} }}
@@ -55,7 +55,7 @@ PAGE, CHAT = "http://control.test:8000/", "ws://control.test:8002/"
 class Chat:
     """A WebSocket server that says its address."""
 
-    def __init__(self, town: Town, ip: str) -> None:
+    def __init__(self, town: NamedNetwork, ip: str) -> None:
         with town.entered():
             self.server: Server = serve(self._greet, sock=socket.create_server((ip, 8002)))
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
@@ -67,11 +67,11 @@ class Chat:
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Iterator[Town]:
+def town(tmp_path: Path) -> Iterator[NamedNetwork]:
     require("ip", "unshare", "curl")
     socketio.install()
     try:
-        town = Town(tmp_path)
+        town = NamedNetwork(tmp_path)
     except OSError as error:
         pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
     hashed = bcrypt.hashpw(b"open sesame", bcrypt.gensalt(4)).decode()
@@ -84,7 +84,7 @@ def town(tmp_path: Path) -> Iterator[Town]:
     town.close()
 
 
-def run(town: Town, *argv: str) -> list[str]:
+def run(town: NamedNetwork, *argv: str) -> list[str]:
     """What a program says in the town, by lines."""
     bare = {name: value for name, value in os.environ.items() if "proxy" not in name.lower()}
     with town.entered():
@@ -95,12 +95,12 @@ def run(town: Town, *argv: str) -> list[str]:
     return done.stdout.split()
 
 
-def curl(town: Town, proxy: str, *options: str, url: str = PAGE) -> str:
+def curl(town: NamedNetwork, proxy: str, *options: str, url: str = PAGE) -> str:
     (said,) = run(town, tool("curl"), "--silent", "--show-error", "-x", proxy, *options, url)
     return said
 
 
-def pages(town: Town, proxy: str) -> set[str]:
+def pages(town: NamedNetwork, proxy: str) -> set[str]:
     """Who answers each of the clients for pages, by CONNECT and by whole URLs."""
     with town.entered():
         by_requests = requests.get(PAGE, proxies={"http": proxy}, timeout=PATIENCE_S).text
@@ -113,7 +113,7 @@ def pages(town: Town, proxy: str) -> set[str]:
     }
 
 
-def chats(town: Town, proxy: str) -> set[str]:
+def chats(town: NamedNetwork, proxy: str) -> set[str]:
     """Who greets each of the clients for WebSockets."""
     with town.entered(), connect(CHAT, proxy=proxy, open_timeout=PATIENCE_S) as chat:
         said = str(chat.recv())
@@ -121,9 +121,9 @@ def chats(town: Town, proxy: str) -> set[str]:
 
 
 def test_a_client_comes_back_to_its_address_of_a_destination_through_any_node(
-    town: Town, tmp_path: Path
+    town: NamedNetwork, tmp_path: Path
 ) -> None:
-    machines = {ip: Machine(town, ip) for ip in MACHINES}
+    machines = {ip: AddressServer(town, ip) for ip in MACHINES}
     first, second = town.start(2, workers=(0, 2), template=NODE)
     proxies = [f"http://{node}:3128" for node in town.nodes]
     users = [f"http://ali:open%20sesame@{node}:3129" for node in town.nodes]
@@ -158,7 +158,7 @@ def test_a_client_comes_back_to_its_address_of_a_destination_through_any_node(
 
 
 @pytest.fixture
-def trap(town: Town) -> Iterator[socket.socket]:
+def trap(town: NamedNetwork) -> Iterator[socket.socket]:
     """A port that must not be reached: a connection to it would wait there to be accepted."""
     with town.entered():
         trap = socket.create_server(("127.0.0.41", 8000))
@@ -171,10 +171,10 @@ STATUS = ("--output", "/dev/null", "--write-out", "%{http_code}")
 
 
 def test_nothing_is_reached_that_is_not_allowed_wherever_names_lead(
-    town: Town, trap: socket.socket
+    town: NamedNetwork, trap: socket.socket
 ) -> None:
     allowed, forbidden = MACHINES[0], trap.getsockname()[0]
-    Machine(town, allowed)
+    AddressServer(town, allowed)
     town.start(1, template=NODE)
     proxy = f"http://{town.nodes[0]}:3128"
     town.places = [allowed]
@@ -189,9 +189,9 @@ def test_nothing_is_reached_that_is_not_allowed_wherever_names_lead(
 
 
 def test_a_redirection_leads_no_further_than_the_client_may_go(
-    town: Town, trap: socket.socket
+    town: NamedNetwork, trap: socket.socket
 ) -> None:
-    Machine(town, MACHINES[0])
+    AddressServer(town, MACHINES[0])
     town.places = [MACHINES[0]]
     town.start(1, template=NODE)
     proxy, follows = f"http://{town.nodes[0]}:3128", ("--location", *STATUS)
@@ -203,11 +203,11 @@ def test_a_redirection_leads_no_further_than_the_client_may_go(
 
 
 def test_a_name_whose_answers_change_all_the_time_leads_to_no_other_address(
-    town: Town, trap: socket.socket
+    town: NamedNetwork, trap: socket.socket
 ) -> None:
     """Whoever owns a name answers the check with one address, and the connection with another."""
     allowed, forbidden = MACHINES[0], trap.getsockname()[0]
-    Machine(town, allowed)
+    AddressServer(town, allowed)
     town.places = [allowed]
     town.start(2, template=NODE)
     proxies = [f"http://{node}:3128" for node in town.nodes]
@@ -221,7 +221,7 @@ def test_a_name_whose_answers_change_all_the_time_leads_to_no_other_address(
     assert answers.keys() == {"200", "403"}
 
 
-def reached(town: Town, node: str, source: str, *, by_tunnel: bool = True) -> str:
+def reached(town: NamedNetwork, node: str, source: str, *, by_tunnel: bool = True) -> str:
     """The address at which a client arrives."""
     client = http.client.HTTPConnection(node, 3128, PATIENCE_S, (source, 0))
     town.clients.append(client)
@@ -236,15 +236,15 @@ def reached(town: Town, node: str, source: str, *, by_tunnel: bool = True) -> st
     return said
 
 
-def command(town: Town, *words: str) -> str:
+def command(town: NamedNetwork, *words: str) -> str:
     admin = f"{town.nodes[-1]}:7900"
     return " ".join(run(town, sys.executable, "-m", "meshlb", *words, "--admin", admin))
 
 
-def test_200_clients_keep_their_address_while_dns_gives_2_of_8(town: Town) -> None:
+def test_200_clients_keep_their_address_while_dns_gives_2_of_8(town: NamedNetwork) -> None:
     town.places, town.part = [f"127.0.0.{number}" for number in range(21, 29)], 2
     for ip in town.places:
-        Machine(town, ip).server.socket.listen(64)
+        AddressServer(town, ip).server.socket.listen(64)
     nodes = town.start(3, workers=(0, 2, 0), template=NODE)
     seen = {f"127.0.2.{number}": set[str]() for number in range(1, 201)}
 
@@ -325,7 +325,7 @@ class Fetch {
 """
 
 
-def by_apt(town: Town, proxy: str) -> set[str]:
+def by_apt(town: NamedNetwork, proxy: str) -> set[str]:
     """Who answers three downloads of apt."""
     files = [town.folder / f"apt-{next(town.sessions)}" for _ in range(3)]
     digest = hashlib.sha256(MACHINES[0].encode()).hexdigest()  # With one, apt pipelines.
@@ -335,11 +335,11 @@ def by_apt(town: Town, proxy: str) -> set[str]:
     return {file.read_text() for file in files}
 
 
-def test_real_clients_log_in_and_get_through_parents_of_which_one_dies(town: Town) -> None:
+def test_real_clients_log_in_and_get_through_parents_of_which_one_dies(town: NamedNetwork) -> None:
     require("tinyproxy", "java", "javac")
     if not Path(APT).exists():
         pytest.skip("apt is not installed")
-    town.places = [Machine(town, MACHINES[0]).ip]
+    town.places = [AddressServer(town, MACHINES[0]).ip]
     (node,) = town.start(1, workers=(2,), template=NODE + PARENTS)
     parents = []
     for ip in ("127.0.0.51", "127.0.0.52"):

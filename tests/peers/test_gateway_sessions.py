@@ -59,7 +59,7 @@ def nodes(shared_cluster: Cluster) -> Iterator[IngressNodes]:
 class Client:
     """Returns the cookies and the field X-Session that it gets, and uses the nodes in turn."""
 
-    site: "Site"
+    site: "StickyRoute"
     cookies: dict[str, str] = field(default_factory=dict)
     fields: dict[str, str] = field(default_factory=dict)
     received: Sequence[tuple[str, str]] = ()
@@ -105,7 +105,7 @@ def _call(at: Entrance, host: str, target: str, fields: dict[str, str]) -> list[
     raise AssertionError("expected a response, but the connection was closed")
 
 
-class Site:
+class StickyRoute:
     """A route with a host of its own."""
 
     def __init__(self, nodes: IngressNodes, name: str, kind: str = "HTTPRoute") -> None:
@@ -128,7 +128,7 @@ class Site:
         else:
             self.nodes.cluster.patch(self.kind, self.name, whole)
 
-    def serve(self, *rules: Object, annotation: str = "") -> "Site":
+    def serve(self, *rules: Object, annotation: str = "") -> "StickyRoute":
         self.write(*rules, annotation=annotation)
         self.wait()
         return self
@@ -166,7 +166,7 @@ def shares(sessions: list[tuple[Client, str]]) -> dict[str, int]:
 
 @KINDS
 def test_a_cookie_keeps_the_pod_and_ends_with_the_browser(nodes: IngressNodes, kind: str) -> None:
-    site = Site(nodes, "simple", kind).serve(to("old") | persistence())
+    site = StickyRoute(nodes, "simple", kind).serve(to("old") | persistence())
     wait_for_status(nodes.cluster, kind, site.name, Accepted=True, ResolvedRefs=True)
     ((client, pod),) = site.sessions(1)
     assert "; Path=/;" in client.set_cookies[0]
@@ -178,7 +178,9 @@ def test_a_cookie_keeps_the_pod_and_ends_with_the_browser(nodes: IngressNodes, k
 
 @KINDS
 def test_a_header_keeps_the_pod(nodes: IngressNodes, kind: str) -> None:
-    site = Site(nodes, "header", kind).serve(to("old") | persistence("X-Session", type="Header"))
+    site = StickyRoute(nodes, "header", kind).serve(
+        to("old") | persistence("X-Session", type="Header")
+    )
     ((client, pod),) = site.sessions(1)
     assert (list(client.fields), client.cookies) == (["x-session"], {})
     assert client.pods(50) == {pod}
@@ -195,7 +197,7 @@ def test_a_header_keeps_the_pod(nodes: IngressNodes, kind: str) -> None:
 @pytest.mark.parametrize("carrier", ["Cookie", "Header"])
 def test_weights_only_decide_on_new_sessions(nodes: IngressNodes, kind: str, carrier: str) -> None:
     sticky = persistence("X-Session", type=carrier)
-    site = Site(nodes, f"weights-{carrier.lower()}", kind).serve(to("old") | sticky)
+    site = StickyRoute(nodes, f"weights-{carrier.lower()}", kind).serve(to("old") | sticky)
     before = site.sessions(10)
     during = site.serve(weighted(old=700_000, new=300_000) | sticky).sessions(60)
     assert shares(during) == pytest.approx({"old": 42, "new": 18}, abs=5)
@@ -209,7 +211,7 @@ def test_weights_only_decide_on_new_sessions(nodes: IngressNodes, kind: str, car
 def test_two_rules_have_sessions_of_their_own(nodes: IngressNodes, kind: str) -> None:
     other = "/shop.Cart/Pay"
     match = {"method": {"service": "shop.Cart", "method": "Pay"}}
-    site = Site(nodes, "rules", kind).serve(
+    site = StickyRoute(nodes, "rules", kind).serve(
         to("old") | persistence("a"),
         to("old", match if kind == "GRPCRoute" else prefix(other))
         | weighted(old=0, new=1)
@@ -227,7 +229,7 @@ def test_two_rules_have_sessions_of_their_own(nodes: IngressNodes, kind: str) ->
 
 
 def test_a_permanent_cookie_lasts_as_long_as_the_absolute_timeout(nodes: IngressNodes) -> None:
-    site = Site(nodes, "permanent").serve(to("old") | persistence())
+    site = StickyRoute(nodes, "permanent").serve(to("old") | persistence())
     earlier = site.sessions(9)
     site.serve(to("old") | persistence(lifetime="Permanent", absoluteTimeout="5m"))
     ((client, pod),) = site.sessions(1)
@@ -238,7 +240,7 @@ def test_a_permanent_cookie_lasts_as_long_as_the_absolute_timeout(nodes: Ingress
 
 def test_a_session_ends_at_its_absolute_timeout_although_it_is_used(nodes: IngressNodes) -> None:
     sticky = persistence("short", absoluteTimeout="2s")
-    site = Site(nodes, "timeout").serve(to("old") | sticky)
+    site = StickyRoute(nodes, "timeout").serve(to("old") | sticky)
     ((client, _),) = site.sessions(1)
     site.serve(weighted(old=0, new=1) | sticky)
     eventually(lambda: client.visit()[:3], "new", "the session ends")
@@ -247,7 +249,7 @@ def test_a_session_ends_at_its_absolute_timeout_although_it_is_used(nodes: Ingre
 
 def test_invalid_and_empty_services_refuse_their_shares(nodes: IngressNodes) -> None:
     for name, sticky in (("shares", {}), ("sticky-shares", persistence())):
-        site = Site(nodes, name).serve(weighted(missing=1, empty=1, old=2, new=0) | sticky)
+        site = StickyRoute(nodes, name).serve(weighted(missing=1, empty=1, old=2, new=0) | sticky)
         sessions = site.sessions(80)
         assert shares(sessions) == pytest.approx({"500": 20, "503": 20, "old": 40}, abs=6)
     wait_for_status(nodes.cluster, site.kind, site.name, ResolvedRefs="False/BackendNotFound")
@@ -263,7 +265,7 @@ def test_a_policy_keeps_sessions_at_pods_that_are_ending(nodes: IngressNodes) ->
     kind = "XBackendTrafficPolicy"
     nodes.cluster.create({"kind": kind, "metadata": metadata("shop/policy"), "spec": spec})
     first = app.wait_settled()
-    site = Site(nodes, "ending").serve(weighted(rolled=3, new=1))
+    site = StickyRoute(nodes, "ending").serve(weighted(rolled=3, new=1))
     nodes.wait_for_pods("shop_rolled", up=first)
     sessions = site.sessions(24)
     app.roll()
@@ -282,7 +284,7 @@ def test_a_policy_keeps_sessions_at_pods_that_are_ending(nodes: IngressNodes) ->
 def test_sessions_survive_the_move_from_an_ingress_and_back(
     nodes: IngressNodes, port: int | str, cookie: str
 ) -> None:
-    site = Site(nodes, f"move-{port}")
+    site = StickyRoute(nodes, f"move-{port}")
     annotations = {"affinity": "cookie", **({"session-cookie-name": cookie} if cookie else {})}
     old = ingress(site.name, annotations, rules=[rule(site.host, path("/", backend("old", port)))])
     nodes.cluster.create(old)
@@ -310,7 +312,7 @@ def test_only_the_canary_of_flagger_sets_its_cookie(nodes: IngressNodes, annotat
         {"type": "ResponseHeaderModifier", "responseHeaderModifier": cookie}
     ]
     marked = {"type": "RegularExpression", "name": "Cookie", "value": ".*canary.*abc.*"}
-    site = Site(nodes, f"flagger{annotation}")
+    site = StickyRoute(nodes, f"flagger{annotation}")
     sessions = site.serve(to("new", {"headers": [marked]}), split, annotation=annotation).sessions(
         60
     )

@@ -8,21 +8,21 @@ from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
-from tests.peers.test_pushing import Cluster
-from tests.unit.config.test_includes import team, write
+from tests.peers.test_pushing import PushedCluster
+from tests.unit.config.test_includes import team, write_files
 
 
 def test_included_routes_reach_all_nodes_or_none(
     start_backends: StartBackends, tmp_path: Path
 ) -> None:
     backends = start_backends("plain", 1)
-    cluster = Cluster(
+    cluster = PushedCluster(
         tmp_path, backends, old=extract(RELEASES["0.3.2"], tmp_path / "old", "meshlb")
     )
     first, _, third = cluster.nodes
     main = 'include = ["conf.d/*.toml"]\n' + cluster.text("s1")
     login = team("a", backends[0].port).replace("path", 'users_file = "conf.d/users"\npath')
-    write(tmp_path, a=login, b=team("b", backends[0].port))
+    write_files(tmp_path, a=login, b=team("b", backends[0].port))
     (tmp_path / "conf.d/users").write_text("nobody:!")
 
     def asks_for_login() -> list[bool]:
@@ -46,7 +46,7 @@ def test_included_routes_reach_all_nodes_or_none(
     ), pushed.stderr
     assert asks_for_login() == [False] * 3
 
-    write(first.folder, main, a=login, c="[admin]")
+    write_files(first.folder, main, a=login, c="[admin]")
     assert "conf.d/c.toml, line 1: admin" in meshlb(first, "reload").stderr
     assert asks_for_login() == [False] * 3
     (first.folder / "conf.d/c.toml").unlink()

@@ -13,7 +13,7 @@ from tests.peers.harness.commands import command
 from tests.peers.harness.network import Host, Network
 
 
-class Machine:
+class EmptyMachine:
     """An empty machine."""
 
     def __init__(self, host: Host, folder: Path) -> None:
@@ -59,7 +59,7 @@ class Machine:
 @pytest.fixture
 def machines(tmp_path: Path):
     with Network() as network:
-        made = [Machine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
+        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
         try:
             yield made
         finally:
@@ -117,7 +117,7 @@ def test_machines_that_leave_for_good_lose_their_votes(machines):
     for machine in others:
         machine.begins("join", token)
 
-    def leave(machine: Machine) -> subprocess.CompletedProcess[str]:
+    def leave(machine: EmptyMachine) -> subprocess.CompletedProcess[str]:
         admin = f"--admin=http://{machine.host.address}:7900"
         return machine.says("leave", "--forget", admin, f"--token-file={first.folder}/token")
 

@@ -20,7 +20,7 @@ from tests.peers.harness.backends import python_backend, require
 from tests.peers.harness.http import Response, fetch
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Tables, code, put
-from tests.unit.core.access.test_password_hashes import PASSWORD, WRITTEN
+from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL, PASSWORD
 
 NGINX = """
 server {{
@@ -87,7 +87,10 @@ class Doors:
     def __init__(self, start_mesh: StartMesh, folder: Path) -> None:
         require("nginx")
         self.users = folder / "users"
-        hashes = {**WRITTEN, "htpasswd -B": bcrypt.hashpw(PASSWORD, bcrypt.gensalt(4)).decode()}
+        hashes = {
+            **HASH_BY_TOOL,
+            "htpasswd -B": bcrypt.hashpw(PASSWORD, bcrypt.gensalt(4)).decode(),
+        }
         self.names = [f"user{number}" for number in range(len(hashes))]
         lines = [f"{name}:{each}\n" for name, each in zip(self.names, hashes.values(), strict=True)]
         self.users.write_text("".join(lines))

@@ -15,7 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
 from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.network import Network
-from tests.peers.test_addresses import ADDRESSES, Machine, Tier
+from tests.peers.test_addresses import ADDRESSES, FloatingTier, NodeHost
 
 CLIENTS = 40
 DIAL_S = 20.0
@@ -33,9 +33,9 @@ sticky = [{ by = "cookie" }]
 
 
 @pytest.fixture
-def tier(tmp_path: Path) -> Iterator[Tier]:
+def tier(tmp_path: Path) -> Iterator[FloatingTier]:
     with Network() as network:
-        made = Tier(network, tmp_path)
+        made = FloatingTier(network, tmp_path)
         made.facts["more"] = CHAT + "".join(
             f'[[pool.chat.backend]]\nname = "{name}"\naddress = "{made.client.address}:{port}"\n'
             for name, port in BACKENDS.items()
@@ -45,7 +45,7 @@ def tier(tmp_path: Path) -> Iterator[Tier]:
             yield made
 
 
-def metric(machine: Machine, name: str) -> int:
+def metric(machine: NodeHost, name: str) -> int:
     """A number of a node, by its admin API."""
     with socket.socket(socket.AF_UNIX) as admin:
         admin.connect(f"{machine.folder}/admin")
@@ -122,7 +122,7 @@ def greeting(name: str) -> Callable[[ServerConnection], Awaitable[None]]:
     return greet
 
 
-async def lose_a_machine(tier: Tier, clients: list[Listener]) -> tuple[float, float]:
+async def lose_a_machine(tier: FloatingTier, clients: list[Listener]) -> tuple[float, float]:
     """Returns after how many seconds, once another one has the address, all know, and are back."""
     async with AsyncExitStack() as stack, asyncio.timeout(PATIENCE_S):
         for name, port in BACKENDS.items():
@@ -161,7 +161,7 @@ async def lose_a_machine(tier: Tier, clients: list[Listener]) -> tuple[float, fl
 
 
 def test_clients_that_only_listen_come_back_as_soon_as_another_node_has_the_address(
-    tier: Tier,
+    tier: FloatingTier,
 ) -> None:
     clients = [Listener() for _ in range(CLIENTS)]
     with tier.client.entered():

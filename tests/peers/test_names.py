@@ -50,13 +50,13 @@ health = {{ protocol = "udp" }}
 MACHINES = ["127.0.0.21", "127.0.0.22", "127.0.0.23"]
 
 
-class Machine:
+class AddressServer:
     """An HTTP server that says its address.
 
     `/login` begins a session of its own, and `/to/HOST:PORT` redirects there.
     """
 
-    def __init__(self, town: "Town", ip: str) -> None:
+    def __init__(self, town: "NamedNetwork", ip: str) -> None:
         self.ip = ip
         self.is_dead = threading.Event()
         is_dead = self.is_dead
@@ -106,7 +106,7 @@ class Machine:
         end(self.datagrams)
 
 
-class Town(Namespace):
+class NamedNetwork(Namespace):
     """Machines, nodes and a name server, on the loopback of a network of their own."""
 
     def __init__(self, folder: Path) -> None:
@@ -119,7 +119,7 @@ class Town(Namespace):
         """How many of the addresses an answer has, drawn at random; None: all."""
         self.sessions = itertools.count(1)
         self.nodes: list[str] = []
-        self.machines: list[Machine] = []
+        self.machines: list[AddressServer] = []
         self.clients: list[http.client.HTTPConnection] = []
         (folder / "resolv.conf").write_text("nameserver 127.0.0.53\n")
         self._mounts = mounts_with(folder / "resolv.conf", "/etc/resolv.conf")
@@ -247,10 +247,10 @@ def asked(client: http.client.HTTPConnection, **fields: str) -> str:
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Iterator[Town]:
+def town(tmp_path: Path) -> Iterator[NamedNetwork]:
     require("ip", "unshare")
     try:
-        town = Town(tmp_path)
+        town = NamedNetwork(tmp_path)
     except OSError as error:
         pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
     yield town
@@ -258,9 +258,9 @@ def town(tmp_path: Path) -> Iterator[Town]:
 
 
 def test_all_nodes_and_workers_lead_a_session_to_one_machine_of_a_name_whatever_its_rule(
-    town: Town,
+    town: NamedNetwork,
 ) -> None:
-    machines = [Machine(town, ip) for ip in MACHINES]
+    machines = [AddressServer(town, ip) for ip in MACHINES]
     town.start(3, workers=(0, 2, 0))
     first = {key: town.ask(town.nodes[0], X_S=key) for key in map(str, range(40))}
     assert set(first.values()) == set(MACHINES), "the machines share the sessions"
@@ -298,11 +298,11 @@ def test_all_nodes_and_workers_lead_a_session_to_one_machine_of_a_name_whatever_
     wait_until(lambda: dead.ip in str(town.backend(town.nodes[0])["reason"]), "the reason names it")
 
 
-def raw(town: Town, node: str) -> str:
+def raw(town: NamedNetwork, node: str) -> str:
     return asked(town.client(node, 9090))
 
 
-def datagram(town: Town, node: str) -> str:
+def datagram(town: NamedNetwork, node: str) -> str:
     with town.entered():
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
@@ -312,10 +312,10 @@ def datagram(town: Town, node: str) -> str:
 
 
 def test_sessions_follow_a_name_also_on_open_connections_and_stay_when_machines_are_added(
-    town: Town,
+    town: NamedNetwork,
 ) -> None:
     for ip in MACHINES:
-        Machine(town, ip)
+        AddressServer(town, ip)
     old, new, third = MACHINES
     town.places = [old]
     town.start(2, workers=(0, 2))
@@ -348,9 +348,9 @@ def test_sessions_follow_a_name_also_on_open_connections_and_stay_when_machines_
 
 
 def test_a_backend_whose_name_nobody_resolves_says_so_and_one_that_is_known_stays(
-    town: Town,
+    town: NamedNetwork,
 ) -> None:
-    machine = Machine(town, MACHINES[0])
+    machine = AddressServer(town, MACHINES[0])
     town.places, town.is_silent = [machine.ip], True
     (node,) = town.start(1)
     address = town.nodes[0]
@@ -369,9 +369,9 @@ def test_a_backend_whose_name_nobody_resolves_says_so_and_one_that_is_known_stay
     assert town.backend(address)["state"] == "up"
 
 
-def test_sessions_stay_at_their_machine_over_a_reload_and_an_upgrade(town: Town) -> None:
+def test_sessions_stay_at_their_machine_over_a_reload_and_an_upgrade(town: NamedNetwork) -> None:
     for ip in MACHINES:
-        Machine(town, ip)
+        AddressServer(town, ip)
     nodes = town.start(2, workers=(0, 2))
     keys = [str(number) for number in range(30)]
     first = [town.ask(town.nodes[0], X_S=key) for key in keys]

@@ -15,7 +15,7 @@ from meshlb.version import version_at
 from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.http import Connection, fetch
-from tests.peers.harness.lasting import STAYING, Site, clients_of
+from tests.peers.harness.lasting import STAYING, LastingSite, clients_of
 from tests.peers.harness.live import HANDSHAKE, eventually, live, more
 from tests.peers.harness.machine import Machine
 from tests.peers.harness.mesh import Node
@@ -109,7 +109,7 @@ def test_encrypted_connections_outlast_apt_and_end_with_the_unit(
 ) -> None:
     versions = [later_version(built_package(), tmp_path, each) for each in ("1.1", "1.2")]
     with machine.host.entered():
-        site, node = Site(tmp_path / "site"), Node("lb-1", tmp_path)
+        site, node = LastingSite(tmp_path / "site"), Node("lb-1", tmp_path)
         tables = site.tables(node)
         for file in site.files.cert, site.files.key:
             machine.put(file, f"/etc/meshlb/{file.name}")

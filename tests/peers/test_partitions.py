@@ -10,7 +10,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.network import Network
 from tests.peers.harness.sessions import ask_anybody, ask_everybody, keys
-from tests.peers.harness.site import Site
+from tests.peers.harness.site import NetworkedMesh
 from tests.peers.harness.views import total, wait_agreed
 
 HEAL_S = 10.0
@@ -18,24 +18,24 @@ HEAL_S = 10.0
 
 LONG_CUT_S = 20.0
 
-StartSite = Callable[..., Site]
+StartSite = Callable[..., NetworkedMesh]
 
 
 @pytest.fixture
 def start_site(tmp_path: Path) -> Iterator[StartSite]:
     """`start_site(size=3, mode="available")`: a ready mesh on a network of its own."""
     with Network() as network:
-        yield lambda **options: Site.build(network, tmp_path, **options)
+        yield lambda **options: NetworkedMesh.build(network, tmp_path, **options)
 
 
-def pinned(site: Site, count: int) -> dict[str, str]:
+def pinned(site: NetworkedMesh, count: int) -> dict[str, str]:
     """The backends of that many keys, on each of which the cluster has agreed."""
     site.run(ask_anybody(site.mesh.doors, keys("old", count)))
     wait_agreed(site.mesh.nodes)
     return site.run(ask_anybody(site.mesh.doors, keys("old", count)))
 
 
-def heal(site: Site, what: str) -> None:
+def heal(site: NetworkedMesh, what: str) -> None:
     print(f"{what}: one view and equal tables after {site.heal():.1f} s (promise: {HEAL_S} s)")
 
 

@@ -57,7 +57,7 @@ class Editor:
         return True
 
 
-class Site(ExitStack):
+class DocumentSite(ExitStack):
     """Four servers with a common store: two in pool blue, one in pool green, and a spare."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class Site(ExitStack):
 
 @pytest.fixture
 def site():
-    with Site() as site:
+    with DocumentSite() as site:
         yield site
 
 

@@ -20,7 +20,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.mesh import Mesh, Plan, alive, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.test_client_tls import NGINX
+from tests.peers.test_client_tls import NGINX_WITH_TLS
 
 RENAME_IN_C = """
 import _ssl, ctypes, gc
@@ -55,7 +55,7 @@ def test_a_node_serves_tls_on_all_sides_and_reports_each_fallback(
 ) -> None:
     authority, port = Authority(tmp_path), free_port()
     other, own = (authority.sign(name, names=(name,)) for name in ("other.example", "localhost"))
-    server = NGINX.format(port=port, cert=own.cert, key=own.key)
+    server = NGINX_WITH_TLS.format(port=port, cert=own.cert, key=own.key)
     backend = backends.nginx_with(server, "n1", tmp_path, port)
     backends.start([backend])
     pairs = ", ".join(f'{{ cert = "{each.cert}", key = "{each.key}" }}' for each in (other, own))

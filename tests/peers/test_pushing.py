@@ -44,7 +44,7 @@ bind = "{node.place.address}:{node.port}"
 """
 
 
-class Cluster:
+class PushedCluster:
     """Three nodes with one file, each with its own beside it."""
 
     def __init__(
@@ -116,8 +116,8 @@ backend = [
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, start_backends: StartBackends) -> Cluster:
-    return Cluster(tmp_path, start_backends("plain", 3))
+def cluster(tmp_path: Path, start_backends: StartBackends) -> PushedCluster:
+    return PushedCluster(tmp_path, start_backends("plain", 3))
 
 
 def add_own(node: Node, text: str) -> None:
@@ -125,7 +125,7 @@ def add_own(node: Node, text: str) -> None:
     own.write_text(own.read_text() + text)
 
 
-def test_a_file_reaches_all_nodes_or_none(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_file_reaches_all_nodes_or_none(cluster: PushedCluster, tmp_path: Path) -> None:
     first, second, third = cluster.nodes
     pushed = cluster.push(cluster.text("s1", "s2"))
     assert pushed.stdout == "push 1: applied by lb-1, lb-2, lb-3\n", pushed.stderr
@@ -179,7 +179,9 @@ def test_a_file_reaches_all_nodes_or_none(cluster: Cluster, tmp_path: Path) -> N
     assert cluster.run_by("s1", "s3")
 
 
-def test_certificates_go_with_the_file_that_names_them(cluster: Cluster, tmp_path: Path) -> None:
+def test_certificates_go_with_the_file_that_names_them(
+    cluster: PushedCluster, tmp_path: Path
+) -> None:
     authority, third = Authority(tmp_path), cluster.nodes[2]
     secure = cluster.text("s1", more='tls = { cert = "site.pem", key = "site.key" }')
     places = [(node.place.address, node.port) for node in cluster.nodes]
@@ -213,7 +215,7 @@ def test_certificates_go_with_the_file_that_names_them(cluster: Cluster, tmp_pat
     assert shown() == {new.cert.read_text().strip()}
 
 
-def test_two_pushes_at_once_leave_one_file(cluster: Cluster) -> None:
+def test_two_pushes_at_once_leave_one_file(cluster: PushedCluster) -> None:
     texts = {at: cluster.text("s1", f"s{at + 1}") for at in (1, 2)}
     with ThreadPoolExecutor() as pool:
         for _ in range(3):
@@ -228,7 +230,7 @@ def test_two_pushes_at_once_leave_one_file(cluster: Cluster) -> None:
             assert len(done) == 2 or "another push" in told
 
 
-def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: Cluster) -> None:
+def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: PushedCluster) -> None:
     first, second, third = cluster.nodes
     assert cluster.push(cluster.text("s1", "s2")).returncode == 0
     second.config.write_text(cluster.text("s1", "s3"))
@@ -248,7 +250,7 @@ def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: Cluster) -> 
     wait_until(lambda: differing(first) == {}, "all are alike")
 
 
-def test_settings_that_need_an_upgrade_wait_for_it(cluster: Cluster) -> None:
+def test_settings_that_need_an_upgrade_wait_for_it(cluster: PushedCluster) -> None:
     first, _, third = cluster.nodes
     later = cluster.text("s1").replace("[node]", '[node]\nflush = "second"')
     pushed = cluster.push(later, "--for-upgrade")
@@ -268,7 +270,7 @@ def differing(node: Node) -> dict[str, str]:
     return dict(node.status()["config"]["differing"])
 
 
-def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: Cluster) -> None:
+def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: PushedCluster) -> None:
     first, second, third = cluster.nodes
     assert cluster.push(cluster.text("s1", "s2")).returncode == 0
     third.kill()
@@ -306,7 +308,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: Cluster) -> 
 def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends) -> None:
     with Network() as network:
         hosts = [network.host() for _ in range(3)]
-        cluster = Cluster(tmp_path, start_backends("plain", 2), hosts)
+        cluster = PushedCluster(tmp_path, start_backends("plain", 2), hosts)
         first, _, third = cluster.nodes
         network.cut(hosts[:2], hosts[2:])
         wait_until(lambda: first.members()["lb-3"] == "dead", "lb-3 is missed")
@@ -318,7 +320,7 @@ def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends)
         wait_until(lambda: cluster.run_by("s1", "s2"), "lb-3 has caught up")
 
 
-def test_a_node_that_dies_in_the_middle_leaves_nothing_undecided(cluster: Cluster) -> None:
+def test_a_node_that_dies_in_the_middle_leaves_nothing_undecided(cluster: PushedCluster) -> None:
     first, second, third = cluster.nodes
     with socket.create_server(("127.0.0.1", 0)) as silent, ThreadPoolExecutor() as pool:
         slow = cluster.text("s1", "s2").replace(
@@ -415,7 +417,7 @@ def test_a_node_that_takes_no_files_is_named_and_goes_by_its_own(
 ) -> None:
     folder = tmp_path / "pushed"
     folder.mkdir()
-    cluster = Cluster(
+    cluster = PushedCluster(
         tmp_path, start_backends("plain", 1), old=extract(RELEASED_PUSHES, folder, "meshlb")
     )
     files = Authority(tmp_path).sign("site")

@@ -18,7 +18,7 @@ from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASED, compiled
-from tests.peers.harness.lasting import Site, clients_of, earlier
+from tests.peers.harness.lasting import LastingSite, clients_of, earlier
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.test_earlier import upgrade
 
@@ -194,7 +194,7 @@ def test_an_older_node_is_named_and_the_others_become_even(
 
 
 def test_a_client_of_http2_is_asked_for_a_new_connection(start_mesh: StartMesh, tmp_path: Path):
-    site = Site(tmp_path / "site")
+    site = LastingSite(tmp_path / "site")
     full, _ = start_mesh(size=2, tables=site.tables).nodes
     with clients_of(site, [("websocket2", full.port)] * 6) as clients:
         assert full.ask("/v1/rebalance", method="POST", body={})[0] == 202

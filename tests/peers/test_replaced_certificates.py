@@ -13,7 +13,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.test_client_tls import NGINX
+from tests.peers.test_client_tls import NGINX_WITH_TLS
 
 HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
 LISTENER = """
@@ -77,7 +77,7 @@ def renew_by_link(authority: Authority, version: str) -> Files:
 def start_nodes(tmp_path: Path, main: Authority, origin: Files, redis_port: int) -> list[Node]:
     """Start a node that watches its files and has a worker, and one that does neither."""
     port = free_port()
-    server = NGINX.format(port=port, cert=origin.cert, key=origin.key)
+    server = NGINX_WITH_TLS.format(port=port, cert=origin.cert, key=origin.key)
     backends.start([backend := backends.nginx_with(server, "n1", tmp_path, port)])
     plan = Plan(
         backends=[backend],

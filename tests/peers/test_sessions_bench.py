@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.bench.frame import LOAD_CORE, PROXY_CORE
-from tests.bench.session_tiers import Site, Tier
+from tests.bench.session_tiers import SessionSetup, Tier
 from tests.bench.sessions import NEW_SESSIONS, STORED, clients_of
 from tests.peers.harness.backends import require
 
@@ -16,7 +16,7 @@ def test_every_operation_succeeds(tmp_path: Path) -> None:
     require("node", "haproxy", "redis-server")
     if not {LOAD_CORE, PROXY_CORE} <= os.sched_getaffinity(0):
         pytest.skip("benches need two cores")
-    site = replace(Site.set_up(tmp_path), has_store=True, has_tls=True)
+    site = replace(SessionSetup.set_up(tmp_path), has_store=True, has_tls=True)
     meshlb, haproxy, redis = tiers = [Tier(name, site) for name in ("meshlb", "HAProxy", "Redis")]
     for tier in tiers:
         tier.wait_ready()

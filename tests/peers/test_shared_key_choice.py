@@ -18,15 +18,15 @@ from tests.peers.harness.live import Tunnel
 from tests.peers.harness.mesh import Node, Plan, alive, replace_in_file
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import node_is_ready
-from tests.peers.test_unfit import Site, get
+from tests.peers.test_unfit import NodePair, get
 
 ROOM = '{ by = "header", name = "X-Session", shared = true }'
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[NodePair]:
     with ExitStack() as stack:
-        yield Site(tmp_path, stack)
+        yield NodePair(tmp_path, stack)
 
 
 def test_a_burst_fills_a_new_backend_and_no_more(start_node):

@@ -41,7 +41,7 @@ def udp_ports() -> Iterator[list[int]]:
         yield ports
 
 
-class Site:
+class RelatedPools:
     """Two nodes, with a listener for each pool. `app` and `ws` have separate server processes."""
 
     def __init__(self, start_mesh: StartMesh, start: StartBackends, udp_ports: list[int]) -> None:
@@ -112,8 +112,10 @@ backend = [{", ".join(rows)}]
 
 
 @pytest.fixture
-def site(start_mesh: StartMesh, start_backends: StartBackends, udp_ports: list[int]) -> Site:
-    return Site(start_mesh, start_backends, udp_ports)
+def site(
+    start_mesh: StartMesh, start_backends: StartBackends, udp_ports: list[int]
+) -> RelatedPools:
+    return RelatedPools(start_mesh, start_backends, udp_ports)
 
 
 def succeed(node: Node, *words: str) -> None:
@@ -124,7 +126,9 @@ def succeed(node: Node, *words: str) -> None:
 @pytest.mark.parametrize(
     ("rule", "workers"), [(BY_COOKIE, 0), (f"{BY_COOKIE}, {BY_ADDRESS}", 2)], ids=["cookie", "ip"]
 )
-def test_a_session_begins_moves_and_ends_for_all_pools(site: Site, rule: str, workers: int) -> None:
+def test_a_session_begins_moves_and_ends_for_all_pools(
+    site: RelatedPools, rule: str, workers: int
+) -> None:
     one, two = nodes = site.start(rule, workers)
     for user in site.jars if rule == BY_COOKIE else ():
         site.ask(user, site.pools[user % 2], one)
@@ -161,7 +165,9 @@ def test_a_session_begins_moves_and_ends_for_all_pools(site: Site, rule: str, wo
 
 
 @pytest.mark.parametrize("rule", [BY_COOKIE, BY_ADDRESS], ids=["cookie", "ip"])
-def test_sessions_of_each_pool_stay_when_the_pools_begin_to_share(site: Site, rule: str) -> None:
+def test_sessions_of_each_pool_stay_when_the_pools_begin_to_share(
+    site: RelatedPools, rule: str
+) -> None:
     nodes = site.start(rule, 0, shares="# apart")
     pools = random.Random(1).choices(site.pools, k=len(site.jars))
     before = {u: site.ask(u, pool, nodes[0]) for u, pool in zip(site.jars, pools, strict=True)}

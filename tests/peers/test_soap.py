@@ -35,7 +35,7 @@ class Addressing(zeep.Plugin):
         return envelope, http_headers
 
 
-class Caller:
+class SoapClient:
     """A client that asks one node after the other, as long as they are among its `ports`."""
 
     def __init__(self, ports: Sequence[int]) -> None:
@@ -62,7 +62,7 @@ class Caller:
 
 def test_a_client_comes_back_to_the_service_that_began_its_session(start_mesh: StartMesh) -> None:
     mesh = start_mesh(soap=2, sticky=[BY_SERVICE], size=2)
-    callers = [Caller(mesh.ports) for _ in range(CLIENTS)]
+    callers = [SoapClient(mesh.ports) for _ in range(CLIENTS)]
     first = [caller.count() for caller in callers]
     assert {backend for backend, _ in first} == {"s1", "s2"}
     for call in range(2, CALLS):
@@ -71,7 +71,7 @@ def test_a_client_comes_back_to_the_service_that_began_its_session(start_mesh: S
 
 def test_a_client_comes_back_by_the_name_that_it_gives_itself(start_mesh: StartMesh) -> None:
     mesh = start_mesh(soap=2, sticky=[BY_CLIENT], size=2)
-    callers = {element(CLIENT_ID, f"client-{n}"): Caller(mesh.ports) for n in range(CLIENTS)}
+    callers = {element(CLIENT_ID, f"client-{n}"): SoapClient(mesh.ports) for n in range(CLIENTS)}
     first = [caller.count(name) for name, caller in callers.items()]
     assert {backend for backend, _ in first} == {"s1", "s2"}
     for call in range(2, CALLS):
@@ -85,7 +85,7 @@ JAX_WS = Path("/usr/share/java/jaxws-rt.jar")
 
 def assert_program_stays_in_session(start_mesh: StartMesh, *command: Any, calls: int) -> None:
     mesh = start_mesh(soap=2, sticky=[BY_SERVICE], size=2)
-    caller = Caller(mesh.ports)
+    caller = SoapClient(mesh.ports)
     backend, _ = caller.count()
     arguments = [caller.addressing.given[0].text, *(f"http://127.0.0.1:{p}/" for p in mesh.ports)]
     ran = subprocess.run([*command, *arguments], capture_output=True, text=True, timeout=120)

@@ -21,7 +21,7 @@ from tests.peers.conftest import StartBackends, StartMesh, StartNode
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.history import RELEASED, extract
-from tests.peers.harness.lasting import STAYING, Site, clients_of, earlier
+from tests.peers.harness.lasting import STAYING, LastingSite, clients_of, earlier
 from tests.peers.harness.live import eventually
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.upgrades import is_there, node_is_ready, pid_of, upgraded
@@ -111,7 +111,7 @@ def test_the_main_process_is_always_a_child_of_the_service_manager(
 def test_an_earlier_process_is_never_the_main_one_however_long_it_stays(
     start_mesh: StartMesh, manager: ServiceManager, tmp_path: Path
 ) -> None:
-    site = Site(tmp_path / "site")
+    site = LastingSite(tmp_path / "site")
     node = watched_by(manager, start_mesh(tables=site.tables, size=1, workers=0))
     with clients_of(site, [("websocket1", node.port)]) as clients:
         second = asyncio.run(upgraded(node))
@@ -174,7 +174,7 @@ def test_runit_keeps_a_node_with_earlier_processes_and_stops_all_of_them(
     start_node: StartNode, tmp_path: Path, workers: int
 ) -> None:
     require("runsv", "sv")
-    site, service = Site(tmp_path / "site"), tmp_path / "service"
+    site, service = LastingSite(tmp_path / "site"), tmp_path / "service"
     node = start_node(tables=site.tables, workers=workers)
     assert node.terminate() == 0
     service.mkdir()

@@ -17,7 +17,7 @@ from tests.peers.harness.network import Network
 from tests.peers.harness.upgrades import next_pid, node_is_ready, pid_of
 
 
-class Site:
+class NodePair:
     """Two nodes and two backends, each on its own host."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
@@ -45,9 +45,9 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[NodePair]:
     with ExitStack() as stack:
-        yield Site(tmp_path, stack)
+        yield NodePair(tmp_path, stack)
 
 
 def get(node: Node, session: object, target: str = "/") -> str | int:

@@ -18,7 +18,7 @@ DIALS_MAX = 40
 
 
 @dataclass(slots=True)
-class Client:
+class StickyClient:
     """A client with an identity (a cookie it was given, or a header of its own)."""
 
     number: int
@@ -80,15 +80,15 @@ class Client:
         await connection.close()
 
 
-def clients_of(mesh: Mesh) -> list[Client]:
+def clients_of(mesh: Mesh) -> list[StickyClient]:
     """Every other one has a header of its own."""
     identities = (
         {"X-Session": f"client-{number}"} if number % 2 else {} for number in range(CLIENTS)
     )
-    return [Client(number, mesh.ports, own) for number, own in enumerate(identities)]
+    return [StickyClient(number, mesh.ports, own) for number, own in enumerate(identities)]
 
 
-async def together(clients: Sequence[Client], times: int) -> None:
+async def together(clients: Sequence[StickyClient], times: int) -> None:
     async with asyncio.TaskGroup() as group:
         for client in clients:
             group.create_task(client.drop_and_return(times))

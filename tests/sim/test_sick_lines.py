@@ -24,7 +24,7 @@ def _quiet() -> Iterator[None]:
         yield
 
 
-class Site:
+class SickCluster:
     """A cluster without clients, whose first host falls sick."""
 
     def __init__(self, nodes: int = 3, seed: int = 0, *, is_witness: bool = False) -> None:
@@ -37,7 +37,7 @@ class Site:
         self.ways = [way for it in self.others for way in ((self.sick, it), (it, self.sick))]
         self.mesh.start_all()
 
-    def start(self) -> "Site":
+    def start(self) -> "SickCluster":
         self.world.pass_time(8.0)
         return self
 
@@ -77,7 +77,7 @@ class Site:
         return [each[:2] for each in self.mesh.processes()[-1].dispatcher.fitness.diagnoses()]
 
 
-FAULTS: dict[str, tuple[Callable[[Site], None], Check]] = {
+FAULTS: dict[str, tuple[Callable[[SickCluster], None], Check]] = {
     "50 ms": (lambda site: site.delay(0.05), Check.LINE_SLOW),
     "450 ms": (lambda site: site.delay(0.45), Check.LINE_SLOW),
     "30 % loss": (lambda site: site.lose(0.3), Check.LINE_LOSS),
@@ -92,7 +92,7 @@ FAULTS: dict[str, tuple[Callable[[Site], None], Check]] = {
 @pytest.mark.parametrize("nodes", [3, 7])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_sick_machine_is_named_and_gives_up_its_duties(fault: str, nodes: int) -> None:
-    site, (strike, check) = Site(nodes).start(), FAULTS[fault]
+    site, (strike, check) = SickCluster(nodes).start(), FAULTS[fault]
     strike(site)
     site.world.pass_time(NOTICED_S)
     assert site.given_up() == {site.sick: MEMBER_DUTIES}
@@ -100,7 +100,7 @@ def test_the_sick_machine_is_named_and_gives_up_its_duties(fault: str, nodes: in
 
 
 def test_duties_return_after_the_line_has_been_good_for_a_minute() -> None:
-    site = Site().start()
+    site = SickCluster().start()
     site.delay(0.15)
     site.world.pass_time(NOTICED_S)
     site.delay(0.0)
@@ -113,14 +113,14 @@ def test_duties_return_after_the_line_has_been_good_for_a_minute() -> None:
 
 
 def test_a_machine_without_udp_is_named_and_keeps_its_duties() -> None:
-    site = Site().start()
+    site = SickCluster().start()
     site.drop(lambda _: True)
     site.world.pass_time(NOTICED_S)
     assert (site.given_up(), site.diagnoses()) == ({}, [((site.sick,), Check.NO_DATAGRAMS)])
 
 
 def test_late_answers_do_not_hide_that_udp_is_missing() -> None:
-    site = Site().start()
+    site = SickCluster().start()
     site.drop(lambda _: True)
     site.delay(0.05)
     site.world.pass_time(NOTICED_S)
@@ -129,7 +129,7 @@ def test_late_answers_do_not_hide_that_udp_is_missing() -> None:
 
 @pytest.mark.parametrize("directions", [1, 2])
 def test_one_end_of_a_cut_cable_yields_and_the_other_hears_of_it(directions: int) -> None:
-    site = Site().start()
+    site = SickCluster().start()
     site.mesh.network.cut(site.ways[:directions])
     site.world.pass_time(NOTICED_S)
     assert site.given_up() == {max(site.ways[0]): MEMBER_DUTIES}
@@ -137,7 +137,7 @@ def test_one_end_of_a_cut_cable_yields_and_the_other_hears_of_it(directions: int
 
 
 def test_a_pair_names_both_ends_of_its_line() -> None:
-    site = Site(2).start()
+    site = SickCluster(2).start()
     site.delay(0.15)
     site.world.pass_time(NOTICED_S)
     assert (site.given_up(), site.diagnoses()) == ({}, [(site.ways[0], Check.LINE_SLOW)])
@@ -145,7 +145,7 @@ def test_a_pair_names_both_ends_of_its_line() -> None:
 
 @pytest.mark.parametrize("nodes", [3, 7])
 def test_nothing_moves_if_all_lines_are_slow(nodes: int) -> None:
-    site = Site(nodes).start()
+    site = SickCluster(nodes).start()
     site.ways = [(one, other) for one in site.mesh.hosts for other in site.mesh.hosts]
     site.delay(0.06)
     site.world.pass_time(NOTICED_S)
@@ -154,7 +154,7 @@ def test_nothing_moves_if_all_lines_are_slow(nodes: int) -> None:
 
 @pytest.mark.parametrize("is_witness", [True, False])
 def test_a_witness_or_another_zone_is_judged_by_its_usual_distance(is_witness: bool) -> None:
-    site = Site(is_witness=is_witness)
+    site = SickCluster(is_witness=is_witness)
     site.delay(0.06)
     site.world.pass_time(1.0)
     for process in () if is_witness else site.mesh.processes():
@@ -167,14 +167,14 @@ def test_a_witness_or_another_zone_is_judged_by_its_usual_distance(is_witness: b
 
 
 def test_a_tunnel_that_never_carried_large_datagrams_is_not_sick() -> None:
-    site = Site()
+    site = SickCluster()
     FAULTS["MTU"][0](site)
     site.start().world.pass_time(NOTICED_S)
     assert (site.given_up(), site.diagnoses()) == ({}, [])
 
 
 def test_a_slow_node_of_an_older_release_is_named_and_nobody_yields() -> None:
-    site = Site()
+    site = SickCluster()
     site.mesh.hosts[site.sick].versions = replace(OURS, features=OURS.features & ~Feature.FITNESS)
     site.start().mesh.processes()[0].dispatcher.fitness.freeze_for_upgrade()
     site.delay(0.15)
@@ -185,14 +185,14 @@ def test_a_slow_node_of_an_older_release_is_named_and_nobody_yields() -> None:
 @pytest.mark.parametrize("for_s", [1.0, 2.5, 5.0, 12.0])
 @pytest.mark.parametrize("kind", ["pause", "crash", "cut"])
 def test_a_single_clean_failure_moves_no_duty(kind: str, for_s: float) -> None:
-    site = Site().start()
+    site = SickCluster().start()
     site.mesh.do(Fault(at=8.0, kind=kind, host=site.sick, for_s=for_s, ways=tuple(site.ways)))
     site.world.pass_time(for_s + NOTICED_S)
     assert (site.given_up(), site.diagnoses()) == ({}, [])
 
 
 def test_a_healthy_cluster_adds_only_a_large_ping_every_few_seconds() -> None:
-    site, sent = Site().start(), []
+    site, sent = SickCluster().start(), []
     site.drop(lambda it: bool(it.sender == site.sick and sent.extend(it.messages)))
     site.mesh.processes()[0].note_sent = sent.extend
     site.world.pass_time(20.0)

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from tests.bench.editors.events import EVENTS, Event
 from tests.bench.editors.servers import etherpad_servers, install, library_servers
-from tests.bench.editors.sites import Site
+from tests.bench.editors.sites import EditorSite
 from tests.bench.frame import chosen, ending, rows_named
 from tests.peers.harness.child import Child, end_successors
 
@@ -58,9 +58,9 @@ def bench(
         with ending(Child.started):
             try:
                 if name == "Etherpad":
-                    site = Site(folder, name, etherpad_servers(folder, Path(etherpad)))
+                    site = EditorSite(folder, name, etherpad_servers(folder, Path(etherpad)))
                 else:
-                    site = Site(folder, name, library_servers(folder, name))
+                    site = EditorSite(folder, name, library_servers(folder, name))
                 site.start(rooms, workers, dict(zip(replace[::2], replace[1::2], strict=True)))
                 passes += [measure(site, rooms, row, event) for row, event in own.items()]
             except (AssertionError, OSError):
@@ -75,7 +75,7 @@ def bench(
         raise SystemExit(1)
 
 
-def measure(site: Site, rooms: int, row: str, event: Event) -> bool:
+def measure(site: EditorSite, rooms: int, row: str, event: Event) -> bool:
     """Run an event, print its result, and return whether it passes."""
     site.wait_in_service()
     site.stale_exports = 0

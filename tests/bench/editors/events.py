@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tests.bench.editors.servers import STORE
-from tests.bench.editors.sites import Site, restart
+from tests.bench.editors.sites import EditorSite, restart
 
 DRAIN = ("drain", "s1", "--timeout", "1s", "--move", "2s")
 WITHOUT_S1 = (r'\{ name = "s1".*', "")
@@ -19,13 +19,13 @@ SHORT_TTL = (r'ttl = "\w+"', 'ttl = "2s"')
 EXPIRY_S = 4
 
 
-def _open(site: Site) -> None:
+def _open(site: EditorSite) -> None:
     site.editors("join")
     site.join()
     site.editors("resetPauses")
 
 
-def drained(site: Site) -> None:
+def drained(site: EditorSite) -> None:
     _open(site)
     with ThreadPoolExecutor() as pool:
         drain = pool.submit(site.order, *DRAIN)
@@ -35,7 +35,7 @@ def drained(site: Site) -> None:
     site.order("ready", "s1")
 
 
-def rolled_out(site: Site) -> None:
+def rolled_out(site: EditorSite) -> None:
     """Restart a server when the rollout's deploy command creates a file in its folder."""
     _open(site)
     flag = f'{shlex.quote(str(site.folder))}/"$MESHLB_BACKEND"/deploy'
@@ -51,20 +51,20 @@ def rolled_out(site: Site) -> None:
         rollout.result()
 
 
-def in_maintenance(site: Site) -> None:
+def in_maintenance(site: EditorSite) -> None:
     _open(site)
     site.order("maintenance", "s1")
     site.join()
     site.order("ready", "s1")
 
 
-def removed(site: Site) -> None:
+def removed(site: EditorSite) -> None:
     _open(site)
     with site.reloaded(*WITHOUT_S1):
         site.join()
 
 
-def upgraded(site: Site) -> None:
+def upgraded(site: EditorSite) -> None:
     """Also move rooms, because connections with TLS may stay in the earlier processes."""
     _open(site)
     for node in range(len(site.nodes)):
@@ -74,7 +74,7 @@ def upgraded(site: Site) -> None:
     site.order("ready", "s1")
 
 
-def reopened(site: Site) -> None:
+def reopened(site: EditorSite) -> None:
     with site.reloaded(*SHORT_TTL):
         for _ in range(4):
             site.join()
@@ -82,14 +82,14 @@ def reopened(site: Site) -> None:
             time.sleep(EXPIRY_S)
 
 
-def exported(site: Site) -> None:
+def exported(site: EditorSite) -> None:
     """Export twice: at a wrong server, the first export leaves a copy in memory."""
     for _ in range(2):
         site.join()
         site.stale_exports = max(site.stale_exports, site.editors("stale"))
 
 
-def returned(site: Site, *, restarts: bool) -> None:
+def returned(site: EditorSite, *, restarts: bool) -> None:
     with site.reloaded(*SHORT_TTL):
         drained(site)
         site.editors("settle")
@@ -101,7 +101,7 @@ def returned(site: Site, *, restarts: bool) -> None:
         site.join()
 
 
-def stalled(site: Site, prefix: str) -> None:
+def stalled(site: EditorSite, prefix: str) -> None:
     """Count only the edits after the stall began, and wake the server when they are saved."""
     site.editors(f"create/{prefix}")
     _open(site)
@@ -117,7 +117,7 @@ def stalled(site: Site, prefix: str) -> None:
 
 
 class Event(NamedTuple):
-    run: Callable[[Site], None]
+    run: Callable[[EditorSite], None]
     only_for: str = ""
     may_lose: bool = False
     moves: bool = True

@@ -20,7 +20,7 @@ from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import ROOMS_PAGE, Tables, code, put
 
 
-class Site:
+class EditorSite:
     def __init__(self, folder: Path, application: str, servers: Sequence[Backend]) -> None:
         self.folder, self.application, self.servers = folder, application, servers
         self.stale_exports = 0

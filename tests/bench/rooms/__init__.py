@@ -34,14 +34,14 @@ from rich.table import Table
 from tests.bench.frame import chosen, rows_named
 from tests.bench.rooms.clients import ROOMS
 from tests.bench.rooms.events import EVENTS, LACKING, PLANNED
-from tests.bench.rooms.sites import BestHaproxy, Haproxy, Meshlb, Nginx, Site
+from tests.bench.rooms.sites import BestHaproxy, Haproxy, Meshlb, Nginx, RoomSite
 from tests.peers.harness.backends import require
 from tests.peers.harness.network import Network
 
 NEEDS_INSTALLED_RIVALS = True
 
 Cells = dict[str, str]
-MakeSite = Callable[[Path, Network], Site]
+MakeSite = Callable[[Path, Network], RoomSite]
 
 
 def bench(
@@ -78,7 +78,7 @@ def column(make_site: MakeSite, folder: Path, events: Sequence[str]) -> tuple[Ce
     """Return the splits and the losses of each event at one site, and how its rooms were spread."""
     splits, losses = dict.fromkeys(events, "failed"), dict.fromkeys(events, "failed")
 
-    async def run(site: Site) -> None:
+    async def run(site: RoomSite) -> None:
         await site.start()
         for name in events:
             await site.wait_in_service()

@@ -6,19 +6,19 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from tests.bench.rooms.clients import MOMENT_S, Outcome
-from tests.bench.rooms.sites import FOUR, SHORT_TTL_S, THREE, Site
+from tests.bench.rooms.sites import FOUR, SHORT_TTL_S, THREE, RoomSite
 
 LACKING = Outcome("–", "–")
 """The outcome of an operation that a proxy does not have."""
 
 
-async def first_joins(site: Site) -> Outcome:
+async def first_joins(site: RoomSite) -> Outcome:
     rooms = site.rooms()
     await rooms.join(2)
     return await rooms.verdict()
 
 
-async def backend_added(site: Site) -> Outcome:
+async def backend_added(site: RoomSite) -> Outcome:
     """Also record the spread, in a pool in which no rooms of earlier events count."""
 
     def record(title: str, spread: Counter[str | None]) -> None:
@@ -42,7 +42,7 @@ async def backend_added(site: Site) -> Outcome:
 
 
 async def backends_changed(
-    pool: str, names: tuple[str, ...], pause_s: float, site: Site
+    pool: str, names: tuple[str, ...], pause_s: float, site: RoomSite
 ) -> Outcome:
     rooms = await site.rooms(pool).open()
     await site.serve(names)
@@ -53,7 +53,7 @@ async def backends_changed(
     return outcome
 
 
-async def ordered(verb: str, site: Site, word: str = "room") -> Outcome:
+async def ordered(verb: str, site: RoomSite, word: str = "room") -> Outcome:
     if verb not in site.ORDERS:
         return LACKING
     rooms = await site.rooms(word=word).open()
@@ -67,7 +67,7 @@ async def ordered(verb: str, site: Site, word: str = "room") -> Outcome:
     return outcome
 
 
-async def unpinned(site: Site) -> Outcome:
+async def unpinned(site: RoomSite) -> Outcome:
     if "unpin" not in site.ORDERS:
         return LACKING
     rooms = await site.rooms().open()
@@ -77,7 +77,7 @@ async def unpinned(site: Site) -> Outcome:
     return await rooms.verdict()
 
 
-async def backend_fails(site: Site, *, refuses: bool = False, resets: bool = False) -> Outcome:
+async def backend_fails(site: RoomSite, *, refuses: bool = False, resets: bool = False) -> Outcome:
     rooms, backend = await site.rooms().open(), site.backends["s1"]
     backend.health = 503
     if refuses:
@@ -96,26 +96,26 @@ async def backend_fails(site: Site, *, refuses: bool = False, resets: bool = Fal
     return await rooms.verdict()
 
 
-async def full(site: Site) -> Outcome:
+async def full(site: RoomSite) -> Outcome:
     rooms = await site.rooms("small").open()
     await rooms.join()
     return await rooms.verdict(all_fit=False)
 
 
-async def spelled(spell: Callable[[str], str], site: Site) -> Outcome:
+async def spelled(spell: Callable[[str], str], site: RoomSite) -> Outcome:
     rooms = await site.rooms().open()
     await rooms.join(spell=spell)
     return await rooms.verdict()
 
 
-async def upgraded(site: Site) -> Outcome:
+async def upgraded(site: RoomSite) -> Outcome:
     rooms = await site.rooms().open()
     await gather(site.upgrade(), rooms.join())
     await rooms.join()
     return await rooms.verdict()
 
 
-async def unreachable(site: Site) -> Outcome:
+async def unreachable(site: RoomSite) -> Outcome:
     rooms, node = await site.rooms().open(), site.alive[0]
     site.network.cut_one_way([node], [site.backends["s1"].host])
     await sleep(1)
@@ -126,7 +126,7 @@ async def unreachable(site: Site) -> Outcome:
     return await rooms.verdict()
 
 
-async def partition(site: Site, *, are_old: bool) -> Outcome:
+async def partition(site: RoomSite, *, are_old: bool) -> Outcome:
     rooms = await site.rooms().open() if are_old else site.rooms()
     site.network.cut(site.alive[:1], site.alive[1:])
     await sleep(4)
@@ -139,14 +139,14 @@ async def partition(site: Site, *, are_old: bool) -> Outcome:
     return await rooms.verdict()
 
 
-async def node_killed(site: Site) -> Outcome:
+async def node_killed(site: RoomSite) -> Outcome:
     rooms = await site.rooms().open()
     site.kill_last_node()
     await rooms.join()
     return await rooms.verdict()
 
 
-EVENTS: dict[str, Callable[[Site], Awaitable[Outcome]]] = {
+EVENTS: dict[str, Callable[[RoomSite], Awaitable[Outcome]]] = {
     "first joins at two nodes at once": first_joins,
     "backend added": backend_added,
     "backend added, room in the path": partial(backends_changed, "paths", FOUR, 1),

@@ -32,7 +32,7 @@ SHORT_TTL_S = 4
 INTERVALS = {**dict.fromkeys(PORTS, "30s"), "app": "1s"}
 
 
-class Site(ABC):
+class RoomSite(ABC):
     """The nodes of one proxy. `ORDERS` has its words for what an operator can do with s1."""
 
     ORDERS: ClassVar[Mapping[str, str]]
@@ -113,7 +113,7 @@ class Site(ABC):
         end_successors(self.folder)
 
 
-class Meshlb(Site):
+class Meshlb(RoomSite):
     ORDERS: ClassVar = {
         "drain": "drain",
         "move": "drain --timeout 1s --move 2s --finish 5s",
@@ -190,7 +190,7 @@ connect_timeout = "1s"
         assert status < 300, answer
 
 
-class Haproxy(Site):
+class Haproxy(RoomSite):
     ORDERS: ClassVar = {
         "drain": "set server app/s1 state drain",
         "move": "set server app/s1 state maint;shutdown sessions server app/s1",
@@ -267,7 +267,7 @@ class BestHaproxy(Haproxy):
     SERVER = "weight 100 on-marked-down shutdown-sessions"
 
 
-class Nginx(Site):
+class Nginx(RoomSite):
     ORDERS: ClassVar = {"maintenance": "down", "ready": ""}
     RELOAD = signal.SIGHUP
 

@@ -61,7 +61,7 @@ AFTER_ADDRESS = re.compile(
 
 
 @dataclass
-class Site:
+class LocalConfig:
     """A configuration as this machine can serve it.
 
     `ports` are those of its listeners, each with whether it speaks TLS.
@@ -99,8 +99,8 @@ class Machine:
     def upstream(self, block: re.Match[str]) -> str:
         return f"upstream {block[1]} {{ server {self.server(block[1], '')}; }}"
 
-    def haproxy(self, text: str) -> Site:
-        site, section = Site("haproxy", ""), ""
+    def haproxy(self, text: str) -> LocalConfig:
+        site, section = LocalConfig("haproxy", ""), ""
         text = re.sub(LEFT_OUT["haproxy"], "", text)
         text = re.sub(r"(?m)^((?:listen|frontend)\s+\S+)\s+(\S*:\d+)\s*$", r"\1\n    bind \2", text)
         for line in text.splitlines():
@@ -122,9 +122,9 @@ class Machine:
             site.text += f"{line}\n"
         return site
 
-    def nginx(self, text: str, root: Path) -> Site:
+    def nginx(self, text: str, root: Path) -> LocalConfig:
         ports: dict[str, int] = {}
-        site = Site("nginx", "")
+        site = LocalConfig("nginx", "")
 
         def listen(match: re.Match[str]) -> str:
             address, *rest = match[1].split()
@@ -246,7 +246,7 @@ def now_of(settings: Settings, listener: ListenerSettings, host: str, path: str)
     return f"{settings.pools[route.pool.name].backends[0].address.port} {seen}"
 
 
-def compared(site: Site, text: str, config: Path) -> Iterator[tuple[str, ...]]:
+def compared(site: LocalConfig, text: str, config: Path) -> Iterator[tuple[str, ...]]:
     """Each request that could be compared, with where it has ended and ends now."""
     found = convert(config, directory=config.parent, has_files=True)
     for name, content in found.files.items():

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from meshlb.foreign_config.notes import NOT_STICKY
 from meshlb.migration.convert import convert
-from tests.peers.beside.published import Machine, Site, asked_of
+from tests.peers.beside.published import LocalConfig, Machine, asked_of
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, nginx_with, tool
 from tests.peers.harness.child import PYTHON, Child
@@ -75,7 +75,7 @@ class Farm(Machine):
         return nginx_with(http, "application", folder, port)
 
 
-def visit(site: Site, place: Place, user: int, jar: dict[str, str]) -> str:
+def visit(site: LocalConfig, place: Place, user: int, jar: dict[str, str]) -> str:
     """Return the server that answers a user; empty if none does."""
     port, host, path = place
     keys = re.findall(r"(?:url_param[\s(]+|urlp\(|\$arg_)(\w+)", site.text)
@@ -97,7 +97,7 @@ def visit(site: Site, place: Place, user: int, jar: dict[str, str]) -> str:
     return body if body.startswith("127.0.9.") else ""
 
 
-def together(site: Site, places: Sequence[Place]) -> set[tuple[Place, Place]]:
+def together(site: LocalConfig, places: Sequence[Place]) -> set[tuple[Place, Place]]:
     """Return the pairs of places with several servers at which each user has one machine."""
     users = range(1, USERS + 1)
     jars: dict[int, dict[str, str]] = defaultdict(dict)

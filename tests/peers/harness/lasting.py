@@ -22,7 +22,7 @@ STAYING = ("websocket1", "websocket2", "events1", "events2", "download1", "downl
 """The kinds of clients whose connections stay in an earlier process."""
 
 
-class Site:
+class LastingSite:
     """A backend, a certificate, and two listeners: TLS ends at `web`, and passes `passed`.
 
     Attributes:
@@ -110,7 +110,7 @@ class Clients:
 
 @contextmanager
 def clients_of(
-    site: Site, clients: Sequence[tuple[str, int]], *, size_bytes: int = 60_000_000
+    site: LastingSite, clients: Sequence[tuple[str, int]], *, size_bytes: int = 60_000_000
 ) -> Iterator[Clients]:
     """Clients, each of a kind and at a port, that are all under way."""
     plan = json.dumps({"ca": str(site.ca), "bytes": size_bytes, "clients": clients})
@@ -125,7 +125,7 @@ def clients_of(
 class GrpcChat:
     """A call of grpcio that streams in both directions, on a connection of its own."""
 
-    def __init__(self, site: Site, port: int) -> None:
+    def __init__(self, site: LastingSite, port: int) -> None:
         import grpc
 
         trust = grpc.ssl_channel_credentials(site.ca.read_bytes())

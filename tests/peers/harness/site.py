@@ -21,7 +21,7 @@ HEAL_PATIENCE_S = 180.0
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class NetworkedMesh:
     """A running mesh; `hosts[i]` is where `mesh.nodes[i]` runs."""
 
     network: Network
@@ -31,7 +31,9 @@ class Site:
     clients: Host
 
     @classmethod
-    def build(cls, network: Network, folder: Path, *, size: int, mode: str = "available") -> "Site":
+    def build(
+        cls, network: Network, folder: Path, *, size: int, mode: str = "available"
+    ) -> "NetworkedMesh":
         """Three nginx and `size` nodes, started and ready."""
         started = [backends.nginx(f"s{number}", folder, network.host()) for number in range(1, 4)]
         hosts = [network.host() for _ in range(size)]

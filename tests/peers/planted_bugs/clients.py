@@ -25,7 +25,7 @@ from tests.peers.planted_bugs.services import (
     MESSAGE,
     OTHER_PORT,
 )
-from tests.peers.planted_bugs.site import FLOATING, PASSWORD, TOKEN, Site
+from tests.peers.planted_bugs.site import FLOATING, PASSWORD, TOKEN, BuggySite
 
 TIMEOUT_S, PATIENT_TIMEOUT_S = 3.0, 60.0
 """How long a client waits at first, and when a slow machine must not pass for a failure."""
@@ -62,7 +62,7 @@ Client = Callable[[], bool]
 class Clients:
     """The clients of the first node, by name."""
 
-    def __init__(self, site: Site, stack: ExitStack) -> None:
+    def __init__(self, site: BuggySite, stack: ExitStack) -> None:
         self._site, self._host = site, site.node.place.address
         self._numbers, self._reloads = itertools.count(), itertools.count()
         self._tls, self._http2_tls, self._known_tls = (_trusting() for _ in range(3))

@@ -143,7 +143,7 @@ class PlantedNode(Node):
         return self.loader
 
 
-class Site:
+class BuggySite:
     """The cluster and its services. The calling thread is on their network until `stack` ends."""
 
     def __init__(self, folder: Path, program: Program, workers: int, stack: ExitStack) -> None:

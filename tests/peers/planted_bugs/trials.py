@@ -13,7 +13,7 @@ from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.planted_bugs.clients import Clients
 from tests.peers.planted_bugs.fatal import fatal_part
 from tests.peers.planted_bugs.program import Program
-from tests.peers.planted_bugs.site import Site
+from tests.peers.planted_bugs.site import BuggySite
 from tests.peers.planted_bugs.switches import HAS_RAISED, OFF, RAISE_ALWAYS, RAISE_ONCE, WATCHED
 
 ROUND_S = 2.5
@@ -74,7 +74,7 @@ class Trials:
         self, folder: Path, program: Program, stack: ExitStack, *, workers: int = 0
     ) -> None:
         self._program = program
-        self.site = Site(folder, program, workers, stack)
+        self.site = BuggySite(folder, program, workers, stack)
         self.clients = Clients(self.site, stack)
         self.recovery_s = RECOVERY_S
         self._node, self._switches = self.site.node, self.site.switches

@@ -83,7 +83,7 @@ def trial(
             site.live()
         print(f"{len(disk.flushes)} flushes")
     else:
-        site = life.Site(folder, servers, flush, seed)
+        site = life.RecordedPair(folder, servers, flush, seed)
         with disk.recording():
             site.live(given.pins)
         pins, changes = len(site.visitors.pins), site.writer.confirmed

@@ -9,7 +9,7 @@ from redis import RedisError
 
 from tests.peers.power_cuts import chores
 from tests.peers.power_cuts.disk import Block, Flush
-from tests.peers.power_cuts.life import PHASES, Site
+from tests.peers.power_cuts.life import PHASES, RecordedPair
 
 AIMS = "LMDB", "bridge", "files", "config", "end", "any"
 
@@ -53,7 +53,7 @@ class Outcome(NamedTuple):
 
 def draw(
     flushes: Sequence[Flush],
-    site: Site | chores.Operator,
+    site: RecordedPair | chores.Operator,
     phases: Sequence[str],
     aims: Sequence[str],
     count: int,
@@ -82,7 +82,7 @@ def draw(
 
 
 def _is_target(
-    aim: str, flushes: Sequence[Flush], number: int, site: Site | chores.Operator
+    aim: str, flushes: Sequence[Flush], number: int, site: RecordedPair | chores.Operator
 ) -> bool:
     if aim == "end":
         return any(flushes[number - 1].at < at <= flushes[number].at for at in site.ended_at)
@@ -101,7 +101,7 @@ def _some_of(blocks: list[Block], chance: Random) -> list[Block]:
 
 
 def judge(
-    site: Site | chores.Operator, cut_at: float, *, pins_lag_s: float, values_lag_s: float
+    site: RecordedPair | chores.Operator, cut_at: float, *, pins_lag_s: float, values_lag_s: float
 ) -> Outcome:
     """Start the nodes on the mounted disk; they may lack only what is younger than the lags."""
     try:

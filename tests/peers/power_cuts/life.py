@@ -28,7 +28,7 @@ VISITORS = 16
 PAUSE_S = 0.01
 
 
-class Site:
+class RecordedPair:
     """Two nodes whose data directories are in `folder/disk`, and their clients."""
 
     def __init__(self, folder: Path, backends: Sequence[Backend], flush: str, seed: str) -> None:

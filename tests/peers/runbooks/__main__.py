@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from tests.peers.runbooks import by_hand, jobs
-from tests.peers.runbooks.site import Site, packages, running_site
+from tests.peers.runbooks.site import RunbookSite, packages, running_site
 from tests.peers.runbooks.terminal import ONLY_LOOKS
 
 LINE = "{:48} {:>8} {:>7} {:>6} {:>7} {:>8} {:>4}"
 VISITS = "served", "retried", "unserved"
 
 
-def print_table(site: Site, seed: int, only: list[str]) -> None:
+def print_table(site: RunbookSite, seed: int, only: list[str]) -> None:
     """Print a row for each job, and its commands except those that only look."""
     print(LINE.format("job", "commands", "seconds", *VISITS, "lost"))
     begin, before = time.monotonic(), site.traffic.counts.copy()

@@ -7,7 +7,7 @@ import shlex
 import time
 from contextlib import closing, suppress
 
-from tests.peers.runbooks.site import EARLIER, LATER, LOGIN, THIS, Server, Site
+from tests.peers.runbooks.site import EARLIER, LATER, LOGIN, THIS, RunbookSite, Server
 
 HELP = """\
 lb-1 to lb-3 (10.0.0.1 to 10.0.0.3) are the cluster `shop`; lb-4 (10.0.0.4) is an empty machine.
@@ -31,7 +31,7 @@ timeout 120 sh -c "while [ -e $1.lost ]; do sleep 0.2; done"
 """
 
 
-def serve(site: Site) -> None:
+def serve(site: RunbookSite) -> None:
     servers = {each.name: _offer(site, each) for each in (*site.servers, site.empty_server())}
     _script(site, "destroy", DESTROY)
     print(HELP.format(folder=site.folder))
@@ -53,7 +53,7 @@ def serve(site: Site) -> None:
     print(_report(site))
 
 
-def _report(site: Site) -> str:
+def _report(site: RunbookSite) -> str:
     traffic = site.traffic
     return (
         f"DNS: {' '.join(site.dns)}\nvisits: {dict(traffic.counts)}\n"
@@ -62,7 +62,7 @@ def _report(site: Site) -> str:
     )
 
 
-def _offer(site: Site, server: Server) -> Server:
+def _offer(site: RunbookSite, server: Server) -> Server:
     for release in (EARLIER, THIS, LATER):
         site.download(server, release)
     shell = shlex.join([*server.entry(), "bash", "-c", LOGIN])
@@ -74,12 +74,12 @@ def _offer(site: Site, server: Server) -> Server:
     return server
 
 
-def _script(site: Site, name: str, text: str) -> None:
+def _script(site: RunbookSite, name: str, text: str) -> None:
     (site.folder / name).write_text(f"#!/bin/sh\n{text}")
     (site.folder / name).chmod(0o700)
 
 
-def _is_ready(site: Site, server: Server) -> bool:
+def _is_ready(site: RunbookSite, server: Server) -> bool:
     for address in re.findall(r"inet ([\d.]+)", server.shell("ip address show eth0").stdout):
         with (
             site.users.entered(),

@@ -11,7 +11,7 @@ import redis
 
 from tests.peers.harness.child import wait_until
 from tests.peers.runbooks.pages import Command
-from tests.peers.runbooks.site import EARLIER, HOME, LATER, THIS, Server, Site, set_address
+from tests.peers.runbooks.site import EARLIER, HOME, LATER, THIS, RunbookSite, Server, set_address
 from tests.peers.runbooks.terminal import Terminal
 from tests.peers.runbooks.traffic import Credentials
 
@@ -25,11 +25,11 @@ NOT_RUN = {
 """The other blocks of the pages: how many a section has in a language, and why they are not run."""
 
 
-def only_type(site: Site, terminal: Terminal) -> None:
+def only_type(site: RunbookSite, terminal: Terminal) -> None:
     terminal.next_block()
 
 
-def shared(site: Site, name: str) -> str:
+def shared(site: RunbookSite, name: str) -> str:
     """Return the content of a file that must be the same on all machines."""
     contents = {each.read(name) for each in site.servers}
     assert len(contents) == 1, f"{name} differs between the machines: {contents}"
@@ -39,7 +39,7 @@ def shared(site: Site, name: str) -> str:
 # The configuration and the program
 
 
-def change_file(site: Site, terminal: Terminal) -> None:
+def change_file(site: RunbookSite, terminal: Terminal) -> None:
     before = shared(site, "node.toml")
     terminal.next_block()
     terminal.roles["lb-1"].edit("[pool.app]\n", '[pool.app]\nconnect_timeout = "4s"\n')
@@ -49,14 +49,14 @@ def change_file(site: Site, terminal: Terminal) -> None:
     assert shared(site, "node.toml") == before
 
 
-def change_file_with_upgrade(site: Site, terminal: Terminal) -> None:
+def change_file_with_upgrade(site: RunbookSite, terminal: Terminal) -> None:
     terminal.roles["lb-1"].edit("[node]\n", "[node]\nworkers = 1\n")
     terminal.next_block()
     for server in site.servers:
         server.wait_for_status("1 of 1 accepting")
 
 
-def install(release: str, site: Site, terminal: Terminal) -> None:
+def install(release: str, site: RunbookSite, terminal: Terminal) -> None:
     for server in site.servers:
         site.download(server, release)
     while terminal.blocks:
@@ -69,12 +69,12 @@ def install(release: str, site: Site, terminal: Terminal) -> None:
 # Machines
 
 
-def add(site: Site, terminal: Terminal) -> None:
+def add(site: RunbookSite, terminal: Terminal) -> None:
     terminal.roles["lb-4"] = site.new_server()
     terminal.next_block()
 
 
-def replace(site: Site, terminal: Terminal) -> None:
+def replace(site: RunbookSite, terminal: Terminal) -> None:
     dead = terminal.roles["lb-3"]
     site.destroy(dead)
     terminal.roles["lb-1"].wait_for_status("1 dead")
@@ -83,7 +83,7 @@ def replace(site: Site, terminal: Terminal) -> None:
     terminal.next_block()
 
 
-def renumber(numbers: list[int], site: Site, terminal: Terminal) -> None:
+def renumber(numbers: list[int], site: RunbookSite, terminal: Terminal) -> None:
     subnet = next(site.subnets)
     for number in numbers:
         host, new = terminal.roles[f"lb-{number}"].host, f"10.0.{subnet}.{number}"
@@ -92,7 +92,7 @@ def renumber(numbers: list[int], site: Site, terminal: Terminal) -> None:
     terminal.next_block()
 
 
-def remove(site: Site, terminal: Terminal) -> None:
+def remove(site: RunbookSite, terminal: Terminal) -> None:
     leaving = terminal.roles["lb-4"]
     site.dns.remove(leaving.host.address)
     terminal.next_block()
@@ -101,7 +101,7 @@ def remove(site: Site, terminal: Terminal) -> None:
     site.destroy(leaving)
 
 
-def forget(site: Site, terminal: Terminal) -> None:
+def forget(site: RunbookSite, terminal: Terminal) -> None:
     terminal.roles["lb-4"] = terminal.roles.pop("lb-3")
     site.destroy(terminal.roles["lb-4"])
     terminal.roles["lb-1"].wait_for_status("1 dead")
@@ -112,7 +112,7 @@ def forget(site: Site, terminal: Terminal) -> None:
 
 
 @contextmanager
-def replacing(site: Site, *names: str) -> Iterator[None]:
+def replacing(site: RunbookSite, *names: str) -> Iterator[None]:
     """Check that the block replaces these files everywhere, and that the old ones open nothing."""
     old = {name: shared(site, name) for name in names}
     yield
@@ -137,19 +137,21 @@ def admin_status(server: Server, token: str) -> str:
     )
 
 
-def ask(site: Site, server: Server, *command: str, given: Credentials | None = None) -> object:
+def ask(
+    site: RunbookSite, server: Server, *command: str, given: Credentials | None = None
+) -> object:
     """Send a command to a machine's Redis port, as an application."""
     credentials = given or site.traffic.credentials
     with site.users.entered(), credentials.client(server.host.address) as client:
         return client.execute_command(*command)
 
 
-def rotate_secret(site: Site, terminal: Terminal) -> None:
+def rotate_secret(site: RunbookSite, terminal: Terminal) -> None:
     with replacing(site, "secret"):
         terminal.next_block()
 
 
-def rotate(name: str, site: Site, terminal: Terminal) -> None:
+def rotate(name: str, site: RunbookSite, terminal: Terminal) -> None:
     first, token = terminal.roles["lb-1"], shared(site, "token")
     with replacing(site, name):
         terminal.next_block()
@@ -162,7 +164,7 @@ def rotate(name: str, site: Site, terminal: Terminal) -> None:
         site.give_credentials(first)
 
 
-def after_theft(site: Site, terminal: Terminal) -> None:
+def after_theft(site: RunbookSite, terminal: Terminal) -> None:
     with replacing(site, "secret", "token", "redis-password", "issuer.pem", "ca.pem"):
         terminal.next_block()
         site.give_credentials(terminal.roles["lb-1"])
@@ -175,14 +177,14 @@ def after_theft(site: Site, terminal: Terminal) -> None:
 # Backups
 
 
-def back_up(site: Site, terminal: Terminal) -> None:
+def back_up(site: RunbookSite, terminal: Terminal) -> None:
     server = terminal.roles["lb-1"]
     ask(site, server, "SET", "basket", "3 apples")
     terminal.next_block()
     site.backup = {name: server.path(name).read_bytes() for name in BACKUP_FILES}
 
 
-def restore(site: Site, terminal: Terminal) -> None:
+def restore(site: RunbookSite, terminal: Terminal) -> None:
     server = terminal.roles["lb-1"]
     for name, content in site.backup.items():
         server.write(name, content)
@@ -190,12 +192,12 @@ def restore(site: Site, terminal: Terminal) -> None:
     assert ask(site, server, "GET", "basket") == b"3 apples"
 
 
-def restore_deleted(site: Site, terminal: Terminal) -> None:
+def restore_deleted(site: RunbookSite, terminal: Terminal) -> None:
     assert ask(site, terminal.roles["lb-2"], "DEL", "basket") == 1
     restore(site, terminal)
 
 
-def restore_everything(site: Site, terminal: Terminal) -> None:
+def restore_everything(site: RunbookSite, terminal: Terminal) -> None:
     with site.traffic.pause:  # What users do after the last backup is lost in any case.
         back_up(site, Terminal(site, BACK_UP, [terminal.roles["lb-1"]]))
         for server in list(site.servers):
@@ -209,7 +211,7 @@ def restore_everything(site: Site, terminal: Terminal) -> None:
 
 class Job(NamedTuple):
     section: str
-    do: Callable[[Site, Terminal], None]
+    do: Callable[[RunbookSite, Terminal], None]
     interrupts: bool = False
     """Whether the page says that users are not served until DNS or applications are updated."""
 
@@ -245,7 +247,7 @@ def drawn_order(seed: int) -> list[Job]:
     return [job for chain in random.Random(seed).sample(CHAINS, len(CHAINS)) for job in chain]
 
 
-def run(site: Site, order: Sequence[Job], seed: int) -> Iterator[tuple[Job, list[Command]]]:
+def run(site: RunbookSite, order: Sequence[Job], seed: int) -> Iterator[tuple[Job, list[Command]]]:
     """Do the jobs, and yield each with its commands. The seed draws the machines' roles."""
     draw = random.Random(seed)
     for job in order:

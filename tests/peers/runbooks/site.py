@@ -129,7 +129,7 @@ def set_address(host: Host, address: str) -> Host:
     return host
 
 
-class Site:
+class RunbookSite:
     """`servers` are the members of the cluster, and `dns` the addresses that users know."""
 
     def __init__(
@@ -232,10 +232,15 @@ class Site:
 
 
 @contextmanager
-def running_site(folder: Path, releases: dict[str, Path], *, certificates: bool) -> Iterator[Site]:
+def running_site(
+    folder: Path, releases: dict[str, Path], *, certificates: bool
+) -> Iterator[RunbookSite]:
     folder.mkdir()
     with Network() as network:
-        site, earlier = Site(network, folder, releases, certificates=certificates), [*Child.started]
+        site, earlier = (
+            RunbookSite(network, folder, releases, certificates=certificates),
+            [*Child.started],
+        )
         try:
             site.found()
             with site.traffic.flowing():

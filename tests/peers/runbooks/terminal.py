@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from tests.peers.harness.child import wait_until
 from tests.peers.runbooks.pages import PLACEHOLDER, Command, missing_line, sections
-from tests.peers.runbooks.site import Server, Site
+from tests.peers.runbooks.site import RunbookSite, Server
 
 ONLY_LOOKS = re.compile(r"meshlb (status|members|keys list)\b")
 """An operator repeats these commands until they show success."""
@@ -14,7 +14,7 @@ ONLY_LOOKS = re.compile(r"meshlb (status|members|keys list)\b")
 class Terminal:
     """`roles` has the machine for each name of the page, and `values` its other words."""
 
-    def __init__(self, site: Site, section: str, servers: Sequence[Server]) -> None:
+    def __init__(self, site: RunbookSite, section: str, servers: Sequence[Server]) -> None:
         self.site, self.section = site, section
         self.roles = {f"lb-{number}": each for number, each in enumerate(servers, 1)}
         self.values: dict[str, str] = {}

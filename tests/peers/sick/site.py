@@ -12,7 +12,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.disk import SmallDisk
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret
 from tests.peers.site.crowd import StreamCrowd
-from tests.peers.site.machines import BACKEND_HOSTS, SWITCH, Cable, Site
+from tests.peers.site.machines import BACKEND_HOSTS, SWITCH, Cable, MachineNetwork
 
 SHAPES = {"three": (3, ""), "pair": (2, ""), "witness": (3, "lb-3")}
 """The number of nodes, and the name of the witness."""
@@ -61,7 +61,7 @@ class Setup:
     rests_backends: bool = False
 
 
-class SickSite(Site):
+class SickSite(MachineNetwork):
     """A running cluster, which ends with `stack`.
 
     Attributes:

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 from threading import Thread
 from typing import Any
 
-from tests.peers.site.machines import Site
+from tests.peers.site.machines import MachineNetwork
 from tests.peers.site.stream import Habit, Stream
 from tests.peers.site.stream_backends import StreamBackends
 from tests.peers.site.stream_clients import StreamClient, StreamTarget
@@ -21,7 +21,7 @@ AFTERMATH_S = 8.0
 class StreamCrowd:
     """The open streams and their backends, which end with the site."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: MachineNetwork) -> None:
         self.streams: dict[str, Stream] = {}
         self._stack, self._is_over = AsyncExitStack(), asyncio.Event()
         self.backends = StreamBackends(self.streams, self._stack)

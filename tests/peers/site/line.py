@@ -19,7 +19,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.peers.harness.place import Place
-from tests.peers.site.machines import Cable, Site
+from tests.peers.site.machines import Cable, MachineNetwork
 
 LOST = math.inf
 TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x2, 0x1000
@@ -65,7 +65,9 @@ class BadLine:
         harmed: how many IPv4 packets were delayed or lost.
     """
 
-    def __init__(self, site: Site, machines: Sequence[Place], cable: Cable, rule: Rule) -> None:
+    def __init__(
+        self, site: MachineNetwork, machines: Sequence[Place], cable: Cable, rule: Rule
+    ) -> None:
         self.harmed = 0
         self._rule, self._is_over = rule, threading.Event()
         self._inner, self._outer = (_tap(site, f"{end}-{cable}") for end in ("in", "out"))
@@ -100,7 +102,7 @@ class BadLine:
                     os.write(self._inner if frame.is_inbound else self._outer, frame.data)
 
 
-def _tap(site: Site, name: str) -> int:
+def _tap(site: MachineNetwork, name: str) -> int:
     with site.switch.entered():
         try:
             tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)

@@ -29,7 +29,7 @@ class Cable(IntEnum):
 BACKEND_HOSTS = Cable.BACKENDS.address(200), Cable.BACKENDS.address(201)
 
 
-class Site:
+class MachineNetwork:
     """A network that ends with `stack`. Clients and backends are at the `switch`.
 
     Attributes:

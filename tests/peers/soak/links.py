@@ -11,7 +11,7 @@ from random import Random
 from threading import Event
 
 from tests.peers.site.line import LOST, BadLine, Frame
-from tests.peers.site.machines import BACKEND_HOSTS, SWITCH, Cable, Site
+from tests.peers.site.machines import BACKEND_HOSTS, SWITCH, Cable, MachineNetwork
 from tests.peers.soak.judge import Judge
 
 FORGETS_AFTER_S = 150.0
@@ -51,7 +51,7 @@ class BadLink:
         packets: how many have met each fault.
     """
 
-    def __init__(self, site: Site, cable: Cable, seed: int) -> None:
+    def __init__(self, site: MachineNetwork, cable: Cable, seed: int) -> None:
         self.cable, self.packets = cable, Counter[str]()
         self._site, self._fault, self._firewall = site, "no fault", Firewall()
         self._schedule, self._chance = Random(f"{seed} {cable}"), Random(seed)
@@ -104,7 +104,7 @@ class BadLink:
         return [0]
 
 
-def shrink_buffers(site: Site) -> None:
+def shrink_buffers(site: MachineNetwork) -> None:
     for place in (site.switch, *site.machines):
         with place.entered():
             for name in ("tcp_rmem", "tcp_wmem"):

@@ -21,7 +21,7 @@ from tests.peers.harness.upgrades import is_there, node_is_ready
 from tests.peers.protocols.cell import lines
 from tests.peers.protocols.clients import SERVER_NAME
 from tests.peers.protocols.origin import DatagramOrigin, Origin
-from tests.peers.site.machines import SWITCH, Cable, Site
+from tests.peers.site.machines import SWITCH, Cable, MachineNetwork
 from tests.peers.site.stream_clients import PASSWORD, StreamTarget
 from tests.peers.soak.stream_service import SUFFIXES, StreamService
 
@@ -42,7 +42,7 @@ STICKY = {
 NO_ANSWER = (OSError, HTTPException)
 
 
-class SoakSite(Site):
+class SoakSite(MachineNetwork):
     """The cluster.
 
     Attributes:

@@ -8,7 +8,7 @@ from tests.peers.harness.http import Door
 from tests.peers.harness.ports import free_port
 from tests.peers.site.crowd import StreamCrowd
 from tests.peers.site.framing import RPC_SERVICE
-from tests.peers.site.machines import BACKEND_HOSTS, Site
+from tests.peers.site.machines import BACKEND_HOSTS, MachineNetwork
 
 SUFFIXES = ("", "-tls")
 """A stream has TLS at both sides of the proxy, or at neither."""
@@ -43,7 +43,7 @@ listen tcp{suffix}
 
 
 class StreamService:
-    def __init__(self, site: Site, certificate: Files) -> None:
+    def __init__(self, site: MachineNetwork, certificate: Files) -> None:
         self.crowd, self._certificate = StreamCrowd(site), certificate
         self.hosts = dict(zip("ab", map(site.local, BACKEND_HOSTS), strict=True))
         self._ports = {pool + it: free_port() for pool in ("streams", "calls") for it in SUFFIXES}

@@ -5,8 +5,8 @@ import pytest
 from meshlb.native import is_compiled
 from meshlb.net.deadlines import ASKED_MAX
 from tests.runtime.proxy.fast_path.test_owned_tunnels import tcp
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
-from tests.runtime.proxy.logs.test_connection_log import connected
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
+from tests.runtime.proxy.logs.test_connection_log import tcp_tunnel
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -15,12 +15,12 @@ async def test_a_crowd_of_idle_tunnels_times_out(tmp_path):
     async with tcp(tmp_path, listener=f'{LOGGED}\ntimeouts.tunnel_idle = "1s"') as rig:
         for client in [rig.connect_now() for _ in range(2 * ASKED_MAX)]:
             await client.ended()
-    assert [line["ended_by"] for line in lines(tmp_path)] == ["timeout"] * 2 * ASKED_MAX
+    assert [line["ended_by"] for line in log_lines(tmp_path)] == ["timeout"] * 2 * ASKED_MAX
 
 
 async def test_a_client_gets_its_objects_once_and_not_after_its_end(tmp_path):
     async with tcp(tmp_path) as rig:
-        (client, backend), _ = await connected(rig), await connected(rig)
+        (client, backend), _ = await tcp_tunnel(rig), await tcp_tunnel(rig)
         first, second = rig.plane.tunnels.owned.where(bool)
         client.reset()
         await backend.broken()

@@ -14,7 +14,7 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.upstream.test_backend_tls import farm
 
 
@@ -62,7 +62,7 @@ async def test_a_cut_spares_the_direction_that_its_sender_has_finished(tmp_path)
 
 @pytest.mark.parametrize("is_complete", [True, False])
 async def test_a_tls_tunnel_ends_with_close_notify_only_if_its_sender_did(tmp_path, is_complete):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     strict = site.trust()
     strict.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF
     async with farm(tmp_path, site, protocol="tcp", listener=site.listener) as (rig, backends):

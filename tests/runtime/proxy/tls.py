@@ -24,7 +24,7 @@ class TlsEnd:
         self.aclose = tls.aclose
 
 
-class Site:
+class TlsSite:
     """An authority, the certificate of a listener, and what its clients believe."""
 
     def __init__(self, directory: Path) -> None:

@@ -4,19 +4,16 @@ import pytest
 
 from meshlb.native import is_compiled
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
-from meshlb.tunnel.owned_tunnels import (
-    SPARE_PLANS_MAX,
-    TunnelPlan,
-)
+from meshlb.tunnel.owned_tunnels import SPARE_PLANS_MAX, TunnelPlan
 from tests.runtime.proxy.fast_path.test_owned_tunnels import tcp
-from tests.runtime.proxy.logs.test_connection_log import connected
+from tests.runtime.proxy.logs.test_connection_log import tcp_tunnel
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
 
 async def test_plans_without_tunnels_are_dropped_even_if_nobody_reads_the_counters(tmp_path):
     async with tcp(tmp_path) as rig:
-        await connected(rig)
+        await tcp_tunnel(rig)
         owned = rig.plane.tunnels.owned
         (used,) = owned.plans
         assert isinstance(used, TcpTunnelPlan)

@@ -7,20 +7,20 @@ from meshlb.model import BootId
 from meshlb.wire.messages import BucketHashes, Digest, Message, PullRequest
 from tests.fakes.claims import B
 from tests.fakes.pins import NOW, a_key, a_pin
-from tests.unit.cluster.pins.test_replicated_pins import World
+from tests.unit.cluster.pins.test_replicated_pins import SteppedNode
 
 PACKED = PullRequest(1, packed=True)
 
 
-def asked_for(world: World) -> Message:
+def asked_for(world: SteppedNode) -> Message:
     """What a pull of the table of B begins with."""
     (word,) = [m for m in world.sent if isinstance(m, PullRequest | BucketHashes)]
     return word
 
 
-def joining(*, pins: int = 0, away_s: float | None = None) -> World:
+def joining(*, pins: int = 0, away_s: float | None = None) -> SteppedNode:
     """A node that has started with so many pins on its disk."""
-    world = World()
+    world = SteppedNode()
     world.pins.update({a_key(number): a_pin() for number in range(pins)})
     world.turns.catching_up.came_back(None if away_s is None else NOW - away_s, NOW)
     world.sent.clear()
@@ -58,7 +58,7 @@ def test_no_comparison_begins_while_a_table_is_on_its_way() -> None:
 
 def test_a_node_in_sync_never_replaces_its_table() -> None:
     for is_joining in (True, False):
-        world = World()
+        world = SteppedNode()
         if not is_joining:
             world.turns.catching_up.synced()
         world.sent.clear()

@@ -13,10 +13,10 @@ from meshlb.model import BootId, SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.pins.bulk import LIFETIME_MS_MAX
 from meshlb.wire.messages import Delta, DeltaAck, PackedEnds, PackedPins, PullRequest, TableRun
-from tests.unit.cluster.pins.test_replication import A, Rig, key, pin
+from tests.unit.cluster.pins.test_replication import A, Replicator, key, pin
 
 
-class CopyingRig(Rig):
+class CopyingRig(Replicator):
     """With a real store that can be copied to, and a member whose table is copied."""
 
     def __init__(self, folder: Path) -> None:

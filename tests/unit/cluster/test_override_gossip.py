@@ -19,7 +19,7 @@ ME, B, C = NodeName("me"), NodeName("b"), NodeName("c")
 OVERRIDE = BackendOverride(PoolName("app"), BackendName("s1"), BackendState.DRAINING, 7, B)
 
 
-class Member(ClusterFile[Iterable[BackendOverride]]):
+class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
     """A member whose overrides go nowhere, and whose disk is watched."""
 
     def __init__(self) -> None:
@@ -63,7 +63,7 @@ class Outbox:
 
 
 def test_a_new_override_is_gossiped_once_to_all_but_its_sender() -> None:
-    member = Member()
+    member = GossipingMember()
     for _ in range(2):
         member.gossip.receive(C, [OVERRIDE])
     assert member.news == [OVERRIDE]
@@ -71,21 +71,21 @@ def test_a_new_override_is_gossiped_once_to_all_but_its_sender() -> None:
 
 
 def test_an_override_is_on_disk_before_it_is_acknowledged() -> None:
-    member = Member()
+    member = GossipingMember()
     member.broadcast(encode([OVERRIDE]))
     assert member.saved == [(OVERRIDE,)]
     assert [peer for peer, _ in member.answered] == [B]
 
 
 def test_a_new_stream_gets_all_overrides() -> None:
-    member, outbox = Member(), Outbox()
+    member, outbox = GossipingMember(), Outbox()
     member.gossip.receive(B, [OVERRIDE])
     member.gossip.send_all(cast("Link", outbox))
     assert outbox.sent == [OVERRIDE]
 
 
 def test_a_malformed_broadcast_changes_nothing() -> None:
-    member = Member()
+    member = GossipingMember()
     with capture_logs() as lines:
         member.broadcast(b"\xc1")
     assert [line["log_level"] for line in lines] == ["warning"]
@@ -93,7 +93,7 @@ def test_a_malformed_broadcast_changes_nothing() -> None:
 
 
 def test_a_setting_travels_like_a_state_even_if_it_is_unknown() -> None:
-    member, outbox = Member(), Outbox()
+    member, outbox = GossipingMember(), Outbox()
     override = SettingOverride("of-a-later-release", "app", "", Payload(b"\x01"), 7, B)
     member.broadcast(encode([override]))
     member.gossip.send_all(cast("Link", outbox))

@@ -44,7 +44,7 @@ class SlowLink:
         return [cast("Broadcast", each).payload for each in messages]
 
 
-class Rig:
+class PostingMember:
     def __init__(self, *links: SlowLink) -> None:
         self.links = list(links)
         self.postings = BestEffortBroadcasts(lambda: cast("list[Link]", self.links))
@@ -62,7 +62,7 @@ class Rig:
 
 def test_every_member_gets_each_posting_once_and_in_order() -> None:
     b, c = SlowLink(B), SlowLink(C)
-    postings = Rig(b, c).postings
+    postings = PostingMember(b, c).postings
     postings.post(NEWS, Payload(b"1"), Payload(b"2"))
     postings.post(NEWS, Payload(b"3"))
     assert b.heard() == c.heard() == [b"1", b"2", b"3"]
@@ -70,13 +70,13 @@ def test_every_member_gets_each_posting_once_and_in_order() -> None:
 
 def test_one_member_can_be_told_alone() -> None:
     b, c = SlowLink(B), SlowLink(C)
-    Rig(b, c).postings.post(NEWS, Payload(b"1"), to=C)
+    PostingMember(b, c).postings.post(NEWS, Payload(b"1"), to=C)
     assert (b.heard(), c.heard()) == ([], [b"1"])
 
 
 def test_a_stream_that_is_not_read_is_given_little_and_the_rest_later() -> None:
     b = SlowLink(B)
-    rig = Rig(b)
+    rig = PostingMember(b)
     b.is_reading = False
     for _ in range(8):
         rig.postings.post(NEWS, *FULL)
@@ -90,7 +90,7 @@ def test_a_stream_that_is_not_read_is_given_little_and_the_rest_later() -> None:
 
 def test_a_slow_member_misses_postings_and_is_resynchronized_afterwards() -> None:
     b, c = SlowLink(B), SlowLink(C)
-    rig = Rig(b, c)
+    rig = PostingMember(b, c)
     b.is_reading = False
     count = rig.post_until(lambda: rig.postings.missed > 0)
     size_bytes = sum(map(len, FULL)) * count
@@ -112,7 +112,7 @@ def test_a_slow_member_misses_postings_and_is_resynchronized_afterwards() -> Non
 
 def test_queued_postings_are_dropped_when_their_stream_closes() -> None:
     b = SlowLink(B)
-    rig = Rig(b)
+    rig = PostingMember(b)
     b.is_reading = False
     rig.post_until(lambda: not b.is_low)
     rig.postings.post(NEWS, *FULL)
@@ -126,7 +126,7 @@ def test_queued_postings_are_dropped_when_their_stream_closes() -> None:
 
 def test_postings_of_a_batch_are_flushed_together_and_are_not_overtaken() -> None:
     b = SlowLink(B)
-    postings, deferred = Rig(b).postings, list[Callable[[], None]]()
+    postings, deferred = PostingMember(b).postings, list[Callable[[], None]]()
     postings.batch(NEWS, deferred.append)
     postings.post(NEWS, Payload(b"1"))
     postings.post(NEWS, Payload(b"2"))
@@ -140,7 +140,7 @@ def test_postings_of_a_batch_are_flushed_together_and_are_not_overtaken() -> Non
 
 def test_a_batch_leaves_room_in_a_stream_that_is_read_and_is_limited_in_one_that_is_not() -> None:
     b, c = SlowLink(B), SlowLink(C)
-    postings = Rig(b, c).postings
+    postings = PostingMember(b, c).postings
     postings.batch(NEWS, lambda flush: None)
     b.is_reading = False
     for _ in range((WAITING_BYTES_MAX + 2 * OUTBOX_BYTES_LOW) // PAYLOAD_BYTES_MAX):

@@ -13,7 +13,7 @@ from tests.fakes.pins import DictStore, a_key, a_pin
 A = NodeName("a")
 
 
-class Rig:
+class ServedTable:
     """A server of a table in a dict, and streams in lists."""
 
     def __init__(self) -> None:
@@ -34,11 +34,11 @@ class Rig:
 
 
 @pytest.fixture
-def rig() -> Rig:
-    return Rig()
+def rig() -> ServedTable:
+    return ServedTable()
 
 
-def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: Rig) -> None:
+def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: ServedTable) -> None:
     rig.table.update({a_key(n): a_pin() for n in range(PINS_PER_MESSAGE_MAX + 1)})
     rig.serving.asked(A, PullRequest(9))
     rig.is_full = True
@@ -53,7 +53,7 @@ def test_a_table_is_served_in_chunks_and_only_while_there_is_room(rig: Rig) -> N
     ]
 
 
-def test_only_so_many_peers_are_served_at_a_time(rig: Rig) -> None:
+def test_only_so_many_peers_are_served_at_a_time(rig: ServedTable) -> None:
     for number in range(PULLS_SERVED_MAX + 1):
         rig.serving.asked(NodeName(f"n{number}"), PullRequest(1))
     rig.serving.serve(table_now=0.0)
@@ -61,7 +61,7 @@ def test_only_so_many_peers_are_served_at_a_time(rig: Rig) -> None:
 
 
 def test_a_new_request_takes_the_place_of_the_one_before_and_a_closed_stream_ends_it(
-    rig: Rig,
+    rig: ServedTable,
 ) -> None:
     rig.serving.asked(A, PullRequest(1))
     rig.serving.asked(A, PullRequest(2))
@@ -73,7 +73,9 @@ def test_a_new_request_takes_the_place_of_the_one_before_and_a_closed_stream_end
     assert len(rig.sent) == 1
 
 
-def test_a_table_that_cannot_be_packed_is_sent_in_chunks_at_the_next_request(rig: Rig) -> None:
+def test_a_table_that_cannot_be_packed_is_sent_in_chunks_at_the_next_request(
+    rig: ServedTable,
+) -> None:
     def fail(after: object) -> None:
         raise StoreError("too many names")
 

@@ -9,7 +9,7 @@ from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import DeltaAck, Digest, PushPull, ViewMarker
 from tests.fakes.claims import B
 from tests.fakes.swim import told
-from tests.unit.cluster.pins.test_replicated_pins import World
+from tests.unit.cluster.pins.test_replicated_pins import SteppedNode
 
 BOOT = BootId(2)
 
@@ -18,7 +18,7 @@ class Node:
     """A node that knows B of old, and meets it anew."""
 
     def __init__(self) -> None:
-        self.world = World()
+        self.world = SteppedNode()
         self.synced_peers = SyncedPeers(self.world.turns)
 
     def meet(self, boot_id: BootId = BOOT, *, am_synced: bool = True, synced: bool = True) -> None:

@@ -12,7 +12,7 @@ from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import WITNESS
 from tests.fakes.claims import B, C
 from tests.fakes.swim import membership, told
-from tests.unit.cluster.pins.test_replicated_pins import NOW, World
+from tests.unit.cluster.pins.test_replicated_pins import NOW, SteppedNode
 
 AT = Address("10.0.0.9", 7946)
 STARTED = BootId(2)
@@ -23,7 +23,7 @@ class Node:
     """A node that has just started, and has a stream to B."""
 
     def __init__(self, *, seeds: tuple[Address, ...] = ()) -> None:
-        self.world = World()
+        self.world = SteppedNode()
         self.world.sent.clear()
         self.membership: Membership = membership()
         self.join_attempts = JoinAttempts(self.membership.me.address, Seeds(seeds))

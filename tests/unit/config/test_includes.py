@@ -30,7 +30,7 @@ backend = [{{ name = "{name}1", address = "127.0.0.1:{port}" }}]
 """
 
 
-def write(folder: Path, main: str = MAIN, **teams: str) -> Path:
+def write_files(folder: Path, main: str = MAIN, **teams: str) -> Path:
     (folder / "conf.d").mkdir(parents=True, exist_ok=True)
     for name, text in teams.items():
         (folder / "conf.d" / f"{name}.toml").write_text(text)
@@ -47,7 +47,7 @@ def faults_of(config: Path) -> str:
 def test_routes_are_added_by_pattern_and_name_and_leftovers_are_ignored(tmp_path: Path) -> None:
     main = MAIN.replace('["', '["./conf.d/c.toml", "teams/*/web.toml", "', 1)
     folder = tmp_path / "[odd]*"
-    config = write(folder, main, b=team("b"), a=team("a"), c=team("c"), empty="")
+    config = write_files(folder, main, b=team("b"), a=team("a"), c=team("c"), empty="")
     for name in (".#a.toml", "._a.toml", "a.toml~", "a.toml.dpkg-old", "a.toml.before-push-1"):
         (folder / "conf.d" / name).write_text("broken")
     (folder / "teams/d").mkdir(parents=True)
@@ -79,7 +79,9 @@ def test_routes_are_added_by_pattern_and_name_and_leftovers_are_ignored(tmp_path
     ],
 )
 def test_an_error_names_its_file_and_line(tmp_path: Path, text: str, expected: str) -> None:
-    assert faults_of(write(tmp_path, a=team("a"), b=text)).startswith(f"conf.d/b.toml, {expected}")
+    assert faults_of(write_files(tmp_path, a=team("a"), b=text)).startswith(
+        f"conf.d/b.toml, {expected}"
+    )
 
 
 @pytest.mark.parametrize(
@@ -97,11 +99,11 @@ def test_an_error_names_its_file_and_line(tmp_path: Path, text: str, expected: s
     ],
 )
 def test_a_wrong_include_is_explained(tmp_path: Path, main: str, expected: str) -> None:
-    assert expected in faults_of(write(tmp_path, main))
+    assert expected in faults_of(write_files(tmp_path, main))
 
 
 def test_a_match_that_cannot_be_read_is_never_skipped(tmp_path: Path) -> None:
-    config = write(tmp_path)
+    config = write_files(tmp_path)
     os.mkfifo(tmp_path / "conf.d/a.toml")
     (tmp_path / "conf.d/b.toml").symlink_to("gone")
     assert faults_of(config).splitlines() == [
@@ -109,16 +111,18 @@ def test_a_match_that_cannot_be_read_is_never_skipped(tmp_path: Path) -> None:
         "include: conf.d/b.toml: No such file or directory",
     ]
     (tmp_path / "loop").symlink_to("loop")
-    assert "loop: Too many levels" in faults_of(write(tmp_path, MAIN.replace("conf.d", "loop")))
+    assert "loop: Too many levels" in faults_of(
+        write_files(tmp_path, MAIN.replace("conf.d", "loop"))
+    )
 
 
 def test_the_number_of_files_is_limited(tmp_path: Path) -> None:
-    load(write(tmp_path, **{str(number): "" for number in range(INCLUDED_FILES_MAX)}))
-    assert "more than 1,000 files" in faults_of(write(tmp_path, more=""))
+    load(write_files(tmp_path, **{str(number): "" for number in range(INCLUDED_FILES_MAX)}))
+    assert "more than 1,000 files" in faults_of(write_files(tmp_path, more=""))
 
 
 def test_the_own_file_overrides_included_pools_but_drops_no_routes(tmp_path: Path) -> None:
-    config, own = write(tmp_path, WITH_OWN, a=team("a")), tmp_path / "own.toml"
+    config, own = write_files(tmp_path, WITH_OWN, a=team("a")), tmp_path / "own.toml"
     own.write_text('pool.a.backend = [{ name = "a1", weight = 7 }]')
     assert load(config).pools["a"].backends[0].weight == 7
     for text, expected in (
@@ -131,8 +135,10 @@ def test_the_own_file_overrides_included_pools_but_drops_no_routes(tmp_path: Pat
 
 
 def test_warnings_name_their_file_and_patterns_without_files(tmp_path: Path) -> None:
-    assert 'include: "conf.d/*.toml" matches no file' in advice.warnings(load(write(tmp_path)))
-    warnings = "\n".join(advice.warnings(load(write(tmp_path, a=team("a", 8080), b=""))))
+    assert 'include: "conf.d/*.toml" matches no file' in advice.warnings(
+        load(write_files(tmp_path))
+    )
+    warnings = "\n".join(advice.warnings(load(write_files(tmp_path, a=team("a", 8080), b=""))))
     assert f"{tmp_path}/conf.d/a.toml, pool.a" in warnings
     assert "include: conf.d/b.toml has no routes or pools" in warnings
     assert "no file" not in warnings
@@ -145,7 +151,7 @@ def test_editors_accept_an_included_file() -> None:
 
 
 def test_an_invitation_has_included_files_and_those_that_they_name(tmp_path: Path) -> None:
-    config = write(tmp_path, a=team("a").replace("path", 'users_file = "conf.d/users"\npath'))
+    config = write_files(tmp_path, a=team("a").replace("path", 'users_file = "conf.d/users"\npath'))
     (tmp_path / "conf.d/users").write_text("nobody:!")
     sent, new = files_beside(config, "10.0.0.1").content, tmp_path / "new"
     new.mkdir()
@@ -157,7 +163,7 @@ def test_an_invitation_has_included_files_and_those_that_they_name(tmp_path: Pat
 
 
 def test_the_main_file_follows_included_files_after_a_power_cut(tmp_path: Path) -> None:
-    file = ConfigFile(write(tmp_path, MAIN.replace('"app"', '"a"'), a=team("a")))
+    file = ConfigFile(write_files(tmp_path, MAIN.replace('"app"', '"a"'), a=team("a")))
     renamed = {tmp_path / "conf.d/a.toml": NewFile(team("b").encode())}
     with drafts(file.path, renamed | file.pending(MAIN.replace('"app"', '"b"').encode())) as made:
         made.commit()
@@ -169,14 +175,14 @@ def test_the_main_file_follows_included_files_after_a_power_cut(tmp_path: Path) 
 
 def test_a_file_that_is_still_needed_cannot_be_set_aside(tmp_path: Path) -> None:
     needed = tmp_path / "conf.d/a.toml"
-    config = write(tmp_path, MAIN.replace('"]', f'", "{needed}"]', 1), a=team("a"))
+    config = write_files(tmp_path, MAIN.replace('"]', f'", "{needed}"]', 1), a=team("a"))
     Drafts(config, {needed: SetAside(tmp_path / "copy")}).write()
     assert "conf.d/a.toml" in faults_of(DraftPath(config))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_root_completes_no_push_of_another_user(tmp_path: Path) -> None:
-    file = ConfigFile(write(tmp_path, MINIMAL))
+    file = ConfigFile(write_files(tmp_path, MINIMAL))
     (note,) = file.pending(MAIN.encode())
     note.write_text(MAIN)
     os.chown(note, 12345, 12345)

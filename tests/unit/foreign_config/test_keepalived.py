@@ -9,7 +9,7 @@ from meshlb.foreign_config.keepalived import DEPTH_MAX, FILES_MAX
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.migration.convert import Conversion, convert, convert_text
 
-HELD = """
+VRRP_INSTANCE = """
 ! Comments begin so too.
 vrrp_script alive { script "killall -0 haproxy" }
 $VIP=10.0.0.101
@@ -29,7 +29,7 @@ vrrp_instance web
     %s
 }
 """
-SERVED = """
+VIRTUAL_SERVER = """
 virtual_server 10.0.0.101 3306 {
     delay_loop 6
     lb_algo wlc
@@ -53,7 +53,9 @@ def read(text: str) -> Conversion:
 
 
 def test_a_virtual_server_becomes_a_listener_and_a_pool() -> None:
-    found = read(HELD % "" + SERVED % ("", "HTTP_GET { url { path /up\nstatus_code 401 } }"))
+    found = read(
+        VRRP_INSTANCE % "" + VIRTUAL_SERVER % ("", "HTTP_GET { url { path /up\nstatus_code 401 } }")
+    )
     assert f"# There: {ADDRESSES}" in found.text
     written = tomllib.loads(found.text)
     (listener,) = written["listener"]
@@ -85,12 +87,12 @@ def test_a_virtual_server_becomes_a_listener_and_a_pool() -> None:
 def test_unsupported_options_of_a_virtual_server_are_noted(
     of_server: str, of_backend: str, said: str
 ) -> None:
-    found = read(SERVED % (of_server, of_backend))
+    found = read(VIRTUAL_SERVER % (of_server, of_backend))
     assert any(said in note for note in found.notes.lines())
 
 
 def test_a_sorry_server_is_a_backup_and_another_port_says_how_a_server_is() -> None:
-    found = read(SERVED % ("sorry_server 10.0.1.9 3306", "TCP_CHECK { connect_port 3307 }"))
+    found = read(VIRTUAL_SERVER % ("sorry_server 10.0.1.9 3306", "TCP_CHECK { connect_port 3307 }"))
     (pool,) = tomllib.loads(found.text)["pool"].values()
     assert [{**each, "address": ""} for each in pool["backend"]] == [
         {"name": "10.0.1.1", "address": "", "weight": 3, "health": {"port": 3307}},
@@ -110,21 +112,21 @@ def test_a_sorry_server_is_a_backup_and_another_port_says_how_a_server_is() -> N
 )
 def test_addresses_alone_are_for_the_cluster(line: str, said: str) -> None:
     with pytest.raises(UnreadableError) as error:
-        read(HELD % line)
+        read(VRRP_INSTANCE % line)
     assert ADDRESSES in str(error.value)
     assert said in str(error.value)
 
 
-@pytest.mark.parametrize("block", [HELD, "vrrp_sync_group all {\ngroup { web }\n%s\n}"])
+@pytest.mark.parametrize("block", [VRRP_INSTANCE, "vrrp_sync_group all {\ngroup { web }\n%s\n}"])
 @pytest.mark.parametrize("kind", ["bfd", "file", "interface", "process", "script"])
 def test_everything_that_is_tracked_is_named(block: str, kind: str) -> None:
-    found = read(block % f"track_{kind} {{\none\ntwo weight -20\n}}" + SERVED % ("", ""))
+    found = read(block % f"track_{kind} {{\none\ntwo weight -20\n}}" + VIRTUAL_SERVER % ("", ""))
     (note,) = (each for each in found.notes.lines() if f"track_{kind} one two" in each)
     assert "addresses" in note
 
 
 def test_it_is_imported_beside_the_file_of_a_proxy(tmp_path: Path) -> None:
-    (tmp_path / "more.conf").write_text(HELD % "")
+    (tmp_path / "more.conf").write_text(VRRP_INSTANCE % "")
     (tmp_path / "keepalived.conf").write_text("include mor*.conf\nvrrp_script a {\n}\n")
     (tmp_path / "nginx.conf").write_text(
         "server { listen 80; location / { proxy_pass http://10.0.1.1; } }"
@@ -139,7 +141,7 @@ def test_it_is_imported_beside_the_file_of_a_proxy(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("own", "other"), [("10.0.0.1", "10.0.0.2"), ("10.0.0.2", "10.0.0.1")])
 def test_the_machines_that_have_an_address_in_turns_are_members(own: str, other: str) -> None:
     unicast = f"unicast_src_ip {own}\nunicast_peer {{\n{other}\n}}"
-    found = read(HELD % unicast + SERVED % ("", ""))
+    found = read(VRRP_INSTANCE % unicast + VIRTUAL_SERVER % ("", ""))
     assert '# There: join = ["10.0.0.1:7946", "10.0.0.2:7946"]' in found.text
 
 
@@ -194,7 +196,7 @@ def test_a_file_that_includes_itself_is_refused(tmp_path: Path) -> None:
     ],
 )
 def test_a_check_inherits_from_the_blocks_around_it(outer: str, inner: str, health: dict) -> None:
-    written = tomllib.loads(read(SERVED % (outer, inner)).text)
+    written = tomllib.loads(read(VIRTUAL_SERVER % (outer, inner)).text)
     assert health.items() <= written["pool"]["tcp-3306"]["health"].items()
 
 

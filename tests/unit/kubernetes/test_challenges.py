@@ -6,17 +6,17 @@ import pytest
 
 from tests.peers.harness.gateways import gateway, listener
 from tests.unit.kubernetes.gateway.cluster import SHARED
-from tests.unit.kubernetes.gateway.test_table import TO_HTTPS, Cluster
+from tests.unit.kubernetes.gateway.test_table import TO_HTTPS, MixedCluster
 from tests.unit.kubernetes.test_ingresses import OFFICE
 from tests.unit.kubernetes.translation.cluster import CHALLENGE, TLS
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
+def cluster(tmp_path: Path) -> MixedCluster:
+    return MixedCluster(tmp_path)
 
 
-def _excluded(cluster: Cluster) -> None:
+def _excluded(cluster: MixedCluster) -> None:
     cluster.put(gateway(SHARED, listener()))
     cluster.ingress("i", "a.test/")
 
@@ -39,7 +39,7 @@ SITES = {
 @pytest.mark.parametrize("kind", ["ingress", "route"])
 @pytest.mark.parametrize("site", SITES)
 def test_a_solver_gets_its_challenge_and_changes_nothing_else(tmp_path, site, kind, shares_hosts):
-    cluster = Cluster(tmp_path, shares_hosts=shares_hosts)
+    cluster = MixedCluster(tmp_path, shares_hosts=shares_hosts)
     SITES[site](cluster)
     before = cluster.ask("/"), cluster.ask("/", tls=True)
     assert before[0] != 404
@@ -52,7 +52,9 @@ def test_a_solver_gets_its_challenge_and_changes_nothing_else(tmp_path, site, ki
 
 @pytest.mark.parametrize("site", ["route", "wildcard ingress"])
 @pytest.mark.parametrize("endings", [["x" * 2_000], range(1_001)])
-def test_a_rejected_solver_does_not_close_its_host(cluster: Cluster, site: str, endings) -> None:
+def test_a_rejected_solver_does_not_close_its_host(
+    cluster: MixedCluster, site: str, endings
+) -> None:
     SITES[site](cluster)
     before = cluster.ask("/")
     cluster.ingress("other/solver", " ".join(f"a.test{CHALLENGE}{each}" for each in endings))
@@ -60,7 +62,7 @@ def test_a_rejected_solver_does_not_close_its_host(cluster: Cluster, site: str, 
     assert cluster.translator.findings.rejected
 
 
-def test_the_allowlist_of_a_solver_does_not_end_passthrough(cluster: Cluster) -> None:
+def test_the_allowlist_of_a_solver_does_not_end_passthrough(cluster: MixedCluster) -> None:
     cluster.ingress("i", "a.test/", {"ssl-passthrough": "true"})
     cluster.solver("ingress", "solver")
     assert (cluster.ask(CHALLENGE), cluster.ask("/", tls=True)) == ("solver", 421)
@@ -68,7 +70,7 @@ def test_the_allowlist_of_a_solver_does_not_end_passthrough(cluster: Cluster) ->
 
 @pytest.mark.parametrize("kind", ["ingress", "route"])
 def test_without_shared_hosts_a_stranger_gets_no_challenge(tmp_path: Path, kind: str) -> None:
-    cluster = Cluster(tmp_path, shares_hosts=False)
+    cluster = MixedCluster(tmp_path, shares_hosts=False)
     cluster.rule("r")
     cluster.solver(kind, "other/solver")
     assert cluster.ask(CHALLENGE) == "r"

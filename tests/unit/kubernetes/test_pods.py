@@ -15,7 +15,7 @@ from meshlb.kubernetes.mirror import Mirror
 from meshlb.kubernetes.pods import ServicePods
 from meshlb.model import BackendName
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from tests.unit.upstream.discovery.test_service_discovery import APP, Scene
+from tests.unit.upstream.discovery.test_service_discovery import APP, DiscoveredPool
 
 READY = {"ready": True, "serving": True}
 ENDING = {"ready": False, "serving": True, "terminating": True}
@@ -43,7 +43,7 @@ def slice_of(pods: dict[str, dict[str, bool]], family: str = "IPv4") -> dict[str
     }
 
 
-class PodScene(Scene):
+class PodScene(DiscoveredPool):
     """A pool of pods; the test plays the watch, and the API server's answer to a list."""
 
     url = "https://api.test"

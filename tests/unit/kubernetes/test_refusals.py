@@ -50,7 +50,7 @@ def events(*lines: Any, then: Exception | None = None) -> httpx.Response:
     return httpx.Response(200, content=body())
 
 
-class Server(Api):
+class FakeApiServer(Api):
     """An API server with these Ingress objects, one on each page; `answer` overrides it."""
 
     def __init__(self, folder: Path, names: str = "a/app b/app") -> None:
@@ -99,7 +99,7 @@ class Server(Api):
 
 
 @asynccontextmanager
-async def mirrored(server: Server, places: list[WatchScope]) -> AsyncIterator[Mirror]:
+async def mirrored(server: FakeApiServer, places: list[WatchScope]) -> AsyncIterator[Mirror]:
     mirror = Mirror(server, None)
     mirror.lasting.update(places)
     mirror.follow(places)
@@ -110,7 +110,7 @@ async def mirrored(server: Server, places: list[WatchScope]) -> AsyncIterator[Mi
 
 
 @asynccontextmanager
-async def reporting(server: Server) -> AsyncIterator[IngressReports]:
+async def reporting(server: FakeApiServer) -> AsyncIterator[IngressReports]:
     """Report that all objects are rejected."""
     async with mirrored(server, [(INGRESSES, "")]) as mirror, trio.open_nursery() as nursery:
         await mirror.wait_for([(INGRESSES, "")])
@@ -134,7 +134,7 @@ async def is_ready(mirror: Mirror, places: list[WatchScope]) -> bool:
 async def test_a_refused_read_removes_no_object_and_is_named(
     autojump_clock: MockClock, tmp_path: Path, code: int
 ) -> None:
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     server.refuse("watch", lambda: events(then=httpx.ReadError("cut")))
     async with mirrored(server, EVERYWHERE) as mirror:
         await mirror.wait_for(EVERYWHERE)
@@ -166,7 +166,7 @@ async def test_a_read_is_repeated_when_the_server_says(
     pause_s: int,
     part: str,
 ) -> None:
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     server.refuse(part, response)
     async with mirrored(server, [(INGRESSES, "")]):
         await trio.sleep(2.5 * pause_s)
@@ -187,7 +187,7 @@ async def test_a_read_is_repeated_when_the_server_says(
 async def test_a_broken_watch_is_followed_by_a_list(
     autojump_clock: MockClock, tmp_path: Path, response: Callable[[], httpx.Response]
 ) -> None:
-    server, responses = Server(tmp_path), iter([response()])
+    server, responses = FakeApiServer(tmp_path), iter([response()])
     server.refuse("watch", lambda: next(responses, None))
     async with mirrored(server, [(INGRESSES, "")]) as mirror:
         await mirror.wait_for([(INGRESSES, "")])
@@ -201,7 +201,7 @@ async def test_an_overloaded_watch_resumes_after_its_last_event(
 ) -> None:
     bookmark = {"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": "9"}}}
     responses = iter([events(bookmark, {"type": "ERROR", "object": {"code": 429}})])
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     server.refuse("watch", lambda: next(responses, None))
     async with mirrored(server, [(INGRESSES, "")]) as mirror:
         await trio.sleep(1)
@@ -211,7 +211,7 @@ async def test_an_overloaded_watch_resumes_after_its_last_event(
 async def test_a_role_without_watch_is_a_steady_fault_and_causes_few_lists(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    server, faults = Server(tmp_path), []
+    server, faults = FakeApiServer(tmp_path), []
 
     def response() -> httpx.Response:
         faults.append(mirror.fault)
@@ -235,7 +235,10 @@ async def test_a_role_without_watch_is_a_steady_fault_and_causes_few_lists(
 async def test_a_node_starts_without_a_refused_namespace_but_not_without_all(
     autojump_clock: MockClock, tmp_path: Path, part: str, is_served: bool, fault: str
 ) -> None:
-    server, places = Server(tmp_path), [(INGRESSES, "a"), (INGRESSES, "b"), (INGRESS_CLASSES, "")]
+    server, places = (
+        FakeApiServer(tmp_path),
+        [(INGRESSES, "a"), (INGRESSES, "b"), (INGRESS_CLASSES, "")],
+    )
     server.refuse(part, lambda: refusal(403))
     async with mirrored(server, places) as mirror:
         assert await is_ready(mirror, places) == is_served
@@ -246,7 +249,7 @@ async def test_a_node_starts_without_a_refused_namespace_but_not_without_all(
 async def test_a_refused_status_blocks_no_other_and_is_repeated(
     autojump_clock: MockClock, tmp_path: Path, code: int
 ) -> None:
-    server = Server(tmp_path, "a/first a/second b/third")
+    server = FakeApiServer(tmp_path, "a/first a/second b/third")
     server.refuse("first/status", lambda: refusal(code))
     async with reporting(server) as reports:
         await trio.sleep(5)
@@ -272,7 +275,7 @@ async def test_a_refused_event_blocks_no_other_and_is_repeated_if_that_can_help(
     response: Callable[[], httpx.Response],
     is_repeated: bool,
 ) -> None:
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     server.refuse("a/events", response)
     async with reporting(server) as reports:
         await trio.sleep(10)
@@ -285,7 +288,7 @@ async def test_a_refused_event_blocks_no_other_and_is_repeated_if_that_can_help(
 async def test_a_webhook_that_hangs_holds_up_no_other_namespace(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    server = Server(tmp_path, " ".join([*(f"a/{number}" for number in range(20)), "b/app"]))
+    server = FakeApiServer(tmp_path, " ".join([*(f"a/{number}" for number in range(20)), "b/app"]))
 
     async def answer(request: httpx.Request) -> None:
         if "/namespaces/a/" in request.url.path:
@@ -300,7 +303,7 @@ async def test_a_webhook_that_hangs_holds_up_no_other_namespace(
 async def test_all_writes_wait_when_the_server_says(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    server = Server(tmp_path, "a/first a/second")
+    server = FakeApiServer(tmp_path, "a/first a/second")
     server.refuse("/namespaces/", lambda: refusal(503, "7"))
     async with reporting(server):
         await trio.sleep(20)
@@ -310,7 +313,7 @@ async def test_all_writes_wait_when_the_server_says(
 async def test_a_role_that_refuses_all_writes_gets_few_repeats(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    server = Server(tmp_path, " ".join(f"a/{number}" for number in range(30)))
+    server = FakeApiServer(tmp_path, " ".join(f"a/{number}" for number in range(30)))
     server.refuse("/namespaces/", lambda: refusal(403))
     async with reporting(server) as reports:
         await trio.sleep(3.5)
@@ -322,7 +325,7 @@ async def test_a_role_that_refuses_all_writes_gets_few_repeats(
 async def test_a_page_that_is_refused_again_and_again_ends_the_list(
     tmp_path, autojump_clock
 ) -> None:
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     server.refuse("continue", lambda: refusal(429, "1"))
     with trio.fail_after(10 * PAGE_RETRIES_MAX), pytest.raises(ApiError, match="429"):
         await server.list("/ingresses", {}, dict)
@@ -330,7 +333,7 @@ async def test_a_page_that_is_refused_again_and_again_ends_the_list(
 
 
 async def test_a_long_reason_of_the_server_is_cut(tmp_path) -> None:
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     server.refuse(
         "", lambda: httpx.Response(500, json={"message": "#" * 2 * REASON_CHARACTERS_MAX})
     )
@@ -342,7 +345,7 @@ async def test_a_long_reason_of_the_server_is_cut(tmp_path) -> None:
 async def test_a_watch_gives_up_soon_after_the_server_should_have_ended_it(
     tmp_path, autojump_clock
 ) -> None:
-    server = Server(tmp_path)
+    server = FakeApiServer(tmp_path)
     async with mirrored(server, [(INGRESSES, "")]):
         await trio.sleep(1)
     _, watch = server.asked[-1]
@@ -359,7 +362,9 @@ def test_many_faults_are_counted_rather_than_listed() -> None:
 async def test_a_server_that_hangs_gets_a_limited_number_of_writes(
     tmp_path, autojump_clock
 ) -> None:
-    server = Server(tmp_path, " ".join(f"n{number}/app" for number in range(2 * REQUESTS_MAX)))
+    server = FakeApiServer(
+        tmp_path, " ".join(f"n{number}/app" for number in range(2 * REQUESTS_MAX))
+    )
 
     async def hang(request: httpx.Request) -> None:
         if request.method != "GET":
@@ -372,7 +377,7 @@ async def test_a_server_that_hangs_gets_a_limited_number_of_writes(
 
 
 async def test_the_pause_before_a_refused_write_stops_growing(tmp_path, autojump_clock) -> None:
-    server = Server(tmp_path, "a/app")
+    server = FakeApiServer(tmp_path, "a/app")
     server.refuse("/status", lambda: refusal(403))
     async with reporting(server):
         await trio.sleep(10 * REPEAT_S_MAX)

@@ -7,7 +7,7 @@ import pytest
 from meshlb.config.loader import parse
 from meshlb.node.credentials import NodeSecrets
 
-NONE = """
+NO_CREDENTIALS = """
 [[listener]]
 name = "web"
 bind = "127.0.0.1:0"
@@ -15,7 +15,7 @@ pool = "app"
 [pool.app]
 backend = [{ name = "s1", address = "127.0.0.1:9001" }]
 """
-SOME = f"""{NONE}
+WITH_CREDENTIALS = f"""{NO_CREDENTIALS}
 [admin]
 token_file = "token"
 [redis]
@@ -27,11 +27,11 @@ password_file = "password"
 def test_each_secret_is_read_from_its_file_and_shown_nowhere(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("s3cret\n")
     (tmp_path / "password").write_text("hush\n")
-    settings = parse(SOME, directory=tmp_path)
+    settings = parse(WITH_CREDENTIALS, directory=tmp_path)
     read = NodeSecrets.read(settings)
     assert (read.admin_token, read.redis_password) == ("s3cret", "hush")
     assert "hush" not in repr(read)
     (tmp_path / "token").unlink()
     with pytest.raises(ValueError, match="No such file"):
         NodeSecrets.read(settings)
-    assert NodeSecrets.read(parse(NONE, directory=tmp_path)) == NodeSecrets()
+    assert NodeSecrets.read(parse(NO_CREDENTIALS, directory=tmp_path)) == NodeSecrets()

@@ -10,7 +10,7 @@ from meshlb.config import parse
 from meshlb.config.certificates.dates import utc_now
 from meshlb.node.config.warnings import CHECK_EVERY_S, CertificateDates
 from tests.fakes.certificates import DAY, Authority
-from tests.unit.config.certificates.test_loading import text
+from tests.unit.config.certificates.test_loading import tls_cluster_file
 
 HOUR = timedelta(hours=1)
 
@@ -18,7 +18,7 @@ HOUR = timedelta(hours=1)
 def dates(folder: Path, ends: timedelta) -> CertificateDates:
     authority = Authority(folder)
     files = authority.sign("lb-1", begins=-3 * DAY, ends=ends)
-    return CertificateDates(parse(text(files, authority.ca), directory=folder))
+    return CertificateDates(parse(tls_cluster_file(files, authority.ca), directory=folder))
 
 
 def said(known: CertificateDates, now: datetime) -> list[str]:

@@ -10,7 +10,7 @@ from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_BYTES
 
 
-class Rig:
+class LocalClient:
     def __init__(self, hub: Hub | None = None) -> None:
         self.hub = hub or Hub(lambda topic, *payloads, to=None: None)
         self.client = ClientState(self.hub, number=7, password=None, send=lambda encoded: None)
@@ -20,35 +20,35 @@ class Rig:
 
 
 async def test_a_name_with_a_space_is_refused_in_the_words_of_redis() -> None:
-    assert await Rig().ask(b"CLIENT", b"SETNAME", b"a b") == (
+    assert await LocalClient().ask(b"CLIENT", b"SETNAME", b"a b") == (
         b"-ERR Client names cannot contain spaces, newlines or special characters.\r\n"
     )
 
 
 @pytest.mark.parametrize("request_", [b"GET x", b"config get save", b"PUBSUB HELP", b"\xff"])
 async def test_an_unsupported_command_is_refused_with_a_hint(request_: bytes) -> None:
-    answer = await Rig().ask(*request_.split())
+    answer = await LocalClient().ask(*request_.split())
     assert answer.startswith(b"-ERR unknown command '")
     assert b"a meshlb node speaks publish and subscribe only" in answer
 
 
 async def test_a_long_command_is_not_quoted_in_full() -> None:
-    assert len(await Rig().ask(b"x" * 100_000)) < 300
+    assert len(await LocalClient().ask(b"x" * 100_000)) < 300
 
 
 async def test_the_startup_commands_of_client_libraries_are_answered() -> None:
-    info = await Rig().ask(b"INFO")
+    info = await LocalClient().ask(b"INFO")
     assert b"loading:0\r\n" in info
     assert b"redis_version:7" in info
-    assert await Rig().ask(b"COMMAND", b"DOCS") == b"*0\r\n"
-    assert await Rig().ask(b"CLIENT", b"SETINFO", b"LIB-NAME", b"x") == b"+OK\r\n"
-    assert await Rig().ask(b"CLIENT", b"ID") == b":7\r\n"
+    assert await LocalClient().ask(b"COMMAND", b"DOCS") == b"*0\r\n"
+    assert await LocalClient().ask(b"CLIENT", b"SETINFO", b"LIB-NAME", b"x") == b"+OK\r\n"
+    assert await LocalClient().ask(b"CLIENT", b"ID") == b":7\r\n"
 
 
 async def test_a_subscribe_beyond_the_limits_is_refused_as_a_whole(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    rig = Rig()
+    rig = LocalClient()
     long = b"x" * (NAME_BYTES_MAX + 1)
     for request in (
         [b"SUBSCRIBE", b"a", long],
@@ -65,15 +65,15 @@ async def test_a_subscribe_beyond_the_limits_is_refused_as_a_whole(
 
 async def test_every_client_may_have_a_pattern_for_each_of_many_namespaces() -> None:
     """As the adapters of several servers do, all at once after a node was restarted."""
-    hub = Rig().hub
+    hub = LocalClient().hub
     patterns = [b"socket.io#/tenant-%d#*" % number for number in range(5_000)]
     for _ in range(3):
-        answer = await Rig(hub).ask(b"PSUBSCRIBE", *patterns)
+        answer = await LocalClient(hub).ask(b"PSUBSCRIBE", *patterns)
         assert answer.endswith(b":%d\r\n" % len(patterns)), answer[:100]
-    assert await Rig(hub).ask(b"PUBLISH", b"socket.io#/tenant-4711#", b"x") == b":3\r\n"
+    assert await LocalClient(hub).ask(b"PUBLISH", b"socket.io#/tenant-4711#", b"x") == b":3\r\n"
 
 
 async def test_a_message_beyond_the_limit_is_refused() -> None:
-    rig = Rig()
+    rig = LocalClient()
     assert await rig.ask(b"PUBLISH", b"ab", bytes(MESSAGE_BYTES_MAX - 2)) == b":0\r\n"
     assert b"at most" in await rig.ask(b"PUBLISH", b"ab", bytes(MESSAGE_BYTES_MAX - 1))

@@ -16,7 +16,7 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.store.disk_queue import HUNG_S, WAITERS_MAX, DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file
 from meshlb.wire.codec import encode
-from tests.unit.cluster.test_override_gossip import OVERRIDE, B, Member
+from tests.unit.cluster.test_override_gossip import OVERRIDE, B, GossipingMember
 from tests.unit.cluster.test_secrets import NEW, NEW_ID, OLD
 
 
@@ -51,7 +51,7 @@ async def test_a_stop_finishes_the_latest_job_of_each_key_in_order(mock_clock: M
 async def test_an_order_is_acknowledged_once_it_is_saved(
     mock_clock: MockClock, has_new_stream: bool
 ) -> None:
-    member = Member()
+    member = GossipingMember()
     async with busy(member.overrides.disk):
         for _ in range(2):
             member.broadcast(encode([OVERRIDE]))
@@ -65,7 +65,7 @@ async def test_an_order_is_acknowledged_once_it_is_saved(
 async def test_a_hung_disk_holds_back_only_the_report_of_a_keyring(
     mock_clock: MockClock, tmp_path: Path
 ) -> None:
-    member, file, reported = Member(), keyring_file(tmp_path, NO_CLUSTER), []
+    member, file, reported = GossipingMember(), keyring_file(tmp_path, NO_CLUSTER), []
     keys = ClusterKeys(B, (OLD,), file=file, wall_ms=lambda: 1, disk=member.overrides.disk)
     keys.begin(lambda: None, lambda: reported.append(file.load()))
     with capture_logs() as lines:

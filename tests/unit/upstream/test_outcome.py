@@ -4,15 +4,10 @@ import pytest
 
 from meshlb.config.schema import BackendSettings
 from meshlb.upstream.backend import Backend, Endpoint
-from meshlb.upstream.outcome import (
-    FAILED,
-    UNREACHED,
-    UNUSED,
-    VisitOutcome,
-)
+from meshlb.upstream.outcome import FAILED, UNREACHED, UNUSED, VisitOutcome
 
 
-class Scene:
+class ObservedBackend:
     """A backend, and what its health checks hear of it."""
 
     def __init__(self, address: str = "127.0.0.1:1") -> None:
@@ -42,13 +37,13 @@ def test_a_status_says_whether_a_backend_can_serve(
     failures: int, statuses: tuple[int, ...]
 ) -> None:
     for status in statuses:
-        scene = Scene()
+        scene = ObservedBackend()
         scene.visit(FAILED, answered(status))
         assert scene.backend.failures == failures, f"after a failure, and then {status}"
 
 
 def test_consecutive_failures_are_counted_and_an_unused_connection_does_not_reset_them() -> None:
-    scene = Scene()
+    scene = ObservedBackend()
     scene.visit(FAILED, answered(500), UNUSED)
     assert scene.backend.failures == 2
     scene.visit(answered(200))
@@ -60,20 +55,20 @@ def test_consecutive_failures_are_counted_and_an_unused_connection_does_not_rese
 
 
 def test_each_connect_failure_is_reported_to_the_health_checks() -> None:
-    scene = Scene()
+    scene = ObservedBackend()
     scene.visit(FAILED, UNREACHED, FAILED, UNREACHED)
     assert scene.reported == [scene.backend] * 2
 
 
 def test_other_failures_are_reported_each_time_the_threshold_is_reached() -> None:
-    scene = Scene()
+    scene = ObservedBackend()
     scene.backend.patience = 3
     scene.visit(*[FAILED] * 7)
     assert scene.reported == [scene.backend] * 2
 
 
 def test_failures_are_counted_per_endpoint_and_connections_per_backend() -> None:
-    scene = Scene("app.internal:1")
+    scene = ObservedBackend("app.internal:1")
     one, other = (Endpoint(scene.backend, f"127.0.0.{number}", 0) for number in (1, 2))
     scene.backend.patience = 2
     for endpoint in (one, other, one):

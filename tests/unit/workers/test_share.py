@@ -14,7 +14,7 @@ from meshlb.workers.scoreboard import (
 )
 
 
-class Scene:
+class SharingWorker:
     def __init__(self, scoreboard: Scoreboard) -> None:
         self.scoreboard = scoreboard
         self.clients = 0
@@ -22,13 +22,13 @@ class Scene:
 
 
 @pytest.fixture
-def scene() -> Iterator[Scene]:
+def scene() -> Iterator[SharingWorker]:
     scoreboard = Scoreboard.make()
-    yield Scene(scoreboard)
+    yield SharingWorker(scoreboard)
     scoreboard.close()
 
 
-def test_a_worker_yields_only_when_it_is_too_far_ahead(scene: Scene) -> None:
+def test_a_worker_yields_only_when_it_is_too_far_ahead(scene: SharingWorker) -> None:
     scene.scoreboard.set_clients(2, 10)
     scene.scoreboard.set_clients(3, 12)
     scene.clients = 10 + AHEAD_MAX
@@ -39,7 +39,7 @@ def test_a_worker_yields_only_when_it_is_too_far_ahead(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("connections", [1, 3, 4, 10_000])
-def test_the_parts_of_all_workers_are_the_whole(scene: Scene, connections: int) -> None:
+def test_the_parts_of_all_workers_are_the_whole(scene: SharingWorker, connections: int) -> None:
     shares = [
         AcceptShare(scene.scoreboard, worker=number, workers=3, clients=int) for number in (1, 2, 3)
     ]
@@ -48,7 +48,7 @@ def test_the_parts_of_all_workers_are_the_whole(scene: Scene, connections: int) 
     assert max(parts) - min(parts) <= 1
 
 
-def test_a_worker_does_not_yield_to_one_that_accepts_no_clients(scene: Scene) -> None:
+def test_a_worker_does_not_yield_to_one_that_accepts_no_clients(scene: SharingWorker) -> None:
     scene.clients = 1_000
     assert not scene.share.yields()
     scene.scoreboard.set_clients(2, 5)
@@ -60,7 +60,7 @@ def test_a_worker_does_not_yield_to_one_that_accepts_no_clients(scene: Scene) ->
 
 
 async def test_a_yielding_worker_takes_growing_batches_if_the_others_take_none(
-    scene: Scene, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+    scene: SharingWorker, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     scene.share.nursery = nursery
     scene.scoreboard.set_clients(2, 1)

@@ -13,19 +13,13 @@ from meshlb.errors import NoQuorumError, WorkerError
 from meshlb.model import SessionKey
 from meshlb.wire.messages import Rank
 from meshlb.workers import table as table_module
-from meshlb.workers.messages import (
-    Claim,
-    ClaimResult,
-    CreateUnclaimed,
-    Message,
-    Touch,
-)
+from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Message, Touch
 from meshlb.workers.table import TOUCH_AGAIN_S, WorkerTable
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin, a_proposal
-from tests.unit.workers.test_table_server import Scene as MemberScene
+from tests.unit.workers.test_table_server import MemberSide
 
 
-class Scene:
+class WorkerSide:
     def __init__(self, *, is_strict: bool = False) -> None:
         self.stored: dict[SessionKey, Pin] = {}
         self.said: list[Message] = []
@@ -62,7 +56,7 @@ class Scene:
 
 
 def test_a_stored_pin_is_found_until_it_expires() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     assert scene.look_up() is None
     scene.stored[a_key()] = a_pin(expires_at=NOW + 10)
     assert scene.look_up() == a_pin(expires_at=NOW + 10)
@@ -74,7 +68,7 @@ def test_a_stored_pin_is_found_until_it_expires() -> None:
 
 
 def test_a_claim_is_sent_to_the_member_and_waits_for_its_answer() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     token = scene.claim(moved_from="s3", moved_from_epoch=2)
     claim = scene.said[-1]
     assert isinstance(claim, Claim)
@@ -85,7 +79,7 @@ def test_a_claim_is_sent_to_the_member_and_waits_for_its_answer() -> None:
 
 
 def test_answers_find_their_claims_in_any_order() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     tokens = [scene.claim() for _ in range(3)]
     for token in reversed(tokens):
         scene.table.receive_answer(ClaimResult(token, a_pin(f"s{token}"), ""))
@@ -94,7 +88,7 @@ def test_answers_find_their_claims_in_any_order() -> None:
 
 
 async def test_a_task_that_claims_gets_the_pin_or_the_refusal(nursery, autojump_clock) -> None:
-    scene = Scene()
+    scene = WorkerSide()
     results: list[object] = []
 
     async def claim() -> None:
@@ -115,7 +109,7 @@ async def test_a_task_that_claims_gets_the_pin_or_the_refusal(nursery, autojump_
 
 def test_too_many_claims_are_refused_at_once(monkeypatch) -> None:
     monkeypatch.setattr(table_module, "CLAIMS_WAITING_MAX", 2)
-    scene = Scene()
+    scene = WorkerSide()
     for _ in range(3):
         scene.claim()
     assert len(scene.said) == 2
@@ -125,7 +119,7 @@ def test_too_many_claims_are_refused_at_once(monkeypatch) -> None:
 
 
 def test_a_stuck_member_means_refused_claims_and_dropped_updates() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.is_stuck = True
     scene.table.claim_soon(a_proposal(a_key()), scene.outcomes.append)
     assert isinstance(scene.outcomes[0], NoQuorumError)
@@ -135,7 +129,7 @@ def test_a_stuck_member_means_refused_claims_and_dropped_updates() -> None:
 
 
 def test_with_a_large_backlog_only_claims_are_sent() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.waiting_bytes = table_module.UNSENT_BYTES_MAX + 1
     assert scene.table.create_unclaimed(a_proposal(a_key())).backend == "s1"
     scene.table.touch(a_key(), a_pin(expires_at=NOW + 1), TTL_S)
@@ -145,7 +139,7 @@ def test_with_a_large_backlog_only_claims_are_sent() -> None:
 
 
 def test_a_pin_that_the_member_does_not_keep_is_followed_for_a_while() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.stored[a_key()] = a_pin("down")
     token = scene.claim()
     scene.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
@@ -155,7 +149,7 @@ def test_a_pin_that_the_member_does_not_keep_is_followed_for_a_while() -> None:
 
 
 def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_member() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.stored[a_key()] = a_pin("down")
     scene.table.receive_answer(ClaimResult(scene.claim(), a_pin("s2"), ""))
     scene.stored[a_key()] = a_pin("down", expires_at=NOW + 9_000)
@@ -163,7 +157,7 @@ def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_member
 
 
 def test_a_local_pin_is_dropped_when_the_stored_pin_changes() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.stored[a_key()] = a_pin("down")
     scene.table.receive_answer(ClaimResult(scene.claim(), a_pin("s2"), ""))
     scene.stored[a_key()] = a_pin("s3", epoch=1)
@@ -174,7 +168,7 @@ def test_a_local_pin_is_dropped_when_the_stored_pin_changes() -> None:
 
 def test_local_pins_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(local_pins, "LOCAL_PINS_MAX", 2)
-    scene = Scene()
+    scene = WorkerSide()
     for number in range(5):
         scene.table.claim_soon(a_proposal(a_key(number)), scene.outcomes.append)
         scene.table.receive_answer(ClaimResult(number, a_pin(), ""))
@@ -182,7 +176,7 @@ def test_local_pins_are_bounded(monkeypatch) -> None:
 
 
 def test_while_the_store_cannot_be_written_the_member_is_asked() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.stored[a_key()] = a_pin()
     scene.is_degraded = True
     assert scene.look_up() is None
@@ -192,7 +186,7 @@ def test_while_the_store_cannot_be_written_the_member_is_asked() -> None:
 
 
 def test_a_minted_pin_is_sent_to_the_member_and_used_at_once() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     pin = scene.table.create_unclaimed(a_proposal(a_key(), max_age_s=60.0))
     assert (pin.backend, pin.epoch, pin.expires_at) == ("s1", 0, NOW + 60)
     (create_unclaimed,) = scene.said
@@ -202,7 +196,7 @@ def test_a_minted_pin_is_sent_to_the_member_and_used_at_once() -> None:
 
 
 def test_a_pin_from_a_cookie_does_not_override_a_newer_stored_one() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     scene.stored[a_key()] = a_pin("s9", epoch=3)
     assert scene.table.create_unclaimed(a_proposal(a_key()), epoch=2) == a_pin("s9", epoch=3)
     assert scene.said == []
@@ -211,7 +205,7 @@ def test_a_pin_from_a_cookie_does_not_override_a_newer_stored_one() -> None:
 
 
 def test_repeated_touches_are_sent_once_per_interval() -> None:
-    scene = Scene()
+    scene = WorkerSide()
     pin = a_pin(expires_at=NOW + TTL_S / 2)
     for _ in range(10):
         scene.table.touch(a_key(), pin, TTL_S)
@@ -225,14 +219,14 @@ def test_repeated_touches_are_sent_once_per_interval() -> None:
 
 def test_remembered_touches_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(table_module, "TOUCHED_KEYS_MAX", 3)
-    scene = Scene()
+    scene = WorkerSide()
     for number in range(10):
         scene.table.touch(a_key(number), a_pin(expires_at=NOW), TTL_S)
     assert len(scene.table._touched) <= 3
 
 
 def test_strict_mode_ignores_provisional_pins() -> None:
-    scene = Scene(is_strict=True)
+    scene = WorkerSide(is_strict=True)
     scene.stored[a_key()] = a_pin(rank=Rank.PROVISIONAL)
     assert scene.look_up() is None
     with pytest.raises(AssertionError):
@@ -240,7 +234,7 @@ def test_strict_mode_ignores_provisional_pins() -> None:
 
 
 def test_a_session_that_only_the_member_can_see_is_kept_alive_there() -> None:
-    scene, member = Scene(), MemberScene()
+    scene, member = WorkerSide(), MemberSide()
     member.table.pins = {a_key(): a_pin(epoch=2), endpoint_key(a_key()): a_pin()}
     for _ in range(2):
         scene.table.touch_unseen(a_key(), 60.0)

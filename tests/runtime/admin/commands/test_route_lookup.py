@@ -8,7 +8,7 @@ from meshlb.cli.inspect import show
 from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.test_plans import by_python, warmed_up
 from tests.runtime.proxy.known import BY_COOKIE
-from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.routing.test_route_matching import routed
@@ -97,7 +97,7 @@ async def test_each_filter_and_the_action_have_a_line(tmp_path, capsys):
 
 async def test_the_port_says_which_listener_if_one_has_it(tmp_path):
     async with routed(tmp_path) as rig:
-        await Scene(rig, tmp_path).change(more=SECOND)
+        await RigConfig(rig, tmp_path).change(more=SECOND)
         assert [listener for listener, _, _ in found(rig, "http://a/")] == ["web", "inner"]
         inner = rig.plane.addresses["inner"].port
         assert found(rig, f"http://a:{inner}/") == [("inner", "", "api")]

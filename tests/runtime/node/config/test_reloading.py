@@ -58,7 +58,7 @@ address = "127.0.0.1:2"
 APP = PoolName("app")
 
 
-class Scene:
+class ReloadedNode:
     """A node without its admin API, its file, and what it was ordered."""
 
     def __init__(self, folder: Path, text: str = FILE) -> None:
@@ -108,8 +108,8 @@ class Scene:
 
 
 @asynccontextmanager
-async def running(folder: Path, text: str = FILE) -> AsyncIterator[Scene]:
-    scene = Scene(folder, text)
+async def running(folder: Path, text: str = FILE) -> AsyncIterator[ReloadedNode]:
+    scene = ReloadedNode(folder, text)
     may_listen = trio.Event()
     may_listen.set()
 

@@ -25,10 +25,12 @@ from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
 from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
-from tests.runtime.proxy.listeners import test_forward_proxy as forward
+from tests.runtime.proxy.listeners.test_forward_proxy import Names, forwarding
+from tests.runtime.proxy.listeners.test_forward_proxy import connect as connect_request
+from tests.runtime.proxy.listeners.test_forward_proxy import tunnel as forward_tunnel
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, TlsEnd, exchange, pair
+from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
 from tests.runtime.proxy.upgrade.test_handover import SWITCHED, UPGRADE, heir_of, move, tunnel
 from tests.runtime.proxy.wire import Wire
 
@@ -168,9 +170,9 @@ async def test_a_password_that_is_only_hashed_again_keeps_tunnels_of_a_forward_p
     users = tmp_path / "users"
     users.write_text(password("ann", "hush") + password("bob", "hush"))
     allow, options = '["127.0.0.1:PORT"]', 'users_file = "users"'
-    async with forward.forwarding(tmp_path, forward.Names(), allow, options=options) as rig:
+    async with forwarding(tmp_path, Names(), allow, options=options) as rig:
         (ann, for_ann), (bob, _) = [
-            await forward.tunnel(rig, forward.connect(rig, "127.0.0.1", b"Proxy-" + credentials))
+            await forward_tunnel(rig, connect_request(rig, "127.0.0.1", b"Proxy-" + credentials))
             for credentials in (login("ann", "hush"), login("bob", "hush"))
         ]
         hash_again(users)
@@ -259,12 +261,12 @@ async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> TlsSite:
+    return TlsSite(tmp_path)
 
 
 @asynccontextmanager
-async def asking_for_certificates(folder: Path, site: Site) -> AsyncIterator[tuple[Rig, Path]]:
+async def asking_for_certificates(folder: Path, site: TlsSite) -> AsyncIterator[tuple[Rig, Path]]:
     """A listener that believes one authority, in a file of its own."""
     ca = folder / "clients.pem"
     ca.write_bytes(site.authority.ca.read_bytes())
@@ -296,7 +298,7 @@ async def test_a_client_stays_as_long_as_the_authority_of_its_certificate_is_tru
         context.load_cert_chain(shown.cert, shown.key)
         client = await site.client(rig, context=context)
         (tmp_path / "other").mkdir()
-        other = Site(tmp_path / "other").authority.ca.read_bytes()
+        other = TlsSite(tmp_path / "other").authority.ca.read_bytes()
         ca.write_bytes(ca.read_bytes() + other)
         await rig.plane.apply(load(tmp_path / "rig.toml"))
         await exchange(rig, client)
@@ -516,7 +518,7 @@ async def test_an_idle_client_in_plain_text_does_not_go_on_where_tls_is_needed(t
 
 @pytest.mark.parametrize("way", ["websocket", "http2", "websocket-without-proxy-header"])
 async def test_a_client_cannot_evade_its_check_by_changing_its_protocol(tmp_path, way):
-    site, path = Site(tmp_path), tmp_path / "rig.toml"
+    site, path = TlsSite(tmp_path), tmp_path / "rig.toml"
     with_ca = f'tls = {{ client_ca = "{site.authority.ca}",'
     async with scripted(tmp_path, listener=site.listener + "\nhttp2 = true") as rig:
         clients = [await site.client(rig) for _ in range(ENDS_MAX + 1)]

@@ -16,7 +16,7 @@ from meshlb.proxy.content.static_files import LISTED_MAX, SERVER, WHOLE_BYTES_MA
 from tests.fakes.lookup_cache import skip_unless_cached
 from tests.memory import allocating_below, sparse_file
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import eventually, scripted
 
@@ -175,7 +175,7 @@ async def test_http2_clients_get_files_too_and_the_log_tells_of_them(tmp_path, s
             assert (await client.answer(await client.ask("GET", path))).body == body
         client, backend = await rig.asked(get(b"/other"))
         await backend.answer(client)
-    logged = [(each["route"], each["status"], each["bytes"]) for each in lines(tmp_path)]
+    logged = [(each["route"], each["status"], each["bytes"]) for each in log_lines(tmp_path)]
     assert logged == [("/static", 200, len(LARGE)), ("/static", 404, 8), ("", 200, 0)]
 
 
@@ -309,7 +309,9 @@ async def test_a_request_without_a_file_goes_to_the_pool(tmp_path, site):
         (site / "new.css").write_text("a {}")
         await client.say(get(b"/shop/new.css", b"Cookie: " + cookie))
         assert (await client.message()).body == b"a {}"
-    assert [each["backend"] for each in lines(tmp_path)] == ["files"] * 3 + ["s1"] * 5 + ["files"]
+    assert [each["backend"] for each in log_lines(tmp_path)] == ["files"] * 3 + ["s1"] * 5 + [
+        "files"
+    ]
 
 
 class FileLookups(trio.abc.Instrument):

@@ -12,7 +12,7 @@ from meshlb.proxy.data_plane.address_draining import (
 )
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.test_websocket_closing import ANSWER, GOING_AWAY
+from tests.runtime.proxy.tunnels.test_websocket_closing import CLOSE_REPLY, GOING_AWAY
 from tests.runtime.proxy.upgrade.test_handover import tunnel
 
 HERE = ["127.0.0.1"]
@@ -96,8 +96,8 @@ async def test_websockets_are_told(rig: Rig):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(drain_addresses, rig.plane, HERE, timeout_s=PATIENCE_S))
             await client.hear(GOING_AWAY)
-            await client.say(ANSWER)
-            await backend.hear(ANSWER)
+            await client.say(CLOSE_REPLY)
+            await backend.hear(CLOSE_REPLY)
             await backend.close()
             await client.gone()
             await client.close()

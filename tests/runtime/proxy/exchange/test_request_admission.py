@@ -9,10 +9,10 @@ import trio
 
 from meshlb.config.schema.pool import StickySettings
 from tests.peers.harness.collector import collecting
-from tests.runtime.proxy.listeners.test_reload import BY_HEADER, KEYED, Scene
+from tests.runtime.proxy.listeners.test_reload import BY_HEADER, KEYED, RigConfig
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.test_sites import serving
+from tests.runtime.proxy.routing.test_sites import ingress_hosts
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.plain
@@ -44,7 +44,7 @@ async def move(rig: Rig, folder: Path, client: Wire, request: bytes, new: str) -
     rig.table.answers = trio.Event()
     await client.say(request)
     await eventually(lambda: bool(rig.table.claims))
-    await Scene(rig, folder).change((f'"/a", {FIRST}', f'"/a", {new}'))
+    await RigConfig(rig, folder).change((f'"/a", {FIRST}', f'"/a", {new}'))
     rig.origins["s1"].close()
     rig.table.answers.set()
 
@@ -66,7 +66,9 @@ async def test_a_repeated_request_gets_the_header_rules_of_its_new_route(tmp_pat
 )
 async def test_a_new_login_guards_the_next_pool_of_a_split(tmp_path, fields, status):
     (tmp_path / "users").write_text("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n")
-    async with serving(tmp_path) as hosts:  # Unlike a reload, a change of sites keeps the pools.
+    async with ingress_hosts(
+        tmp_path
+    ) as hosts:  # Unlike a reload, a change of sites keeps the pools.
         rig, sticky = hosts.rig, (StickySettings(by="header", name="X-Key"),)
         for name in ("one", "two"):
             hosts.pools[name] = hosts.pools[name].model_copy(update={"sticky": sticky})

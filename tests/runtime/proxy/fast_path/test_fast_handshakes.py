@@ -15,7 +15,7 @@ from meshlb.net.sockets.tcp import connected_pair, is_silent
 from meshlb.net.tls.channel import TlsChannel, handshake_fault
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from tests.runtime.proxy.fast_path.test_fast_tls import becomes_readable
-from tests.runtime.proxy.tls import NAME, Site
+from tests.runtime.proxy.tls import NAME, TlsSite
 
 VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 
@@ -24,7 +24,7 @@ class Meeting:
     """A server's channel, and a client in memory, so that a test decides what arrives together."""
 
     def __init__(self, folder: Path, *, is_fast: bool) -> None:
-        self.site, self.is_fast = Site(folder), is_fast
+        self.site, self.is_fast = TlsSite(folder), is_fast
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.load_cert_chain(self.site.files.cert, self.site.files.key)
         self.context.num_tickets = 1

@@ -20,7 +20,7 @@ from meshlb.native import is_compiled
 from meshlb.proxy.http2.connection import SPARE_WINDOW_BYTES, STREAMS_MAX
 from tests.runtime.proxy.http2_client import Http2Client, asks, opened_websocket
 from tests.runtime.proxy.known import Known, known
-from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import head, ok, ok_chunked
 from tests.runtime.proxy.rig import eventually
 from tests.runtime.proxy.wire import Wire
@@ -372,6 +372,6 @@ async def test_a_websocket_carries_every_byte_both_ways(tmp_path, window_bytes):
 async def test_a_stream_outlives_a_reload_with_a_smaller_max_head(tmp_path):
     async with browser_of(tmp_path, 'max_head = "32KiB"') as browser:
         stream = await browser.ask("/" + "a" * 9_000)
-        await Scene(browser.rig, tmp_path).change(("32KiB", "8KiB"))
+        await RigConfig(browser.rig, tmp_path).change(("32KiB", "8KiB"))
         await browser.backend.say(ok(b"late", b"A:\tb"))
         assert (await browser.client.answer(stream)).body == b"late"

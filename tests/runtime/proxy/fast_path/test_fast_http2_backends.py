@@ -33,10 +33,10 @@ from tests.runtime.proxy.fast_path.test_fast_http2 import UNUSUAL
 from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
 from tests.runtime.proxy.known import BY_COOKIE
-from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tls import Site as TlsSite
+from tests.runtime.proxy.tls import TlsSite as TlsSite
 from tests.runtime.proxy.upstream.test_backend_tls import backend_context, farm
 from tests.runtime.proxy.upstream.test_backend_tls import pool as tls_pool
 from tests.runtime.proxy.wire import Wire
@@ -51,7 +51,7 @@ CALL = ("content-type", "application/grpc"), ("te", "trailers")
 DONE = [("grpc-status", "0"), ("grpc-message", "")]
 
 
-class Site:
+class Http2Site:
     """A session that the data plane knows, its two clients, and the one backend connection."""
 
     def __init__(
@@ -131,7 +131,7 @@ class Site:
         assert (await self.client.answer(asked)).body == b"next"
 
 
-async def visit(rig: Rig, accept: Callable[[], Awaitable[Http2End]]) -> Site:
+async def visit(rig: Rig, accept: Callable[[], Awaitable[Http2End]]) -> Http2Site:
     """Begin a session, at the backend connection that `accept` returns."""
     old_client = await rig.exchange(get())
     backend = await accept()
@@ -144,19 +144,19 @@ async def visit(rig: Rig, accept: Callable[[], Awaitable[Http2End]]) -> Site:
     client = await Http2Client.at(rig, window_bytes=1 << 20)
     client.h2.increment_flow_control_window(1 << 24)
     await client.until(lambda: client.h2.remote_settings.enable_connect_protocol == 1)
-    return Site(rig, backend, cookie, client, old_client)
+    return Http2Site(rig, backend, cookie, client, old_client)
 
 
 @asynccontextmanager
 async def site_of(
     folder: Path, listener: str = "", pool: str = "", **settings: int
-) -> AsyncIterator[Site]:
+) -> AsyncIterator[Http2Site]:
     async with before_http2(folder, listener=listener, pool=pool, sticky=BY_COOKIE) as rig:
         yield await visit(rig, lambda: accepted(rig, **settings))
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> AsyncIterator[Site]:
+async def site(tmp_path: Path) -> AsyncIterator[Http2Site]:
     async with site_of(tmp_path) as found:
         yield found
 
@@ -191,7 +191,7 @@ RESPONSES = ORDINARY | WITH_TRAILERS | FOR_PYTHON
 
 
 @pytest.mark.parametrize("name", RESPONSES)
-async def test_both_ways_give_a_client_of_http2_the_same(site: Site, name: str):
+async def test_both_ways_give_a_client_of_http2_the_same(site: Http2Site, name: str):
     seen = []
     for more in ([], [UNUSUAL], []):
         asked = await site.client.ask("GET", "/a?b", ("cookie", "a=b"), site.cookie, *CALL, *more)
@@ -207,7 +207,7 @@ async def test_both_ways_give_a_client_of_http2_the_same(site: Site, name: str):
 
 @pytest.mark.parametrize("fields", [(), (b"TE: trailers",)])
 @pytest.mark.parametrize("name", [name for name in RESPONSES if name != "interim"])
-async def test_both_ways_give_a_client_of_http1_the_same(site: Site, name, fields):
+async def test_both_ways_give_a_client_of_http1_the_same(site: Http2Site, name, fields):
     seen = []
     for more in ([], [b"Proxy: x"], []):
         await site.old_client.say(get(b"/", site.cookie_line, b"X-Odd:  a ", *fields, *more))
@@ -234,7 +234,7 @@ async def test_both_ways_compress_a_response_before_its_trailers(tmp_path, state
         assert (gzip.decompress(seen[0].body), seen[0].trailers) == (b"x" * 3_000, end or [])
 
 
-async def test_a_response_to_head_keeps_its_length(site: Site):
+async def test_a_response_to_head_keeps_its_length(site: Http2Site):
     asked = await site.client.ask("HEAD", "/", site.cookie)
     await site.say(await site.arrival(), [*OK, length(9)])
     assert (await site.client.answer(asked))["content-length"] == "9"
@@ -244,7 +244,7 @@ async def test_a_response_to_head_keeps_its_length(site: Site):
 @pytest.mark.parametrize(
     "upload", [post(b""), post(b"hello"), post_chunked(), post_chunked(b"he", b"llo")]
 )
-async def test_both_ways_forward_the_same_body_of_http1(site: Site, upload: bytes):
+async def test_both_ways_forward_the_same_body_of_http1(site: Http2Site, upload: bytes):
     seen = []
     for more in ([], [b"Proxy: x"]):
         line, _, rest = upload.partition(b"\r\n")
@@ -260,7 +260,7 @@ async def test_both_ways_forward_the_same_body_of_http1(site: Site, upload: byte
 
 @pytest.mark.parametrize("fields", [CALL, (length(5),)])
 @pytest.mark.parametrize("at_once", [True, False])
-async def test_both_ways_forward_and_count_the_same_body_of_http2(site: Site, fields, at_once):
+async def test_both_ways_forward_and_count_the_same_body_of_http2(site: Http2Site, fields, at_once):
     seen = []
     for more in ([], [UNUSUAL]):
         asked = site.client.begin([*asks("POST"), site.cookie, *fields, *more], ends=False)
@@ -300,7 +300,7 @@ async def test_a_call_over_tls_stays_in_c(tmp_path: Path):
         assert (answer.body, answer.trailers, site.has_stayed) == (b"hello", DONE, True)
 
 
-async def test_the_requests_of_a_client_share_a_connection_and_one_write(site: Site):
+async def test_the_requests_of_a_client_share_a_connection_and_one_write(site: Http2Site):
     asked = [site.client.begin([*asks("GET", f"/{n}"), site.cookie]) for n in range(5)]
     await site.client.flush()
     arrived = site.backend.frames.receive_data(await site.backend.wire.some(65_536))
@@ -321,7 +321,7 @@ async def test_the_requests_of_a_client_share_a_connection_and_one_write(site: S
 
 
 @pytest.mark.parametrize("other", ["http1", "http2"])
-async def test_a_connection_serves_one_client_at_a_time(site: Site, other: str):
+async def test_a_connection_serves_one_client_at_a_time(site: Http2Site, other: str):
     await site.ask()
     if other == "http1":
         await site.old_client.say(get(b"/", site.cookie_line))
@@ -358,7 +358,9 @@ async def test_a_head_that_the_backend_would_not_take_is_not_sent(tmp_path: Path
         await site.goes_on()
 
 
-async def test_a_connection_with_a_cancelled_request_closes_after_the_last_exchange(site: Site):
+async def test_a_connection_with_a_cancelled_request_closes_after_the_last_exchange(
+    site: Http2Site,
+):
     cancelled, stream = await site.ask()
     await site.ask()
     site.client.h2.reset_stream(cancelled, ErrorCodes.CANCEL)
@@ -374,7 +376,7 @@ async def test_a_connection_with_a_cancelled_request_closes_after_the_last_excha
 
 @pytest.mark.parametrize("how", ["reset", "goaway"])
 @pytest.mark.parametrize("fields", [CALL, (length(9),)])
-async def test_a_refused_request_is_sent_again_with_its_body(site: Site, how: str, fields):
+async def test_a_refused_request_is_sent_again_with_its_body(site: Http2Site, how: str, fields):
     asked, stream = await site.ask(*fields, ends=False)
     for piece in (b"one", b"two"):
         await site.client.send(asked, piece)
@@ -410,7 +412,7 @@ async def test_a_refused_request_is_sent_again_only_up_to_the_limit(tmp_path: Pa
             assert await backend.body((await backend.request())[0]) == b"x" * size
 
 
-async def widest_window(site: Site, asked: int, stream: int) -> int:
+async def widest_window(site: Http2Site, asked: int, stream: int) -> int:
     """Send 3 MiB that the client takes at once; return the most that the backend could send."""
     answer, widest = site.client.answers[asked], 0
     site.client.h2.increment_flow_control_window(1 << 24, asked)
@@ -457,7 +459,7 @@ async def test_the_window_of_a_backend_grows_no_further_than_its_round_trip_need
         assert await widest_window(site, *await site.ask()) <= max(WINDOW_BYTES, needed_bytes)
 
 
-async def test_messages_flow_both_ways_at_once_and_reopen_the_windows(site: Site):
+async def test_messages_flow_both_ways_at_once_and_reopen_the_windows(site: Http2Site):
     asked, stream = await site.ask(*CALL, ends=False)
     answer, message = site.client.answers[asked], bytes(range(256)) * 32
     await site.say(stream, OK, ends=False)
@@ -479,7 +481,7 @@ async def test_messages_flow_both_ways_at_once_and_reopen_the_windows(site: Site
 @pytest.mark.parametrize("fields", [CALL, (length(6),)])
 @pytest.mark.parametrize("stated", [[], [length(6)]])
 @pytest.mark.parametrize("by", ["client", "backend", "time"])
-async def test_python_continues_both_bodies_in_their_middle(site: Site, fields, stated, by):
+async def test_python_continues_both_bodies_in_their_middle(site: Http2Site, fields, stated, by):
     asked, stream = await site.ask(*fields, ends=False)
     await site.client.send(asked, b"one")
     await site.say(stream, [*OK, *stated], b"uno", ends=False)
@@ -518,7 +520,7 @@ async def test_a_body_waits_for_the_window_of_the_backend(tmp_path, request_of, 
 
 
 @pytest.mark.parametrize("client", ["http1", "http2"])
-async def test_a_large_response_waits_for_its_client(site: Site, client: str):
+async def test_a_large_response_waits_for_its_client(site: Http2Site, client: str):
     body = bytes(range(256)) * 6_000
     if client == "http1":
         await site.old_client.say(get(b"/", site.cookie_line))
@@ -535,7 +537,7 @@ async def test_a_large_response_waits_for_its_client(site: Site, client: str):
     await site.goes_on()
 
 
-async def test_python_ends_its_stream_among_the_frames_of_exchanges(site: Site):
+async def test_python_ends_its_stream_among_the_frames_of_exchanges(site: Http2Site):
     """It sets the flag on its latest frame, unless the fast path has sent that."""
     upload = await site.client.ask("POST", "/", site.cookie, UNUSUAL, ends=False)
     stream, _ = await site.backend.request()
@@ -554,7 +556,7 @@ async def test_python_ends_its_stream_among_the_frames_of_exchanges(site: Site):
     assert site.in_flight == 4
 
 
-async def test_a_response_may_end_before_its_request(site: Site):
+async def test_a_response_may_end_before_its_request(site: Http2Site):
     asked, stream = await site.ask(*CALL, ends=False)
     await site.say(stream, OK, b"early", DONE)
     assert (await site.client.answer(asked)).trailers == DONE
@@ -569,7 +571,7 @@ COMPLETE: dict[str, list[list[Part]]] = {
 """The writes of responses whose streams have yet to end."""
 
 
-async def say_apart(site: Site, stream: int, writes: list[list[Part]]) -> None:
+async def say_apart(site: Http2Site, stream: int, writes: list[list[Part]]) -> None:
     for parts in writes:
         await site.say(stream, *parts, ends=False)
         await site.round_trip()
@@ -577,7 +579,7 @@ async def say_apart(site: Site, stream: int, writes: list[list[Part]]) -> None:
 
 @pytest.mark.parametrize("name", COMPLETE)
 @pytest.mark.parametrize("end", [b"", DONE])
-async def test_the_end_of_a_stream_may_follow_its_last_byte(site: Site, name: str, end: Part):
+async def test_the_end_of_a_stream_may_follow_its_last_byte(site: Http2Site, name: str, end: Part):
     seen = []
     for way in ("C", "Python", "both"):
         asked = await site.client.ask("GET", "/", site.cookie, *[UNUSUAL] * (way == "Python"))
@@ -597,7 +599,9 @@ async def test_the_end_of_a_stream_may_follow_its_last_byte(site: Site, name: st
 @pytest.mark.parametrize("name", COMPLETE)
 @pytest.mark.parametrize("more", [[], [UNUSUAL]])
 @pytest.mark.parametrize("fault", ["reset", "more content"])
-async def test_a_stream_that_fails_after_its_last_byte_fails_at_once(site: Site, name, more, fault):
+async def test_a_stream_that_fails_after_its_last_byte_fails_at_once(
+    site: Http2Site, name, more, fault
+):
     asked = await site.client.ask("GET", "/", site.cookie, *more)
     stream, _ = await site.backend.request()
     await say_apart(site, stream, COMPLETE[name])
@@ -614,7 +618,7 @@ async def test_a_stream_that_fails_after_its_last_byte_fails_at_once(site: Site,
 
 
 @pytest.mark.parametrize("stated", [4, 6])
-async def test_a_body_that_differs_from_its_length_does_not_look_complete(site: Site, stated):
+async def test_a_body_that_differs_from_its_length_does_not_look_complete(site: Http2Site, stated):
     asked, stream = await site.ask()
     await site.say(stream, [*OK, length(stated)], b"hel", ends=False)
     await site.client.until(lambda: site.client.answers[asked].body)
@@ -623,7 +627,7 @@ async def test_a_body_that_differs_from_its_length_does_not_look_complete(site: 
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_mix_of_responses_cut_at_any_byte_reaches_the_right_streams(site: Site, seed):
+async def test_a_mix_of_responses_cut_at_any_byte_reaches_the_right_streams(site: Http2Site, seed):
     """Both ways share one HPACK table and the windows; the frames of streams are interleaved."""
     draw, frames = random.Random(seed), site.backend.frames
     for _ in range(8):
@@ -657,7 +661,7 @@ async def test_a_mix_of_responses_cut_at_any_byte_reaches_the_right_streams(site
     await site.goes_on()
 
 
-async def test_frames_may_arrive_byte_by_byte(site: Site):
+async def test_frames_may_arrive_byte_by_byte(site: Http2Site):
     asked, stream = await site.ask()
     site.prepare(stream, OK, b"hello", DONE)
     for byte in site.backend.frames.data_to_send():
@@ -668,7 +672,7 @@ async def test_frames_may_arrive_byte_by_byte(site: Site):
     await site.goes_on()
 
 
-async def test_a_ping_and_late_window_updates_leave_exchanges_alone(site: Site):
+async def test_a_ping_and_late_window_updates_leave_exchanges_alone(site: Http2Site):
     asked, stream = await site.ask()
     room = site.shared.session.connection_room
     site.backend.frames.increment_flow_control_window(7)
@@ -680,7 +684,7 @@ async def test_a_ping_and_late_window_updates_leave_exchanges_alone(site: Site):
     assert site.has_stayed
 
 
-async def test_a_backend_that_dies_fails_or_repeats_each_exchange_as_python_does(site: Site):
+async def test_a_backend_that_dies_fails_or_repeats_each_exchange_as_python_does(site: Http2Site):
     begun, stream = await site.ask()
     await site.say(stream, OK, b"half", ends=False)
     await site.client.until(lambda: site.client.answers[begun].body)
@@ -695,7 +699,7 @@ async def test_a_backend_that_dies_fails_or_repeats_each_exchange_as_python_does
     assert (await site.client.answer(begun)).reset == ErrorCodes.INTERNAL_ERROR
 
 
-async def test_a_client_that_leaves_has_its_exchanges_reset(site: Site):
+async def test_a_client_that_leaves_has_its_exchanges_reset(site: Http2Site):
     streams = {(await site.ask())[1] for _ in range(2)}
     await site.client.stream.aclose()
     assert {(await site.backend.next(events.StreamReset)).stream_id for _ in streams} == streams
@@ -709,9 +713,9 @@ async def test_an_exchange_in_c_times_out(tmp_path: Path, unhurried):
         assert (await site.backend.next(events.StreamReset)).stream_id == stream
 
 
-async def test_a_call_outlives_a_reload(site: Site, tmp_path: Path):
+async def test_a_call_outlives_a_reload(site: Http2Site, tmp_path: Path):
     asked, stream = await site.ask(*CALL, ends=False)
-    await Scene(site.rig, tmp_path).change(("http2 = true", 'http2 = true\nmax_head = "8KiB"'))
+    await RigConfig(site.rig, tmp_path).change(("http2 = true", 'http2 = true\nmax_head = "8KiB"'))
     assert not site.in_flight
     await site.client.send(asked, b"hello", ends=True)
     await site.say(stream, OK, await site.backend.body(stream), DONE)
@@ -719,7 +723,7 @@ async def test_a_call_outlives_a_reload(site: Site, tmp_path: Path):
     assert (answer.body, answer.trailers) == (b"hello", DONE)
 
 
-async def test_a_failed_call_is_counted_from_its_trailers_or_its_head(site: Site):
+async def test_a_failed_call_is_counted_from_its_trailers_or_its_head(site: Http2Site):
     unavailable = [("grpc-status", "14")]
     for parts in ([OK, b"hello", unavailable], [[*OK, *unavailable]], [OK, DONE]):
         asked, stream = await site.ask(*CALL)
@@ -728,7 +732,7 @@ async def test_a_failed_call_is_counted_from_its_trailers_or_its_head(site: Site
     assert site.rig.tally.outcomes == {"served/app/s1/": 3, "grpc_failed/app/s1/": 2}
 
 
-async def test_a_grpc_error_for_a_plain_get_is_not_the_fault_of_the_backend(site: Site):
+async def test_a_grpc_error_for_a_plain_get_is_not_the_fault_of_the_backend(site: Http2Site):
     asked, stream = await site.ask()
     await site.say(stream, [*OK, ("grpc-status", "13")])
     await site.client.answer(asked)
@@ -740,7 +744,7 @@ async def test_a_grpc_error_for_a_plain_get_is_not_the_fault_of_the_backend(site
 )
 @pytest.mark.parametrize(("fields", "reason"), [((), "request_rejected"), (CALL, "backend_closed")])
 async def test_a_reset_without_a_response_is_doubtful_unless_it_ends_a_call(
-    site: Site, code, fields, reason
+    site: Http2Site, code, fields, reason
 ):
     asked, stream = await site.ask(*fields)
     site.backend.frames.reset_stream(stream, ErrorCodes[code])

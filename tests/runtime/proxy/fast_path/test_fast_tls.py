@@ -19,7 +19,7 @@ from meshlb.net.stream import READ_BYTES
 from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel, openssl_of_python
 from meshlb.proxy.fast_path.loading import speed_up_tls
 from tests.runtime.proxy.rig import PATIENCE_S
-from tests.runtime.proxy.tls import NAME, Site
+from tests.runtime.proxy.tls import NAME, TlsSite
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was n
 class Connection:
     """A channel whose handshake is done, and its client."""
 
-    def __init__(self, site: Site, version: ssl.TLSVersion) -> None:
+    def __init__(self, site: TlsSite, version: ssl.TLSVersion) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(site.files.cert, site.files.key)
         near, self.sock = connected_pair()
@@ -75,7 +75,7 @@ def becomes_readable(sock: socket.socket) -> bool:
 @pytest.fixture(params=[ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=["1.2", "1.3"])
 def plain(tmp_path, request) -> Iterator[Connection]:
     """A connection whose records Python reads."""
-    made = Connection(Site(tmp_path), request.param)
+    made = Connection(TlsSite(tmp_path), request.param)
     with made.channel, made.sock:
         yield made
 

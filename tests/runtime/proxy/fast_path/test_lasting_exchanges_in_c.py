@@ -17,7 +17,7 @@ from tests.runtime.proxy.wire import Wire
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
 OK = b"HTTP/1.1 200 OK"
-EVENTS = head(OK, b"Content-Type: text/event-stream", b"Transfer-Encoding: chunked")
+EVENT_STREAM = head(OK, b"Content-Type: text/event-stream", b"Transfer-Encoding: chunked")
 TEXT = b"Content-Type: text/plain"
 BODY = random.Random(1).randbytes(100_000)
 HUGE = BODY * 120
@@ -91,7 +91,7 @@ async def test_only_the_stream_whose_time_is_up_goes_to_python(unhurried, tmp_pa
 @pytest.mark.parametrize(
     ("begun", "accepted", "stalls"),
     [
-        (EVENTS, b"*/*", 0),
+        (EVENT_STREAM, b"*/*", 0),
         (ok_chunked()[:-5], b"*/*", 1),
         (ok_chunked()[:-5], b"text/event-stream", 0),
     ],

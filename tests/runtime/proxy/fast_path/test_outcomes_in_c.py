@@ -7,7 +7,7 @@ from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.http1.connection import ConnectionPhase
 from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.known import Known, known
-from tests.runtime.proxy.listeners.test_role import Count
+from tests.runtime.proxy.listeners.test_role import LocalOccupancy
 from tests.runtime.proxy.messages import head
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -42,7 +42,7 @@ async def test_a_backend_that_fails_too_often_in_c_rests_and_keeps_no_connection
 
 
 async def test_c_changes_the_count_that_workers_share_without_a_call(tmp_path):
-    count, calls = Count(), []
+    count, calls = LocalOccupancy(), []
 
     class Watched(Backend):
         def enter(self) -> None:

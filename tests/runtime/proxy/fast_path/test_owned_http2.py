@@ -22,10 +22,10 @@ from meshlb.proxy.http2.flood_limits import USELESS_FRAMES_MAX
 from tests.runtime.proxy.fast_path.test_fast_http2 import UNUSUAL
 from tests.runtime.proxy.fast_path.test_owned_http_clients import keep_slow_clients_in_c
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -36,7 +36,7 @@ PRIORITY_UPDATE = b"\0\0\7\x10\0\0\0\0\0\0\0\0\1u=2"
 class Visit:
     """A client of HTTP/2 over TLS."""
 
-    def __init__(self, rig: Rig, site: Site) -> None:
+    def __init__(self, rig: Rig, site: TlsSite) -> None:
         self.rig, self.site = rig, site
 
     async def connect(self, version: ssl.TLSVersion | None = None) -> None:
@@ -64,7 +64,7 @@ class Visit:
 
 @asynccontextmanager
 async def visiting(folder, listener="", version=None, **settings) -> AsyncIterator[Visit]:
-    site = Site(folder)
+    site = TlsSite(folder)
     listener = f"http2 = true\n{site.listener}\n{listener}"
     async with scripted(folder, listener=listener, **settings) as rig:
         keep_slow_clients_in_c(rig)
@@ -128,7 +128,7 @@ async def test_requests_in_progress_outlive_the_struct(visit: Visit, tmp_path, e
     elif event == "drain":
         visit.rig.plane.stream_listeners[0].drain()
     else:
-        await Scene(visit.rig, tmp_path).change(("http2 =", 'timeouts.head = "7s"\nhttp2 ='))
+        await RigConfig(visit.rig, tmp_path).change(("http2 =", 'timeouts.head = "7s"\nhttp2 ='))
     await eventually(lambda: not visit.is_owned)
     for request in requests:
         await visit.answer(*request)

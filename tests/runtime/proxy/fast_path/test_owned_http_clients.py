@@ -19,13 +19,13 @@ from meshlb.proxy.listeners.handshakes import TIMED_OUT
 from meshlb.tunnel.backend_closing import POSITIONS
 from meshlb.upstream.backend import ALL_ADDRESSES
 from tests.native.building import hook
-from tests.runtime.proxy.fast_path.test_lasting_exchanges_in_c import EVENTS
+from tests.runtime.proxy.fast_path.test_lasting_exchanges_in_c import EVENT_STREAM
 from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching, talk
 from tests.runtime.proxy.listeners.test_overload import busy as busy
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.patience import SHORT_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, exchange
+from tests.runtime.proxy.tls import NAME, TlsSite, exchange
 from tests.runtime.proxy.wire import Wire
 from tests.unit.core.protocols.tls.test_names_and_tickets import hello, hello_of, vector
 
@@ -52,7 +52,7 @@ def keep_slow_clients_in_c(rig: Rig) -> None:
 @asynccontextmanager
 async def connected(tmp_path, has_tls: bool, more: str = "") -> AsyncIterator[tuple[Rig, Wire]]:
     """Yield a client that C owns."""
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener * has_tls + "\n" + more) as rig:
         keep_slow_clients_in_c(rig)
         while not structs(rig):  # Python gets a slow handshake, and a backend's first response.
@@ -126,7 +126,7 @@ async def test_python_can_take_over_at_each_moment_of_an_exchange(tmp_path, has_
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_python_can_take_over_in_the_middle_of_a_handshake(tmp_path, version):
-    site, arrived, written = Site(tmp_path), ssl.MemoryBIO(), ssl.MemoryBIO()
+    site, arrived, written = TlsSite(tmp_path), ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = site.trust(version=version).wrap_bio(arrived, written, server_hostname=NAME)
     async with scripted(tmp_path, listener=site.listener) as rig:
         client = await rig.client()
@@ -143,7 +143,7 @@ async def test_python_can_take_over_in_the_middle_of_a_handshake(tmp_path, versi
 
 
 async def test_clients_that_wait_keep_their_places_when_python_takes_over(tmp_path, busy):
-    async with scripted(tmp_path, listener=Site(tmp_path).listener) as rig:
+    async with scripted(tmp_path, listener=TlsSite(tmp_path).listener) as rig:
         async with busy(rig):
             cut, staying, leaving = clients = [rig.connect_now() for _ in range(3)]
             for client in clients:
@@ -160,7 +160,7 @@ async def test_clients_that_wait_keep_their_places_when_python_takes_over(tmp_pa
 
 
 async def test_a_handshake_that_trickles_gains_no_time(tmp_path):
-    listener = Site(tmp_path).listener + '\ntimeouts = { idle = "200ms" }'
+    listener = TlsSite(tmp_path).listener + '\ntimeouts = { idle = "200ms" }'
     async with scripted(tmp_path, listener=listener) as rig:
         client = await rig.client()
         for byte in hello_of(NAME)[:-1]:
@@ -290,7 +290,7 @@ async def test_closing_the_connections_to_a_backend_leaves_idle_clients_in_c(tmp
     async with connected(tmp_path, has_tls=False) as (rig, _):
         idle = structs(rig)
         client, backend = await rig.asked(get())
-        await backend.say(EVENTS + b"9\r\ndata: 1\n\n\r\n")
+        await backend.say(EVENT_STREAM + b"9\r\ndata: 1\n\n\r\n")
         await client.until(b"data: 1")
         assert len(structs(rig)) == 2
         if is_down:

@@ -15,13 +15,10 @@ from meshlb.native import is_compiled
 from meshlb.net.owned_clients import take_from_c
 from meshlb.proxy.listeners.acceptor import CREDIT_MAX
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
-from meshlb.tunnel.owned_tunnels import (
-    SPLICED_FROM_BYTES,
-    UNLOGGED_MAX,
-)
+from meshlb.tunnel.owned_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
 from meshlb.upstream.backend import set_addresses
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
-from tests.runtime.proxy.logs.test_connection_log import connected
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
+from tests.runtime.proxy.logs.test_connection_log import tcp_tunnel
 from tests.runtime.proxy.rig import eventually, running, scripted
 from tests.runtime.proxy.wire import Origin, Wire
 
@@ -45,7 +42,7 @@ async def part(client: Wire, backend: Wire) -> None:
 @pytest.mark.parametrize("sticky", ["", BY_ADDRESS])
 async def test_metrics_count_connections_without_making_their_objects(tmp_path, sticky):
     async with tcp(tmp_path, sticky=sticky) as rig:
-        pairs = [await connected(rig) for _ in range(4)]
+        pairs = [await tcp_tunnel(rig) for _ in range(4)]
         tunnels = rig.plane.tunnels
         assert (rig.tally.accepted, rig.plane.counters.relayed_up_bytes) == (4, 8)
         assert tunnels.counts(rig.plane.pools.values()) == {"app/s1": 4}
@@ -60,7 +57,7 @@ async def test_metrics_count_connections_without_making_their_objects(tmp_path, 
 
 async def test_the_c_code_accepts_no_more_clients_than_the_limit(tmp_path):
     async with tcp(tmp_path, listener="max_connections = 4") as rig:
-        first = await connected(rig)
+        first = await tcp_tunnel(rig)
         for number in range(4):
             client = rig.connect_now()
             await trio.sleep(0.02)  # While a task is ready, Python accepts.
@@ -82,7 +79,7 @@ async def test_a_client_that_comes_alone_is_accepted_on_credit(tmp_path):
                 sock.send(b"hi")
                 await trio.sleep(0.01)  # While a task is ready, Python accepts.
                 await (await rig.accept()).hear(b"hi")
-    assert {line["client"] for line in lines(tmp_path)} == {"127.100.20.3"}
+    assert {line["client"] for line in log_lines(tmp_path)} == {"127.100.20.3"}
 
 
 async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
@@ -95,7 +92,7 @@ async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
         rig.plane.review_clients(["web"])
         assert (rig.plane.tunnels.owned.count, len(rig.plane.tunnels)) == (0, 1)
         await part(client, backend)
-    assert lines(tmp_path)[0]["client"] == "192.0.2.7"
+    assert log_lines(tmp_path)[0]["client"] == "192.0.2.7"
 
 
 async def test_a_reset_does_not_overtake_bytes_that_the_kernel_has_taken(tmp_path):
@@ -114,7 +111,7 @@ async def test_a_reset_does_not_overtake_bytes_that_the_kernel_has_taken(tmp_pat
 async def test_a_remembered_session_follows_its_pin(tmp_path):
     async with tcp(tmp_path, "s1", "s2", sticky=BY_ADDRESS) as rig:
         for _ in range(3):
-            await connected(rig)
+            await tcp_tunnel(rig)
         rig.table.pins.clear()
         await rig.exchange(b"again")
         await (await rig.accept("s2")).hear(b"again")
@@ -122,14 +119,14 @@ async def test_a_remembered_session_follows_its_pin(tmp_path):
 
 async def test_an_owned_tunnel_keeps_its_pin_alive(tmp_path):
     async with tcp(tmp_path, sticky='sticky = [{ by = "source-ip", ttl = "2s" }]') as rig:
-        await connected(rig)
+        await tcp_tunnel(rig)
         await eventually(lambda: len(rig.table.touched) >= 2)
         assert rig.plane.tunnels.owned.count == 1
 
 
 async def test_only_a_long_transfer_is_left_to_python_for_splicing(tmp_path):
     async with tcp(tmp_path) as rig:
-        client, backend = await connected(rig)
+        client, backend = await tcp_tunnel(rig)
         sent_bytes, piece = 0, bytes(40_000)
         while rig.plane.tunnels.owned.count:
             await backend.say(piece)
@@ -165,7 +162,7 @@ async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
     draw, expected = random.Random(76), []
     async with tcp(tmp_path, listener=LOGGED, sticky=BY_ADDRESS) as rig:
         for _ in range(3 * UNLOGGED_MAX):
-            wires, sent, ended = await connected(rig), [2, 0], list[int]()
+            wires, sent, ended = await tcp_tunnel(rig), [2, 0], list[int]()
             while len(ended) < 2:
                 side = draw.choice([each for each in (0, 1) if each not in ended])
                 piece = draw.randbytes(draw.choice([0, 1, 300, 40_000]))
@@ -179,7 +176,9 @@ async def test_python_may_take_a_tunnel_at_any_moment(tmp_path):
             assert len(rig.plane.tunnels.owned.unlogged) < UNLOGGED_MAX
         await rig.settled()
         assert rig.plane.counters.relayed_up_bytes == sum(each[0] for each in expected)
-    logged = [(line["received_bytes"], line["bytes"], line["ended_by"]) for line in lines(tmp_path)]
+    logged = [
+        (line["received_bytes"], line["bytes"], line["ended_by"]) for line in log_lines(tmp_path)
+    ]
     assert sorted(logged) == sorted(expected)
 
 
@@ -258,7 +257,7 @@ async def test_a_node_may_stop_without_a_drain_while_it_connects(tmp_path):
 @pytest.mark.plants_bug
 async def test_a_bug_after_a_failed_connect_closes_the_client(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
-        pair = await connected(rig)
+        pair = await tcp_tunnel(rig)
         (plan,) = rig.plane.tunnels.owned.plans
         plan.short_of_ports_until = float("inf")
         backend = rig.backend()
@@ -274,7 +273,7 @@ async def test_a_bug_after_a_failed_connect_closes_the_client(tmp_path, monkeypa
 @pytest.mark.plants_bug
 async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
-        pair = await connected(rig)
+        pair = await tcp_tunnel(rig)
         owned = rig.plane.tunnels.owned
         (tunnel,) = owned.where(bool)
         with capture_logs(), monkeypatch.context() as patch:
@@ -288,7 +287,7 @@ async def test_a_bug_at_the_end_of_a_tunnel_still_frees_its_backend(tmp_path, mo
 @pytest.mark.plants_bug
 async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
-        pair = await connected(rig)
+        pair = await tcp_tunnel(rig)
         (tunnel,) = rig.plane.tunnels.owned.where(bool)
         with capture_logs(), monkeypatch.context() as patch:
             patch.setattr(TcpTunnelPlan, "describe", lambda *_: 1 / 0)
@@ -301,7 +300,7 @@ async def test_a_tunnel_that_python_fails_to_take_over_is_reset(tmp_path, monkey
 @pytest.mark.plants_bug
 async def test_a_client_that_python_fails_to_retry_is_reset(tmp_path, monkeypatch):
     async with tcp(tmp_path) as rig:
-        pair = await connected(rig)
+        pair = await tcp_tunnel(rig)
         (plan,) = rig.plane.tunnels.owned.plans
         plan.short_of_ports_until = float("inf")
         with capture_logs(), monkeypatch.context() as patch:

@@ -23,7 +23,7 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.peers.twins.compiled import configurations
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import BY_COOKIE, known
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Message, Wire
@@ -173,7 +173,7 @@ async def test_a_response_of_the_node_is_sent_and_logged_by_c_as_by_python(
             await client.say(head(b"%b /a/c?d HTTP/1.1" % method, b"Host: Shop", *unusual))
             answers.append((await client.message(bodiless=method == b"HEAD")).raw)
         assert (by_python(rig), sum(rig.tally.answered)) == ({"request": 1}, 3)
-    logged = lines(tmp_path)
+    logged = log_lines(tmp_path)
     for number, line in enumerate(logged):
         without_id = answers[number].replace(line.pop("request_id").encode(), b"ID")
         answers[number] = re.sub(rb"Date: .*", b"", without_id)
@@ -302,8 +302,8 @@ async def test_preflights_are_answered_and_logged_by_c_as_by_python(tmp_path, lo
                 answers.add(re.sub(rb"Date: .*", b"", await client.rest()))
             assert [answer[:12] for answer in answers] == [b"HTTP/1.1 204"]
         assert by_python(rig) == {"request": 3}
-        await eventually(lambda: len(lines(tmp_path)) == 6)
-        assert len({tuple(line) for line in lines(tmp_path)}) == 1
+        await eventually(lambda: len(log_lines(tmp_path)) == 6)
+        assert len({tuple(line) for line in log_lines(tmp_path)}) == 1
 
 
 async def test_a_chunked_body_stays_in_c_until_it_exceeds_its_limit(tmp_path):

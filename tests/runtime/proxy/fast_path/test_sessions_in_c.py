@@ -17,7 +17,7 @@ from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope
 from tests.runtime.proxy.fast_path.test_plans import by_python, exchange, sticky, warmed_up
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
-from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import chunked, get, head, ok, post
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.stickiness.test_issued_session_ids import ENDPOINT, EVENTS, chunk, issued
@@ -115,7 +115,7 @@ async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then, expect
             assert (await client.message()).status == 408
             return
         if then == "reload":
-            await Scene(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+            await RigConfig(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
         await client.say(body)
         forwarded = await backend.message()
         assert (forwarded.body, forwarded.all("expect")) == (body, [])
@@ -154,7 +154,7 @@ async def test_a_request_waits_for_its_one_claim_and_follows_the_agreed_pin(tmp_
         await eventually(lambda: bool(rig.table.claims))
         await client.say(b"el")
         if reloads:
-            await Scene(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+            await RigConfig(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
         await client.say(b"lo")
         [claim] = rig.table.claims
         rig.table.pins[claim.key] = rig.table.pin(replace(claim, backend="s2"), 0)
@@ -178,7 +178,7 @@ async def test_a_response_waits_for_its_one_claim_while_more_of_it_arrives(tmp_p
         [claim] = rig.table.claims
         rig.table.pins[claim.key] = rig.table.pin(claim, 0)  # Only this node has it so far.
         if reloads:
-            await Scene(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+            await RigConfig(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
         await client.silent()
         rig.table.answers.set()
         assert (await client.message()).body == b"hello"

@@ -12,7 +12,7 @@ from meshlb.net.tls.channel import openssl_of_python
 from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.known import BY_COOKIE, Known
 from tests.runtime.proxy.messages import get, head, ok, post
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.upstream.test_backend_tls import (
     VERSIONS,
     Farm,
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.skipif(
 async def known_over_tls(
     directory: Path, version: ssl.TLSVersion | None = None, more: str = ""
 ) -> AsyncIterator[tuple[Known, Farm]]:
-    site = Site(directory)
+    site = TlsSite(directory)
     context = backend_context(site.files, version)
     settings = {"sticky": BY_COOKIE, "pool": f"{pool(site)}\n{more}"}
     async with farm(directory, site, context=context, **settings) as (rig, backends):

@@ -5,7 +5,7 @@ import pytest
 from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.test_plans import by_python, route, sticky, warmed_up
 from tests.runtime.proxy.known import BY_COOKIE
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Message, Wire
@@ -89,8 +89,8 @@ async def test_a_websocket_is_logged_with_its_101(tmp_path):
         await backend.say(switching())
         await client.head()
         assert by_python(rig) == {}
-        await eventually(lambda: len(lines(tmp_path)) == 2)
-        line = lines(tmp_path)[1]
+        await eventually(lambda: len(log_lines(tmp_path)) == 2)
+        line = log_lines(tmp_path)[1]
         assert (line["status"], line["backend"]) == (101, "s1")
 
 

@@ -21,7 +21,7 @@ from meshlb.proxy.http2.flood_limits import GIVEN_UP_MAX
 from meshlb.proxy.http2.graceful_close import LEAVE_S
 from tests.runtime.proxy.http2_client import Answer, Http2Client, asks, opened_websocket
 from tests.runtime.proxy.http2_end import Http2End, client_of
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import chunked, head, ok, ok_chunked
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -667,5 +667,5 @@ async def test_a_websocket_that_is_refused_does_not_look_open(
     await backend.message()
     await backend.say(b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % given)
     assert (await client.answer(stream)).status == shown
-    await eventually(lambda: bool(lines(tmp_path)))
-    assert lines(tmp_path)[0]["status"] == shown
+    await eventually(lambda: bool(log_lines(tmp_path)))
+    assert log_lines(tmp_path)[0]["status"] == shown

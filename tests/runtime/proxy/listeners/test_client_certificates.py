@@ -29,7 +29,7 @@ from tests.fakes.certificates import DAY, Authority, Files
 from tests.runtime.proxy.admission.test_client_guards import goes_on
 from tests.runtime.proxy.messages import ok
 from tests.runtime.proxy.rig import Rig, running, scripted
-from tests.runtime.proxy.tls import NAME, Site, TlsEnd, pair
+from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, pair
 from tests.runtime.proxy.upgrade.test_handover import SWITCHED, UPGRADE
 from tests.runtime.proxy.wire import Message, Wire
 
@@ -43,7 +43,7 @@ FORGED = (
 )
 
 
-class Pki(Site):
+class Pki(TlsSite):
     """A listener's certificate, and two authorities of clients."""
 
     def __init__(self, folder: Path) -> None:

@@ -17,7 +17,7 @@ from meshlb.errors import ConfigError
 from meshlb.upstream import destinations
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.upgrade.test_handover import heir_of, move
 from tests.runtime.proxy.wire import Origin, Wire
 
@@ -404,7 +404,7 @@ async def test_the_destination_used_longest_ago_is_forgotten(tmp_path, names, mo
 
 
 async def test_the_way_to_the_proxy_may_be_encrypted(tmp_path, names):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with forwarding(tmp_path, names, '["127.0.0.1:PORT"]', options=site.listener) as rig:
         context = site.trust()
         context.set_alpn_protocols(["h2", "http/1.1"])

@@ -10,7 +10,7 @@ import trio
 
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.upstream.test_backend_tls import Farm, farm
 from tests.runtime.proxy.wire import Wire
 
@@ -20,12 +20,12 @@ BACKLOG_MAX = 200_000
 
 
 @pytest.fixture
-def site(tmp_path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path) -> TlsSite:
+    return TlsSite(tmp_path)
 
 
 @asynccontextmanager
-async def both(tmp_path, site: Site) -> AsyncIterator[tuple[Rig, Farm, Wire]]:
+async def both(tmp_path, site: TlsSite) -> AsyncIterator[tuple[Rig, Farm, Wire]]:
     """A rig with TLS on both sides, and a client that has shaken hands."""
     async with farm(tmp_path, site, listener=site.listener) as (rig, backends):
         yield rig, backends, await site.client(rig)

@@ -16,7 +16,7 @@ from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site
+from tests.runtime.proxy.tls import NAME, TlsSite
 from tests.unit.core.protocols.tls.test_names_and_tickets import hello_of
 
 Busy = Callable[[Rig], AbstractAsyncContextManager[None]]
@@ -46,7 +46,7 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
 
 
 async def test_a_client_that_has_left_behind_its_hello_gets_no_handshake(tmp_path):
-    async with scripted(tmp_path, listener=Site(tmp_path).listener) as rig:
+    async with scripted(tmp_path, listener=TlsSite(tmp_path).listener) as rig:
         with socket.create_connection((rig.address.host, rig.address.port)) as client:
             client.sendall(hello_of(NAME))
             client.shutdown(socket.SHUT_WR)
@@ -56,7 +56,7 @@ async def test_a_client_that_has_left_behind_its_hello_gets_no_handshake(tmp_pat
 
 
 async def test_a_client_that_resets_in_the_middle_of_its_handshake_has_broken_it_off(tmp_path):
-    async with scripted(tmp_path, listener=Site(tmp_path).listener) as rig:
+    async with scripted(tmp_path, listener=TlsSite(tmp_path).listener) as rig:
         for how in ("closes", "resets"):
             client = await rig.exchange(hello_of(NAME))
             await client.stream.receive_some(65_536)
@@ -66,7 +66,7 @@ async def test_a_client_that_resets_in_the_middle_of_its_handshake_has_broken_it
 
 
 async def test_a_tls_client_waits_beyond_its_time_out_and_one_that_leaves_is_shed(tmp_path, busy):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener + '\ntimeouts = { idle = "1s" }') as rig:
         async with busy(rig):
             staying, leaving = rig.connect_now(), rig.connect_now()

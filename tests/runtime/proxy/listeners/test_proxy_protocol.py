@@ -16,7 +16,7 @@ from meshlb.core.protocols.proxy_protocol import (
 from meshlb.model import Address, BackendState
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, TlsEnd
+from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
 from tests.runtime.proxy.tunnels.test_websocket_upgrade import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
 
@@ -390,7 +390,7 @@ async def test_a_request_is_answered_with_502_where_the_backend_refuses_the_head
 
 
 async def test_the_header_comes_before_the_handshake_of_a_client(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=f"{EXPECTED}\n{site.listener}") as rig:
         raw = await rig.client()
         await raw.dribble(write_header(V2, ENDS))
@@ -406,7 +406,7 @@ async def test_the_header_comes_before_the_handshake_of_a_client(tmp_path):
 
 
 async def test_a_client_that_shakes_hands_without_a_header_is_closed(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=f"{EXPECTED}\n{site.listener}") as rig:
         raw = await rig.client()
         tls = trio.SSLStream(raw.stream, site.trust(), server_hostname=NAME)
@@ -416,7 +416,7 @@ async def test_a_client_that_shakes_hands_without_a_header_is_closed(tmp_path):
 
 
 async def test_the_header_goes_before_the_handshake_with_a_backend(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     tls = f'tls = {{ ca = "{site.authority.ca}", server_name = "{NAME}" }}'
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(site.files.cert, site.files.key)

@@ -17,7 +17,7 @@ from tests.runtime.proxy.wire import Origin
 
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 KEYED = b"X-Key: k"
-OPENING = (
+WEBSOCKET = (
     b"Connection: Upgrade",
     b"Upgrade: websocket",
     b"Sec-WebSocket-Version: 13",
@@ -25,7 +25,7 @@ OPENING = (
 )
 
 
-class Scene:
+class RigConfig:
     """A rig, and the file that it was started from."""
 
     def __init__(self, rig: Rig, directory: Path) -> None:
@@ -57,7 +57,7 @@ async def refuses(address: Address) -> None:
 
 
 async def test_nothing_that_is_open_notices_a_reload_that_changes_nothing(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     client, backend = await rig.asked()
     before = rig.backend()
     for _ in range(3):
@@ -72,7 +72,7 @@ async def test_nothing_that_is_open_notices_a_reload_that_changes_nothing(rig: R
 async def test_a_new_backend_is_probed_before_it_serves_and_serves_at_once_if_it_is_well(
     rig: Rig, tmp_path
 ):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     well, ill = scene.add_backend("s2"), scene.add_backend("s3")
     rig.origins["s3"].close()
     await scene.change(more=well + ill)
@@ -88,7 +88,7 @@ async def test_a_new_backend_is_probed_before_it_serves_and_serves_at_once_if_it
 
 async def test_a_removed_backend_finishes_its_requests_and_gets_no_new_ones(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         client = await rig.exchange(get(b"/", b"X-Key: k"))
         old = await rig.accept_request("s1")
         await scene.change((scene.lines_of("s1"), ""))
@@ -101,7 +101,7 @@ async def test_a_removed_backend_finishes_its_requests_and_gets_no_new_ones(tmp_
 
 async def test_idle_connections_to_a_removed_backend_are_closed_and_to_others_are_kept(tmp_path):
     async with scripted(tmp_path, "s1", "s2") as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         kept = {}
         for name in ("s1", "s2"):
             client = await rig.exchange(get())
@@ -118,7 +118,7 @@ async def test_idle_connections_to_a_removed_backend_are_closed_and_to_others_ar
 
 
 async def test_a_backend_under_a_new_address_is_another_one(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     client = await rig.exchange(get())
     old = await rig.accept_request("s1")
     elsewhere = Origin()
@@ -132,7 +132,7 @@ async def test_a_backend_under_a_new_address_is_another_one(rig: Rig, tmp_path):
 
 async def test_a_backend_that_a_reload_keeps_also_keeps_its_state(tmp_path):
     async with scripted(tmp_path, "s1", "s2") as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         rig.backend("s1").set_admin_state(BackendState.DRAINING)
         rig.backend("s2").set_healthy(False)
         before = rig.backend("s1")
@@ -147,7 +147,7 @@ async def test_a_backend_that_a_reload_keeps_also_keeps_its_state(tmp_path):
 
 async def test_a_backend_becomes_a_backup_and_the_first_again_without_losing_a_connection(tmp_path):
     async with scripted(tmp_path, "s1", "s2") as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         client = await rig.exchange(get())
         old = await rig.accept_request("s1")
         s1, s2, behind = scene.lines_of("s1"), scene.lines_of("s2"), '\nzone = "west"\nbackup = 2'
@@ -162,7 +162,7 @@ async def test_a_backend_becomes_a_backup_and_the_first_again_without_losing_a_c
 
 async def test_other_health_checks_begin_at_once(tmp_path):
     async with scripted(tmp_path, health='interval = "10m"') as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         await scene.change(('interval = "10m"', 'interval = "50ms"\nfall = 1\ntimeout = "200ms"'))
         assert rig.backend().state is BackendState.UP
         rig.origins["s1"].close()
@@ -173,7 +173,7 @@ async def test_other_health_checks_begin_at_once(tmp_path):
 async def test_a_listener_that_moves_keeps_its_clients_and_answers_at_the_new_address(
     rig: Rig, tmp_path
 ):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     busy = await rig.exchange(get())
     backend = await rig.accept_request()
     old = rig.address
@@ -189,7 +189,7 @@ async def test_a_listener_that_moves_keeps_its_clients_and_answers_at_the_new_ad
 
 
 async def test_a_removed_listener_lets_its_clients_end_and_refuses_others(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     address = rig.address
     idle = await rig.client()
     busy = await rig.exchange(get())
@@ -213,7 +213,7 @@ async def test_a_removed_listener_lets_its_clients_end_and_refuses_others(rig: R
 async def test_two_listeners_can_swap_their_addresses_and_a_renamed_one_keeps_its_own(
     rig: Rig, tmp_path
 ):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     second = '\n[[listener]]\nname = "two"\nbind = "127.0.0.3:0"\npool = "app"\n'
     await scene.change(more=second)
     one, two = rig.plane.addresses["web"], rig.plane.addresses["two"]
@@ -230,7 +230,7 @@ async def test_two_listeners_can_swap_their_addresses_and_a_renamed_one_keeps_it
 
 
 async def test_an_address_in_use_is_a_fault_and_changes_nothing(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     before = rig.plane.sockets, dict(rig.plane.pools)
     taken = rig.origins["s1"].port
     second = f'\n[[listener]]\nname = "two"\nbind = "127.0.0.1:{taken}"\npool = "app"\n'
@@ -246,7 +246,7 @@ async def test_an_address_in_use_is_a_fault_and_changes_nothing(rig: Rig, tmp_pa
 
 async def test_other_rules_hold_from_the_next_request_on(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         client = await rig.exchange(get(b"/", b"X-Key: k"))
         backend = await rig.accept_request("s1")
         await scene.change(('name = "X-Key"', 'name = "X-Other"'))
@@ -261,7 +261,7 @@ async def test_a_request_that_is_being_decided_stays_with_the_pool_it_began_with
     tmp_path, unhurried
 ):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         rig.table.answers = trio.Event()
         client = await rig.exchange(get(b"/", b"X-Key: k"))
         await eventually(lambda: bool(rig.table.claims))
@@ -278,11 +278,11 @@ async def test_a_request_that_is_being_decided_stays_with_the_pool_it_began_with
 
 
 @pytest.mark.parametrize(
-    "asked", [post(b"body", KEYED), get(b"/", KEYED, *OPENING)], ids=["", "ws"]
+    "asked", [post(b"body", KEYED), get(b"/", KEYED, *WEBSOCKET)], ids=["", "ws"]
 )
 async def test_a_request_that_nobody_is_left_for_goes_to_the_backends_of_today(tmp_path, asked):
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         rig.table.answers = trio.Event()
         rig.origins["s1"].close()
         other = rig.origins["t1"] = Origin()
@@ -300,7 +300,7 @@ async def test_a_request_that_nobody_is_left_for_goes_to_the_backends_of_today(t
 async def test_a_request_in_time_for_a_removed_listener_is_answered_by_a_removed_backend(
     rig: Rig, tmp_path
 ):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     client, backend = await rig.asked()
     await backend.answer(client)
     text = scene.path.read_text().replace('name = "web"', 'name = "www"')
@@ -314,7 +314,7 @@ async def test_a_request_in_time_for_a_removed_listener_is_answered_by_a_removed
 
 
 async def test_a_removed_pool_ends_what_runs_in_it(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     client, backend = await rig.asked()
     retired = rig.backend()
     await scene.change(('pool = "app"', 'pool = "new"'), ("[pool.app]", "[pool.new]"),
@@ -328,7 +328,7 @@ async def test_a_removed_pool_ends_what_runs_in_it(rig: Rig, tmp_path):
 
 async def test_settings_change_before_clients_are_let_in(tmp_path):
     async with scripted(tmp_path, may_listen=False) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         second = '\n[[listener]]\nname = "two"\nbind = "127.0.0.3:0"\npool = "app"\n'
         await scene.change(("127.0.0.1:0", "127.0.0.2:0"), more=second)
         await refuses(rig.address)
@@ -340,7 +340,7 @@ async def test_settings_change_before_clients_are_let_in(tmp_path):
 
 
 async def test_a_plane_that_drains_takes_no_other_settings(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     await rig.plane.drain(timeout_s=1)
     await scene.change(("127.0.0.1:0", "127.0.0.2:0"))
     assert rig.address.host == "127.0.0.1"
@@ -351,7 +351,7 @@ async def test_new_addresses_call_nobody_down_where_descriptors_are_few(tmp_path
     """A reload took its own want of descriptors for dead backends, and moved their sessions."""
     names = [f"s{number}" for number in range(80)]
     async with scripted(tmp_path, *names) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         scene.add_backend("new")
         text = re.sub(
             r"(?<=address = ).*", f'"127.0.0.1:{rig.origins["new"].port}"', scene.path.read_text()
@@ -370,7 +370,7 @@ async def test_a_request_that_an_http2_client_repeats_follows_the_new_settings(t
         client, backend, forwarded = await Http2Client.at(rig), None, []
         for number in range(4):
             if number == 3:
-                await Scene(rig, tmp_path).change(('"before"', '"after"'))
+                await RigConfig(rig, tmp_path).change(('"before"', '"after"'))
             stream = await client.ask("GET", "/", ("cookie", "after=1"))
             backend = backend or await rig.accept()
             forwarded.append(b"after=1" in (await backend.message()).raw)
@@ -384,7 +384,7 @@ async def test_a_shorter_idle_timeout_reaches_clients_that_are_connected(tmp_pat
     async with scripted(tmp_path, listener=long, pool='response_timeout = "1h"') as rig:
         client = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
-        await Scene(rig, tmp_path).change(('idle = "1h"', 'idle = "1s"'))
+        await RigConfig(rig, tmp_path).change(('idle = "1h"', 'idle = "1s"'))
         await client.ended()
 
 
@@ -392,6 +392,6 @@ async def test_a_shorter_idle_time_out_soon_applies_to_a_waiting_client(tmp_path
     async with scripted(tmp_path, listener='timeouts = { head = "5m", idle = "5m" }') as rig:
         client, backend = await rig.asked()
         await backend.answer(client, b"", b"Connection: close")
-        await Scene(rig, tmp_path).change(('idle = "5m"', 'idle = "1s"'))
+        await RigConfig(rig, tmp_path).change(('idle = "5m"', 'idle = "1s"'))
         with trio.fail_after(10):
             await client.ended()

@@ -13,7 +13,7 @@ from tests.runtime.proxy.rig import PATIENCE_S, eventually, running
 from tests.runtime.proxy.wire import Origin
 
 
-class Count:
+class LocalOccupancy:
     """Implements `Occupancy` for one backend in one process."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ async def test_clients_wait_at_a_plane_that_does_not_accept_for_one_that_does(
 
 
 async def test_the_connections_of_a_backend_are_counted_together(tmp_path: Path) -> None:
-    count, origin = Count(), Origin()
+    count, origin = LocalOccupancy(), Origin()
 
     def make_backend(pool: PoolName, settings: BackendSettings) -> Backend:
         assert pool == "app"

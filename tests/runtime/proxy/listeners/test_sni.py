@@ -10,25 +10,25 @@ from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN, TIMED_OUT, SniH
 from tests.runtime.proxy.admission.test_client_guards import change, goes_on
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, exchange
+from tests.runtime.proxy.tls import NAME, TlsSite, exchange
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Origin, Wire
 
-OTHER = "x.other.example"
+OTHER_NAME = "x.other.example"
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> TlsSite:
+    return TlsSite(tmp_path)
 
 
-def routes(origin: Origin, more: str = "") -> dict[str, str]:
+def sni_routes(origin: Origin, more: str = "") -> dict[str, str]:
     """The settings of a rig whose second pool has one backend, `origin`."""
     sni = '[[listener.sni]]\nnames = ["*.other.example", "y.example"]\npool = "other"'
     other = f'[[pool.other.backend]]\nname = "o1"\naddress = "127.0.0.1:{origin.port}"'
     return {"protocol": "tcp", "listener": f"{more}\n{sni}", "sticky": other}
 
 
-async def shake_hands(rig: Rig, site: Site, name: str | None) -> tuple[Wire, trio.SSLStream]:
+async def shake_hands(rig: Rig, site: TlsSite, name: str | None) -> tuple[Wire, trio.SSLStream]:
     raw = await rig.client()
     context = site.trust()
     context.check_hostname = False
@@ -39,7 +39,7 @@ async def shake_hands(rig: Rig, site: Site, name: str | None) -> tuple[Wire, tri
     ("name", "pool"),
     [
         (NAME, "app"),
-        (OTHER, "other"),
+        (OTHER_NAME, "other"),
         ("y.example", "other"),
         ("a.b.example", "app"),
         (None, "app"),
@@ -47,7 +47,7 @@ async def shake_hands(rig: Rig, site: Site, name: str | None) -> tuple[Wire, tri
 )
 async def test_a_name_leads_to_its_pool_and_any_other_to_the_listeners(tmp_path, site, name, pool):
     other = Origin()
-    async with scripted(tmp_path, **routes(other)) as rig:
+    async with scripted(tmp_path, **sni_routes(other)) as rig:
         origin = other if pool == "other" else rig.origins["s1"]
         _, client = await shake_hands(rig, site, name)
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -71,8 +71,8 @@ async def test_a_name_leads_to_its_pool_and_any_other_to_the_listeners(tmp_path,
 
 async def test_a_hello_in_single_bytes_arrives_whole_and_first(tmp_path, site):
     other = Origin()
-    async with scripted(tmp_path, **routes(other)) as rig:
-        said = hello(site, OTHER)
+    async with scripted(tmp_path, **sni_routes(other)) as rig:
+        said = client_hello(site, OTHER_NAME)
         client = await rig.client()
         await client.dribble(said)
         await client.say(b"and more")
@@ -83,7 +83,7 @@ async def test_a_hello_in_single_bytes_arrives_whole_and_first(tmp_path, site):
         other.close()
 
 
-def hello(site: Site, name: str) -> bytes:
+def client_hello(site: TlsSite, name: str) -> bytes:
     outgoing = ssl.MemoryBIO()
     tls = site.trust().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=name)
     with pytest.raises(ssl.SSLWantReadError):
@@ -93,7 +93,7 @@ def hello(site: Site, name: str) -> bytes:
 
 async def test_a_client_without_tls_is_disconnected_and_counted(tmp_path):
     other = Origin()
-    async with scripted(tmp_path, **routes(other)) as rig:
+    async with scripted(tmp_path, **sni_routes(other)) as rig:
         client = await rig.exchange(b"GET / HTTP/1.1\r\n\r\n")
         await client.gone()
         assert dict(rig.tally.handshakes_failed) == {PLAIN: 1}
@@ -102,8 +102,8 @@ async def test_a_client_without_tls_is_disconnected_and_counted(tmp_path):
 
 async def test_a_client_that_stalls_or_breaks_off_in_its_hello_is_let_go(tmp_path, site, unhurried):
     other = Origin()
-    async with scripted(tmp_path, **routes(other, 'timeouts = { idle = "100ms" }')) as rig:
-        said = hello(site, OTHER)
+    async with scripted(tmp_path, **sni_routes(other, 'timeouts = { idle = "100ms" }')) as rig:
+        said = client_hello(site, OTHER_NAME)
         stalled = await rig.exchange(said[:100])
         await stalled.gone()
         for resets in (True, False):
@@ -128,9 +128,9 @@ async def test_a_hello_that_began_before_a_reload_is_judged_by_the_new_guards(
     tmp_path, site, refused, stays
 ):
     other = Origin()
-    async with scripted(tmp_path, **routes(other, "# guards")) as rig:
+    async with scripted(tmp_path, **sni_routes(other, "# guards")) as rig:
         rig.origins["o1"] = other
-        said = hello(site, OTHER)
+        said = client_hello(site, OTHER_NAME)
         client = await rig.exchange(said[:100])
         await eventually(lambda: rig.tally.connections == 1)
         await change(rig, tmp_path, "# guards", f'not_from = ["{refused}"]')
@@ -142,9 +142,9 @@ async def test_a_hello_that_began_before_a_reload_is_judged_by_the_new_guards(
         assert rig.tally.unserved == (0 if stays else 1)
 
 
-def mixed(origin: Origin, site: Site, more: str = "") -> dict[str, str]:
+def mixed(origin: Origin, site: TlsSite, more: str = "") -> dict[str, str]:
     """Like `routes`, for a listener of HTTP that ends TLS for all other names."""
-    return {**routes(origin, f"{site.listener}\n{more}"), "protocol": "http"}
+    return {**sni_routes(origin, f"{site.listener}\n{more}"), "protocol": "http"}
 
 
 async def test_one_port_ends_tls_for_some_names_and_passes_it_through_for_others(tmp_path, site):
@@ -153,20 +153,20 @@ async def test_one_port_ends_tls_for_some_names_and_passes_it_through_for_others
         rig.origins["o1"] = other
         client = await site.client(rig)
         await exchange(rig, client)
-        await client.say(head(b"GET / HTTP/1.1", b"Host: " + OTHER.encode()))
+        await client.say(head(b"GET / HTTP/1.1", b"Host: " + OTHER_NAME.encode()))
         assert (await client.message()).status == 421
-        said = hello(site, OTHER)
+        said = client_hello(site, OTHER_NAME)
         passed = await rig.exchange(said)
         await (await other.accept()).hear(said)
         passed.stream.socket.close()
 
 
-@pytest.mark.parametrize("name", [NAME, OTHER])
+@pytest.mark.parametrize("name", [NAME, OTHER_NAME])
 async def test_a_port_with_tls_waits_for_the_rest_of_a_hello(tmp_path, site, name):
     other = Origin()
     async with scripted(tmp_path, **mixed(other, site)) as rig:
         rig.origins["o1"] = other
-        said = hello(site, name)
+        said = client_hello(site, name)
         client = await rig.exchange(said[:100])
         await eventually(lambda: any(getattr(each, "_peeked_bytes", 0) for each in rig.downstreams))
         await client.say(said[100:])
@@ -182,9 +182,9 @@ async def test_half_a_hello_does_not_keep_a_port_with_tls_waiting(tmp_path, site
     other = Origin()
     async with scripted(tmp_path, **mixed(other, site, 'timeouts = { idle = "100ms" }')) as rig:
         rig.origins["o1"] = other
-        stalled = await rig.exchange(hello(site, OTHER)[:100])
+        stalled = await rig.exchange(client_hello(site, OTHER_NAME)[:100])
         await stalled.gone()
-        leaving = await rig.exchange(hello(site, OTHER)[:100])
+        leaving = await rig.exchange(client_hello(site, OTHER_NAME)[:100])
         await eventually(lambda: rig.tally.connections == 1)
         leaving.stream.socket.close()
         await rig.settled()
@@ -195,7 +195,7 @@ async def test_a_tunnel_lasts_as_long_as_its_name_is_passed_through(tmp_path, si
     other = Origin()
     async with scripted(tmp_path, **mixed(other, site)) as rig:
         rig.origins["o1"] = other
-        said = hello(site, OTHER)
+        said = client_hello(site, OTHER_NAME)
         client = await rig.exchange(said)
         backend = await other.accept()
         await backend.hear(said)

@@ -16,7 +16,7 @@ UDP = socket.SOCK_DGRAM
 ONE_AND_ALL = [("127.0.0.1", "0.0.0.0"), ("::1", "::")]
 
 
-class Scene:
+class MovingListeners:
     """A plane whose backend answers everybody, and the file of its settings."""
 
     def __init__(self, rig: Rig, directory: Path) -> None:
@@ -62,7 +62,7 @@ def at(host: str, port: int) -> str:
 async def test_a_listener_moves_from_one_address_of_its_port_to_all_and_back(
     rig: Rig, tmp_path, one, every, unhurried
 ):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     await scene.move(at(one, 0))
     port = scene.port = rig.address.port
     for host in (every, one, every, one):
@@ -80,7 +80,7 @@ async def test_a_listener_moves_from_one_address_of_its_port_to_all_and_back(
 async def test_a_client_that_was_connecting_when_its_listener_moved_is_served(
     rig: Rig, tmp_path, hosts, unhurried
 ):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     before, after = hosts
     await scene.move(f"{before}:0")
     port = scene.port = rig.address.port
@@ -95,7 +95,7 @@ async def test_a_client_that_was_connecting_when_its_listener_moved_is_served(
 async def test_newcomers_use_the_old_socket_until_a_reload_is_applied(
     rig: Rig, tmp_path, unhurried
 ):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     await scene.move("0.0.0.0:0")
     port = scene.port = rig.address.port
     scene.write(f"127.0.0.1:{port}")
@@ -108,7 +108,7 @@ async def test_newcomers_use_the_old_socket_until_a_reload_is_applied(
 
 
 async def test_a_reload_with_a_fault_leaves_moved_listeners_where_they_were(rig: Rig, tmp_path):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
         await scene.move("0.0.0.0:0")
@@ -121,7 +121,7 @@ async def test_a_reload_with_a_fault_leaves_moved_listeners_where_they_were(rig:
 
 
 async def test_two_listeners_swap_their_ports_as_they_move(rig: Rig, tmp_path, unhurried):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     await scene.move("127.0.0.1:0", "0.0.0.0:0")
     first, second = (place.port for place in rig.plane.addresses.values())
     await scene.move(f"127.0.0.1:{second}", f"0.0.0.0:{first}")
@@ -133,7 +133,7 @@ async def test_two_listeners_swap_their_ports_as_they_move(rig: Rig, tmp_path, u
 
 
 async def test_a_port_changes_its_protocol_as_its_listener_moves(rig: Rig, tmp_path, unhurried):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     await scene.move("127.0.0.1:0")
     port = scene.port = rig.address.port
     for host, protocol in (("0.0.0.0", "tcp"), ("127.0.0.1", "http"), ("0.0.0.0", "tcp")):
@@ -144,7 +144,7 @@ async def test_a_port_changes_its_protocol_as_its_listener_moves(rig: Rig, tmp_p
 async def test_no_other_program_gets_the_port_of_a_listener_that_has_moved(
     rig: Rig, tmp_path, unhurried
 ):
-    scene = Scene(rig, tmp_path)
+    scene = MovingListeners(rig, tmp_path)
     await scene.move("127.0.0.1:0")
     port = rig.address.port
     for host in ("0.0.0.0", "127.0.0.1"):
@@ -160,7 +160,7 @@ async def test_no_other_program_gets_the_port_of_a_listener_that_has_moved(
 async def test_a_listener_of_datagrams_moves_from_one_address_to_all_and_back(tmp_path, one, every):
     backend = Port()
     async with running(tmp_path, {"s1": backend.port}, health='protocol = "udp"') as rig:
-        scene = Scene(rig, tmp_path)
+        scene = MovingListeners(rig, tmp_path)
         with socket.socket(socket.AF_INET6 if ":" in one else socket.AF_INET, UDP) as client:
             await scene.move(at(one, 0), protocol="udp")
             port = rig.address.port
@@ -189,7 +189,7 @@ async def test_a_listener_moves_before_clients_are_let_in(tmp_path, protocol):
     ports = {"s1": backend.port}
     health = f'protocol = "{"udp" if protocol == "udp" else "tcp"}"'
     async with running(tmp_path, ports, may_listen=False, health=health) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = MovingListeners(rig, tmp_path)
         await scene.move("127.0.0.1:0", protocol=protocol)
         port = rig.address.port
         for host in ("0.0.0.0", "127.0.0.1", "0.0.0.0", "127.0.0.1"):

@@ -17,7 +17,7 @@ from tests.descriptors import descriptors_left
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, exchange, pair
+from tests.runtime.proxy.tls import NAME, TlsSite, exchange, pair
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
 
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
@@ -26,12 +26,12 @@ PAUSE_S = 0.1
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> TlsSite:
+    return TlsSite(tmp_path)
 
 
 @pytest.fixture
-def settings(site: Site) -> dict[str, str]:
+def settings(site: TlsSite) -> dict[str, str]:
     return {"listener": site.listener}
 
 
@@ -280,7 +280,7 @@ async def test_a_client_may_go_at_any_point_of_the_handshake(rig: Rig, site, res
     await site.client(rig)
 
 
-async def client_flights(rig: Rig, site: Site) -> bytes:
+async def client_flights(rig: Rig, site: TlsSite) -> bytes:
     """The first flight of an honest client."""
     outgoing = ssl.MemoryBIO()
     tls = site.trust().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=NAME)

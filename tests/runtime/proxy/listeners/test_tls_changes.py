@@ -9,13 +9,13 @@ from meshlb.config.loader import load
 from meshlb.errors import ConfigError
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, TlsEnd, exchange
+from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange
 from tests.runtime.proxy.wire import Wire
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> TlsSite:
+    return TlsSite(tmp_path)
 
 
 async def test_new_files_are_shown_after_a_reload_and_broken_ones_are_not(tmp_path, site):

@@ -16,11 +16,7 @@ from meshlb.model import Address, BackendName, BackendState, PoolName
 from meshlb.net.descriptors import left_to_flows
 from meshlb.net.sockets.udp import DATAGRAM_BYTES_MAX, enlarge_queue
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from meshlb.proxy.listeners.udp import (
-    DATAGRAMS_PER_EVENT_MAX,
-    WAITING_BYTES_MAX,
-    UdpListener,
-)
+from meshlb.proxy.listeners.udp import DATAGRAMS_PER_EVENT_MAX, WAITING_BYTES_MAX, UdpListener
 from meshlb.proxy.listeners.udp_flow import REPLIES_PER_EVENT_MAX, WAITING_MAX
 from meshlb.upstream.backend import Backend
 from tests.descriptors import descriptors_left, open_descriptors
@@ -62,7 +58,7 @@ class Port:
         self.sock.close()
 
 
-class Rig:
+class UdpRig:
     """A running data plane with one UDP listener."""
 
     def __init__(self, plane: DataPlane, table: DictTable, ports: dict[str, Port]) -> None:
@@ -117,7 +113,7 @@ async def running(
     pool: str = "",
     is_probed: bool = True,
     last: str = "",
-) -> AsyncIterator[Rig]:
+) -> AsyncIterator[UdpRig]:
     host = "::1" if bind.startswith("[") else "127.0.0.1"
     ports = {name: Port(host) for name in names or ("s1",)}
     shown = f"[{host}]" if ":" in host else host
@@ -148,7 +144,7 @@ async def running(
     async def run(*, task_status: trio.TaskStatus[None]) -> None:
         await plane.run(may_listen=may_listen, task_status=task_status)
 
-    rig = Rig(plane, table, ports)
+    rig = UdpRig(plane, table, ports)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reactor.run)
@@ -428,7 +424,7 @@ async def test_a_burst_of_datagrams_is_read_over_several_batches():
         assert max(per_batch.values()) <= DATAGRAMS_PER_EVENT_MAX
 
 
-def counted_by_batch(rig: Rig, port: Port) -> Counter[int]:
+def counted_by_batch(rig: UdpRig, port: Port) -> Counter[int]:
     """Count the bytes that `port` receives in each batch of the node's reactor."""
     reactor, counts = rig.plane._reactor, Counter[int]()
 

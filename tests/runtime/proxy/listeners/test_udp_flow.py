@@ -13,7 +13,7 @@ from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.upstream.backend import ALL_ADDRESSES
 from tests.peers.harness.network import Network
-from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Port, Rig, running
+from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Port, UdpRig, running
 from tests.runtime.proxy.rig import eventually
 
 
@@ -23,13 +23,13 @@ def _quiet():
         yield
 
 
-async def send_while_stopped(rig: Rig, client: Port, *datagrams: bytes) -> None:
+async def send_while_stopped(rig: UdpRig, client: Port, *datagrams: bytes) -> None:
     rig.backends["s1"].close()
     rig.send_at_once(client, *datagrams)
     await eventually(lambda: bool(rig.plane.listeners.current[0].closed_ports))
 
 
-def start_again(rig: Rig) -> Port:
+def start_again(rig: UdpRig) -> Port:
     rig.backends["s1"] = Port(port=rig.backends["s1"].port)
     return rig.backends["s1"]
 

@@ -13,7 +13,7 @@ from meshlb.outcomes import SILENT_S
 from meshlb.proxy.listeners.udp_plan import SPARE_SOCKET_S, TURNS_PREPARED_S
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from tests.descriptors import descriptors_left, open_descriptors
-from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Rig, running
+from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, UdpRig, running
 from tests.runtime.proxy.listeners.test_udp_flow import send_while_stopped, start_again
 from tests.runtime.proxy.rig import eventually
 
@@ -27,7 +27,7 @@ def _without_internal_errors():
     assert [line for line in logs if "internal error" in line["event"]] == []
 
 
-def owned(rig: Rig) -> int:
+def owned(rig: UdpRig) -> int:
     return len(rig.plane.listeners.current[0].clients.owned)
 
 

@@ -13,8 +13,8 @@ from meshlb.proxy.logins.login_service import TRIES_MAX, WITHHELD_MAX
 from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
-from tests.runtime.proxy.listeners.test_reload import Scene
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.listeners.test_reload import RigConfig
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tunnels.test_websocket_upgrade import ACCEPTING, OPENING
@@ -86,7 +86,7 @@ async def test_only_users_get_in_and_the_backend_gets_the_name_but_not_the_passw
             assert "x_user" not in request
         assert (await heard(rig, get(b"/own", ALI)))["authorization"] == ALI[15:]
         assert (await heard(rig, get(b"/", ALI)))["authorization"] == ALI[15:]
-    logged = [(line["target"], line["status"], line.get("user")) for line in lines(tmp_path)]
+    logged = [(line["target"], line["status"], line.get("user")) for line in log_lines(tmp_path)]
     assert logged[4:] == [
         ("/admin/a", 200, "ali"),
         ("/admin/a", 200, "ali"),
@@ -139,7 +139,7 @@ async def test_a_changed_file_is_applied_by_the_next_reload(tmp_path):
         await heard(rig, get(b"/admin", ALI))
         (tmp_path / "users").write_text(USERS.replace("ali", "baba"))
         await heard(rig, get(b"/admin", ALI))
-        await Scene(rig, tmp_path).change()
+        await RigConfig(rig, tmp_path).change()
         assert (await refusal(rig, get(b"/admin", ALI))).status == 401
         await heard(rig, get(b"/admin", basic("baba:open sesame")))
 
@@ -573,7 +573,7 @@ async def test_only_a_changed_login_decides_again_on_a_buffered_upload(
         client, service, _ = await asked(rig, post(b"ab", b"X-Name: eve", path=b"/app")[:-1])
         await service.say(LETS_IN)
         await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
-        await Scene(rig, tmp_path).change(change)
+        await RigConfig(rig, tmp_path).change(change)
         await client.say(b"b")
         if asks_again:
             await service.message()
@@ -591,7 +591,7 @@ async def test_a_request_that_waits_for_a_backend_is_not_sent_to_the_service_aga
     exchange = rig.downstreams[0].exchange
     await eventually(lambda: exchange.state.decision is not None)
     assert not exchange.give_back()
-    scene = Scene(rig, tmp_path)
+    scene = RigConfig(rig, tmp_path)
     new = scene.add_backend("s2").replace("pool.app", "pool.new")
     await scene.change(('"/app"\npool = "app"', '"/app"\npool = "new"'), more=new)
     backend = await rig.accept("s2")

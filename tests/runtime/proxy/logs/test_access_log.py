@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from meshlb.errors import ConfigError
-from tests.runtime.proxy.listeners.test_reload import BY_HEADER, Scene
+from tests.runtime.proxy.listeners.test_reload import BY_HEADER, RigConfig
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
@@ -16,7 +16,7 @@ from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
 LOGGED = 'access_log = "access.log"'
 
 
-def lines(directory: Path) -> list[dict[str, Any]]:
+def log_lines(directory: Path) -> list[dict[str, Any]]:
     text = (directory / "access.log").read_text(encoding="utf-8")
     return [json.loads(line) for line in text.splitlines()]
 
@@ -25,8 +25,8 @@ async def test_a_line_names_the_client_the_request_and_the_backend(tmp_path):
     async with scripted(tmp_path, listener=LOGGED, sticky=BY_HEADER) as rig:
         client, backend = await rig.asked(get(b'/a?b="c"', b"X-Key: k"))
         await backend.answer(client, b"one")
-        await eventually(lambda: bool(lines(tmp_path)))
-        (line,) = lines(tmp_path)
+        await eventually(lambda: bool(log_lines(tmp_path)))
+        (line,) = log_lines(tmp_path)
         (key,) = rig.table.pins
     at = datetime.fromisoformat(line.pop("at"))
     assert abs((datetime.now(UTC) - at).total_seconds()) < 600
@@ -57,7 +57,7 @@ async def test_the_client_is_whom_a_trusted_proxy_names(tmp_path):
             get(b"/", b"X-Forwarded-For: 192.0.2.7", b"X-Request-ID: 7")
         )
         await backend.answer(client)
-    assert [(line["client"], line["request_id"]) for line in lines(tmp_path)] == [
+    assert [(line["client"], line["request_id"]) for line in log_lines(tmp_path)] == [
         ("192.0.2.7", "7")
     ]
 
@@ -70,9 +70,9 @@ async def test_a_request_keeps_its_client_if_a_reload_ends_the_trust_in_its_prox
             await backend.answer(client)
             await client.say(request)
             await backend.message()
-        await Scene(rig, tmp_path).change((trust, ""))
+        await RigConfig(rig, tmp_path).change((trust, ""))
         await backend.answer(client)
-    assert [line["client"] for line in lines(tmp_path)] == ["192.0.2.7"] * 3
+    assert [line["client"] for line in log_lines(tmp_path)] == ["192.0.2.7"] * 3
 
 
 async def test_a_request_beyond_the_limit_names_no_user_whose_password_is_known(tmp_path):
@@ -83,7 +83,7 @@ async def test_a_request_beyond_the_limit_names_no_user_whose_password_is_known(
         rig.record()
         for _ in range(4):
             await (await rig.exchange(request)).message()
-    found = [(line["status"], line.get("user")) for line in lines(tmp_path)]
+    found = [(line["status"], line.get("user")) for line in log_lines(tmp_path)]
     assert found == [(200, "ann"), (200, "ann"), (429, None), (429, None)]
 
 
@@ -98,7 +98,7 @@ async def test_an_answer_of_this_node_names_no_backend(tmp_path):
         refused = await rig.exchange(get(b"/2"))
         said = await refused.message()
         assert said.status in (502, 503)
-    first, malformed, failed = lines(tmp_path)
+    first, malformed, failed = log_lines(tmp_path)
     assert first["backend"] == "s1"
     assert (malformed["status"], malformed["method"], malformed["target"]) == (400, "", "")
     assert malformed["backend"] is None
@@ -119,7 +119,7 @@ async def test_the_line_of_a_failed_request_names_the_backend_and_the_reason(
         await upstream.say(said)
         await upstream.close()
         await client.remains()
-    [line] = lines(tmp_path)
+    [line] = log_lines(tmp_path)
     assert (line["backend"], line["failed_backend"]) == (backend, "s1")
     assert line["reason"]
 
@@ -135,7 +135,7 @@ async def test_the_backend_the_error_page_and_the_line_have_one_request_id(tmp_p
         forwarded = await backend.message()
         await backend.close()
         page = await client.message()
-    [line] = lines(tmp_path)
+    [line] = log_lines(tmp_path)
     assert line["request_id"].encode() == page.body == forwarded["x-request-id"] != b"forged"
 
 
@@ -149,7 +149,7 @@ async def test_a_client_that_leaves_before_its_answer_has_status_499(tmp_path):
         await client.head()
         client.close_now()
         await backend.gone()
-    said = [(line["target"], line["status"], line["backend"]) for line in lines(tmp_path)]
+    said = [(line["target"], line["status"], line["backend"]) for line in log_lines(tmp_path)]
     assert said == [("/poll", 499, "s1"), ("/feed", 200, "s1")]
 
 
@@ -158,20 +158,20 @@ async def test_a_request_that_is_cut_off_as_the_node_stops_names_no_backend(tmp_
         client, _ = await rig.asked()
         await rig.plane.drain(timeout_s=0.01)
         assert (await client.message()).status == 503
-    (line,) = lines(tmp_path)
+    (line,) = log_lines(tmp_path)
     assert (line["status"], line["backend"]) == (503, None)
 
 
 async def test_a_websocket_is_the_answer_with_which_it_begins(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
         await tunnel(rig)
-    line, _ = lines(tmp_path)
+    line, _ = log_lines(tmp_path)
     assert (line["status"], line["target"], line["backend"]) == (101, "/chat", "s1")
 
 
 async def test_a_reload_begins_and_ends_it(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         client, backend = await rig.asked()
         await backend.answer(client)
         for path, changes in (
@@ -182,12 +182,12 @@ async def test_a_reload_begins_and_ends_it(tmp_path):
             await client.say(get(path))
             await backend.message()
             await backend.answer(client)
-    assert [line["target"] for line in lines(tmp_path)] == ["/", "/on"]
+    assert [line["target"] for line in log_lines(tmp_path)] == ["/", "/on"]
 
 
 async def test_a_reload_that_names_a_file_that_cannot_be_written_changes_nothing(tmp_path):
     lost = 'access_log = "nowhere/access.log"'
     async with scripted(tmp_path, listener=LOGGED) as rig:
         with pytest.raises(ConfigError, match=r"nowhere/access\.log: no such file or directory"):
-            await Scene(rig, tmp_path).change((LOGGED, lost))
+            await RigConfig(rig, tmp_path).change((LOGGED, lost))
         assert rig.plane.settings.listeners[0].access_log == tmp_path / "access.log"

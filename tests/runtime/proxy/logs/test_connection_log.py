@@ -19,21 +19,21 @@ from tests.runtime.proxy.fast_path.test_websockets_in_c import (
     talk,
 )
 from tests.runtime.proxy.http2_client import opened_websocket
-from tests.runtime.proxy.listeners.test_reload import Scene
-from tests.runtime.proxy.listeners.test_sni import OTHER, hello, routes
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.listeners.test_reload import RigConfig
+from tests.runtime.proxy.listeners.test_sni import OTHER_NAME, client_hello, sni_routes
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.wire import Origin, Wire
 
 
 def assert_last(folder: Path, **expected: Any) -> None:
-    line = lines(folder)[-1]
+    line = log_lines(folder)[-1]
     assert {key: line.get(key) for key in expected} == expected
 
 
-async def connected(rig: Rig) -> tuple[Wire, Wire]:
+async def tcp_tunnel(rig: Rig) -> tuple[Wire, Wire]:
     """Return both sides of a TCP tunnel that has carried two bytes."""
     client = await rig.exchange(b"hi")
     backend = await rig.accept()
@@ -53,7 +53,7 @@ async def connected(rig: Rig) -> tuple[Wire, Wire]:
 )
 async def test_a_tcp_connection_is_logged_with_the_side_that_ends_it(tmp_path, ended_by, error):
     async with scripted(tmp_path, protocol="tcp", listener=LOGGED) as rig:
-        client, backend = await connected(rig)
+        client, backend = await tcp_tunnel(rig)
         for _ in range(20):
             await talk(client, backend)
         first, second = (client, backend) if ended_by == "client" else (backend, client)
@@ -64,7 +64,7 @@ async def test_a_tcp_connection_is_logged_with_the_side_that_ends_it(tmp_path, e
         else:
             await first.close()
         await second.gone()
-    assert len(lines(tmp_path)) == 1
+    assert len(log_lines(tmp_path)) == 1
     assert_last(tmp_path, ended_by=ended_by, error=error, bytes=80, received_bytes=42)
     assert_last(tmp_path, event="connection_end", client="127.0.0.1", pool="app", backend="s1")
 
@@ -72,7 +72,7 @@ async def test_a_tcp_connection_is_logged_with_the_side_that_ends_it(tmp_path, e
 @pytest.mark.parametrize("messages", [0, 10])
 async def test_a_download_after_a_half_close_is_counted_exactly(tmp_path, messages):
     async with scripted(tmp_path, protocol="tcp", listener=LOGGED) as rig:
-        client, backend = await connected(rig)
+        client, backend = await tcp_tunnel(rig)
         for _ in range(messages):
             await talk(client, backend)
         await client.fin()
@@ -99,22 +99,22 @@ async def test_a_refused_address_is_logged(tmp_path):
 
 async def test_a_connection_without_a_backend_names_those_that_were_tried(tmp_path):
     async with scripted(tmp_path, protocol="tcp", listener=LOGGED) as rig:
-        await connected(rig)
+        await tcp_tunnel(rig)
         rig.origins["s1"].close()
         await (await rig.client()).gone()
-    (line,) = (each for each in lines(tmp_path) if each["status"] != 200)
+    (line,) = (each for each in log_lines(tmp_path) if each["status"] != 200)
     assert (line["tried"], line["backend"], line["ended_by"]) == (["s1"], None, "node")
 
 
 async def test_passthrough_is_logged_with_its_server_name_and_its_hello(tmp_path):
-    other, said = Origin(), hello(Site(tmp_path), OTHER)
-    async with scripted(tmp_path, **routes(other, LOGGED)) as rig:
+    other, said = Origin(), client_hello(TlsSite(tmp_path), OTHER_NAME)
+    async with scripted(tmp_path, **sni_routes(other, LOGGED)) as rig:
         await (await rig.exchange(get(b"/"))).gone()
         await rig.exchange(said)
         await (await other.accept()).hear(said)
         other.close()
-    assert lines(tmp_path)[0]["reason"] == "not_tls"
-    assert_last(tmp_path, host=OTHER, pool="other", received_bytes=len(said))
+    assert log_lines(tmp_path)[0]["reason"] == "not_tls"
+    assert_last(tmp_path, host=OTHER_NAME, pool="other", received_bytes=len(said))
 
 
 @pytest.mark.parametrize("unusual", [[], [BY_PYTHON]])
@@ -127,7 +127,7 @@ async def test_the_end_of_a_websocket_refers_to_its_request(tmp_path, unusual):
         await client.until(b"early")
         await talk(client, backend)
         assert not is_compiled() or bool(by_python(rig)) == bool(unusual)
-    first = lines(tmp_path)[-2]
+    first = log_lines(tmp_path)[-2]
     request = {key: first[key] for key in ("method", "target", "host", "pool", "backend", "key")}
     assert_last(tmp_path, request=request, request_id=first["request_id"], client="192.0.2.7")
     assert_last(tmp_path, event="tunnel_end", protocol="WebSocket", bytes=9, received_bytes=2)
@@ -138,7 +138,7 @@ async def test_a_tunnel_keeps_only_the_start_of_a_long_target(tmp_path):
         client, backend, _ = await asked(rig, target=b"/" + b"a" * TARGET_BYTES_MAX)
         await backend.say(switching())
         await client.head()
-    assert len(lines(tmp_path)[-1]["request"]["target"]) == TARGET_BYTES_MAX
+    assert len(log_lines(tmp_path)[-1]["request"]["target"]) == TARGET_BYTES_MAX
 
 
 async def test_a_websocket_in_http2_is_logged_at_its_end(tmp_path):
@@ -168,7 +168,7 @@ async def test_a_log_that_a_reload_adds_gets_the_tunnels_that_are_open(tmp_path)
         client, backend, _ = await asked(rig, b"X-Forwarded-For: 192.0.2.7")
         await backend.say(switching())
         await client.head()
-        await Scene(rig, tmp_path).change(("# no log", LOGGED))
+        await RigConfig(rig, tmp_path).change(("# no log", LOGGED))
         await talk(client, backend)
     assert_last(tmp_path, protocol="WebSocket", bytes=4, partial=True, client="192.0.2.7")
-    assert lines(tmp_path)[-1]["request"]["pool"] == "app"
+    assert log_lines(tmp_path)[-1]["request"]["pool"] == "app"

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config import load
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import head, ok, post, post_chunked
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.upstream.test_http2_backends import SWITCHED, WEBSOCKET
@@ -237,7 +237,7 @@ async def test_a_closed_path_is_refused_by_http2_and_leaves_the_connection_to_ot
         backend = await rig.accept_request()
         await backend.say(ok())
         assert (await client.answer(stream)).status == 200
-    logged = [(each["route"], each["status"], each["backend"]) for each in lines(tmp_path)]
+    logged = [(each["route"], each["status"], each["backend"]) for each in log_lines(tmp_path)]
     assert logged == [("/closed", 403, None), ("/closed", 403, None), ("", 200, "s1")]
 
 

@@ -17,7 +17,7 @@ from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.wire import Message
 
 
-class Hosts:
+class IngressHosts:
     """Sites in front of the rig's backends: `s1` in the pool `one`, and `s2` in `two`."""
 
     def __init__(self, rig: Rig) -> None:
@@ -46,16 +46,16 @@ class Hosts:
 
 
 @asynccontextmanager
-async def serving(folder: Path) -> AsyncIterator[Hosts]:
+async def ingress_hosts(folder: Path) -> AsyncIterator[IngressHosts]:
     async with scripted(folder, "s1", "s2") as rig:
         (own,) = rig.plane.settings.listeners
         listener = own.model_copy(update={"ingress": True, "first_route_wins": True})
         await rig.plane.apply(rig.plane.settings.model_copy(update={"listeners": (listener,)}))
-        yield Hosts(rig)
+        yield IngressHosts(rig)
 
 
 async def test_a_session_stays_remembered_until_its_own_pool_is_replaced(tmp_path: Path) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         await hosts.put("a.test", pool="one")
         cookie = (
             b"Cookie: " + (await hosts.ask(b"a.test", "s1")).all("set-cookie")[0].split(b";")[0]
@@ -85,7 +85,7 @@ async def test_the_cookie_name_of_one_site_takes_no_cookie_from_another(tmp_path
         await origin.answer(client, b"", b"Connection: close")
         return request.all("cookie")
 
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         await hosts.put("a.test", pool="one")
         await hosts.put("*.b.test", pool="two")
         assert await passed(b"x.b.test", "s2") == [b"JSESSIONID=1; a=3"]
@@ -100,7 +100,7 @@ async def test_the_cookie_name_of_one_site_takes_no_cookie_from_another(tmp_path
 async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
     tmp_path: Path,
 ) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         await hosts.put("*.a.test", answer={"status": 201})
         await hosts.put("*.a.*", answer={"status": 202})
         assert (await hosts.ask(b"x.a.test")).status == 201
@@ -123,7 +123,7 @@ async def test_only_the_most_specific_site_applies_and_a_new_refusal_at_once(
 )
 @pytest.mark.parametrize("site", ["x.a.test", "*.a.test"])
 async def test_a_site_cannot_pass_through_a_host_of_the_file(tmp_path, site, own, is_passed):
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         plane = hosts.rig.plane
         routes = (RouteSettings(refuse=403, **own),)
         listener = plane.settings.listeners[0].model_copy(update={"routes": routes})
@@ -134,7 +134,7 @@ async def test_a_site_cannot_pass_through_a_host_of_the_file(tmp_path, site, own
 
 
 async def test_a_tunnel_ends_when_its_site_refuses_it(tmp_path: Path) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         await hosts.put("a.test", pool="one")
         upgrade = b"Connection: upgrade", b"Upgrade: websocket"
         client, origin = await hosts.rig.asked(head(b"GET / HTTP/1.1", b"Host: a.test", *upgrade))
@@ -145,7 +145,7 @@ async def test_a_tunnel_ends_when_its_site_refuses_it(tmp_path: Path) -> None:
 
 
 async def test_a_worker_needs_only_what_has_changed(tmp_path: Path) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         old = await hosts.put("a.test", pool="one")
         del hosts.sites["a.test"]
         new = await hosts.put("b.test", pool="two")
@@ -158,7 +158,7 @@ async def test_the_node_answers_health_checks_at_hosts_without_a_site(tmp_path: 
     async def statuses(host: bytes) -> list[int]:
         return [(await hosts.ask(host, path=path)).status for path in (b"/healthz", b"/other")]
 
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         settings = hosts.rig.plane.settings
         listener = settings.listeners[0].model_copy(update={"pool": None})
         await hosts.rig.plane.apply(settings.model_copy(update={"listeners": (listener,)}))
@@ -169,7 +169,7 @@ async def test_the_node_answers_health_checks_at_hosts_without_a_site(tmp_path: 
 
 
 async def test_routes_of_broader_sites_follow_only_where_a_site_names_them(tmp_path: Path) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         hosts.sites["x.a.test"] = Site(then_plain=("**.a.test", "**.test", "**.gone"))
         await hosts.put("**.test", answer={"status": 201})
         await hosts.put("**.a.test", path="/a", answer={"status": 202})
@@ -181,7 +181,7 @@ async def test_routes_of_broader_sites_follow_only_where_a_site_names_them(tmp_p
 
 
 async def test_the_listener_of_a_gateway_comes_and_goes_without_a_reload(tmp_path: Path) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         hosts.sites[site_key("shop", "a.test")] = Site(plain=(RouteSettings(refuse=403),))
         settings, plane = await hosts.put("a.test", answer={"status": 201}), hosts.rig.plane
         (own,), lineage = settings.listeners, plane.stream_listeners[0].pools.lineage

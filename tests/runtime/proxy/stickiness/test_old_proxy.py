@@ -8,14 +8,14 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.rig import scripted
 from tests.runtime.proxy.stickiness.test_stickiness import (
     BY_ADDRESS,
-    BY_COOKIE,
+    BY_COOKIE_20M,
     sealed,
     served,
     with_cookie,
 )
 
 OLD = "\n[pool.app.old_proxy]\n"
-WHOLE = f'{BY_COOKIE}{OLD}cookie = "SRV"\n'
+WHOLE = f'{BY_COOKIE_20M}{OLD}cookie = "SRV"\n'
 BY_ID = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "ID"\n'
 NAMES_S2 = b"Cookie: SRV=s2"
 
@@ -50,7 +50,7 @@ async def test_a_mapped_address_has_another_hash(tmp_path, mapped, backend):
         await served(rig, backend)
 
 
-@pytest.mark.parametrize("sticky", [BY_COOKIE, WHOLE + 'server = [{ name = "s1" }]'])
+@pytest.mark.parametrize("sticky", [BY_COOKIE_20M, WHOLE + 'server = [{ name = "s1" }]'])
 async def test_a_name_has_no_effect_unless_the_file_asks_for_it(tmp_path, sticky):
     async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
         await served(rig, "s1", NAMES_S2)
@@ -127,7 +127,7 @@ async def test_a_backend_gets_its_cookie_without_the_prefix(tmp_path):
 
 
 async def test_an_id_behind_a_cookie_rule_undoes_no_move(tmp_path):
-    sticky = f'{BY_COOKIE}\n{BY_ID}{OLD}cookie = "ID"\npart = "suffix"'
+    sticky = f'{BY_COOKIE_20M}\n{BY_ID}{OLD}cookie = "ID"\npart = "suffix"'
     async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
         await served(rig, "s2", b"Cookie: ID=7.s2")
         for is_healthy in (False, True):

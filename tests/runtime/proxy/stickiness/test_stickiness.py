@@ -11,7 +11,7 @@ from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import COOKIE_SECRET, Rig, scripted
 from tests.runtime.proxy.wire import Message
 
-BY_COOKIE = '[[pool.app.sticky]]\nby = "cookie"\nttl = "20m"'
+BY_COOKIE_20M = '[[pool.app.sticky]]\nby = "cookie"\nttl = "20m"'
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 KEY = SessionKey(b"0123456789abcdef")
@@ -62,7 +62,7 @@ def opened(cookie: bytes) -> LbCookie:
 
 
 async def test_a_new_client_gets_a_cookie_that_brings_it_back(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", "s3", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", "s3", sticky=BY_COOKIE_20M) as rig:
         _, response = await served(rig, "s1")
         value, *attributes = response["set-cookie"].split(b"; ")
         assert value.startswith(b"MESHLB=")
@@ -78,7 +78,7 @@ async def test_a_new_client_gets_a_cookie_that_brings_it_back(tmp_path):
 
 
 async def test_a_cookie_can_outlive_the_browser_and_be_for_all_sites(tmp_path):
-    sticky = BY_COOKIE + '\npersistent = true\nsame_site = "none"'
+    sticky = BY_COOKIE_20M + '\npersistent = true\nsame_site = "none"'
     async with scripted(tmp_path, "s1", sticky=sticky) as rig:
         _, response = await served(rig, "s1")
         cookie, plain = response.expect("set-cookie", 2)
@@ -93,7 +93,7 @@ async def test_a_cookie_can_outlive_the_browser_and_be_for_all_sites(tmp_path):
 
 
 async def test_the_cookie_of_the_proxy_is_taken_out_and_others_stay(tmp_path):
-    async with scripted(tmp_path, "s1", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", sticky=BY_COOKIE_20M) as rig:
         _, response = await served(rig, "s1")
         cookie = response.cookie
         request, _ = await served(rig, "s1", b"Cookie: a=1; " + cookie + b"; b=2")
@@ -104,7 +104,7 @@ async def test_the_cookie_of_the_proxy_is_taken_out_and_others_stay(tmp_path):
 
 
 async def test_the_cookies_of_the_application_pass_next_to_that_of_the_proxy(tmp_path):
-    async with scripted(tmp_path, "s1", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", sticky=BY_COOKIE_20M) as rig:
         client, backend = await rig.asked()
         await backend.say(ok(b"", b"Set-Cookie: app=1; Path=/", b"Set-Cookie: b=2"))
         response = await client.message()
@@ -127,7 +127,7 @@ async def test_the_cookies_of_the_application_pass_next_to_that_of_the_proxy(tmp
     ids=range(7),
 )
 async def test_a_cookie_that_we_did_not_seal_is_replaced(tmp_path, value):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         request, response = await served(rig, "s1", with_cookie(value))
         assert "cookie" not in request or b"MESHLB" not in request["cookie"]
         assert opened(response.cookie).backend == "s1"
@@ -147,7 +147,7 @@ async def test_a_cookie_that_we_did_not_seal_is_replaced(tmp_path, value):
 async def test_a_response_that_caches_may_share_says_that_they_must_not_share_the_cookie(
     tmp_path, lines, is_guarded
 ):
-    async with scripted(tmp_path, "s1", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", sticky=BY_COOKIE_20M) as rig:
         client, backend = await rig.asked()
         await backend.say(ok(b"", *lines))
         response = await client.message()
@@ -173,7 +173,7 @@ async def test_who_leaves_for_a_login_has_a_young_cookie(
     tmp_path, status, lines, same_site, is_renewed
 ):
     """Chromium sends it with the form that the login ends with if it is two minutes old at most."""
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE + same_site) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M + same_site) as rig:
         for used_s_ago, renewed in ((45, is_renewed), (0, False)):
             cookie = sealed(backend="s2", made_s_ago=60, used_s_ago=used_s_ago)
             client = await rig.exchange(get(b"/login", with_cookie(cookie), b"Connection: close"))
@@ -190,7 +190,7 @@ async def test_who_leaves_for_a_login_has_a_young_cookie(
 
 
 async def test_pools_of_one_host_leave_each_other_their_cookies(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         theirs = sealed(pool="other")
         _, response = await served(rig, "s1", with_cookie(theirs))
         ours = response.cookie
@@ -205,7 +205,7 @@ async def test_pools_of_one_host_leave_each_other_their_cookies(tmp_path):
 async def test_a_browser_that_was_here_by_tls_is_known_again_without(tmp_path, said):
     """It neither sends the `Secure` cookie by plain HTTP nor takes another one of its name."""
     trusting = 'trusted_proxies = ["127.0.0.1"]'
-    async with scripted(tmp_path, "s1", "s2", listener=trusting, sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", listener=trusting, sticky=BY_COOKIE_20M) as rig:
         _, response = await served(rig, "s1", said)
         by_tls = response.cookie
         assert response["set-cookie"] == by_tls + b"; Path=/; HttpOnly; Secure"
@@ -219,7 +219,7 @@ async def test_a_browser_that_was_here_by_tls_is_known_again_without(tmp_path, s
 
 
 async def test_a_cold_table_takes_the_pin_from_the_clients_cookie(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         cookie = sealed(backend="s2", epoch=3, made_s_ago=50, used_s_ago=50)
         _, response = await served(rig, "s2", with_cookie(cookie))
         assert "set-cookie" not in response
@@ -228,7 +228,7 @@ async def test_a_cold_table_takes_the_pin_from_the_clients_cookie(tmp_path):
 
 
 async def test_a_newer_pin_overrules_the_cookie_and_is_sealed_anew(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         await served(rig, "s2", with_cookie(sealed(backend="s2")))
         rig.table.pins[KEY] = replace(rig.table.pins[KEY], backend=BackendName("s1"), epoch=1)
         _, response = await served(rig, "s1", with_cookie(sealed(backend="s2")))
@@ -240,7 +240,7 @@ async def test_a_newer_pin_overrules_the_cookie_and_is_sealed_anew(tmp_path):
 async def test_a_cookie_is_sealed_again_after_a_quarter_of_its_ttl(
     tmp_path, used_s_ago, is_refreshed
 ):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         cookie = sealed(made_s_ago=900, used_s_ago=used_s_ago)
         _, response = await served(rig, "s2", with_cookie(cookie))
         assert ("set-cookie" in response) is is_refreshed
@@ -251,7 +251,7 @@ async def test_a_cookie_is_sealed_again_after_a_quarter_of_its_ttl(
 
 
 async def test_a_session_that_was_idle_beyond_its_ttl_starts_again_at_the_same_backend(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         cookie = sealed(backend="s2", made_s_ago=9_000, used_s_ago=1_600)
         _, response = await served(rig, "s2", with_cookie(cookie))
         assert opened(response.cookie).backend == "s2"
@@ -261,7 +261,7 @@ async def test_a_session_that_was_idle_beyond_its_ttl_starts_again_at_the_same_b
 
 
 async def test_max_age_ends_a_session_that_is_in_use(tmp_path):
-    sticky = BY_COOKIE + '\nmax_age = "1h"'
+    sticky = BY_COOKIE_20M + '\nmax_age = "1h"'
     async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
         young, old = (sealed(made_s_ago=age, used_s_ago=9) for age in (3_500, 3_700))
         await served(rig, "s2", with_cookie(young))
@@ -272,7 +272,7 @@ async def test_max_age_ends_a_session_that_is_in_use(tmp_path):
 
 
 async def test_a_session_that_moves_keeps_its_age(tmp_path):
-    sticky = BY_COOKIE + '\nmax_age = "1h"'
+    sticky = BY_COOKIE_20M + '\nmax_age = "1h"'
     async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
         cookie = sealed(backend="s2", made_s_ago=3_000)
         await served(rig, "s2", with_cookie(cookie))
@@ -284,7 +284,7 @@ async def test_a_session_that_moves_keeps_its_age(tmp_path):
 
 
 async def test_a_session_whose_backend_refuses_keeps_its_age(tmp_path, unhurried):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         cookie = sealed(backend="s2", made_s_ago=3_000)
         await served(rig, "s2", with_cookie(cookie))
         rig.origins["s2"].close()
@@ -292,11 +292,11 @@ async def test_a_session_whose_backend_refuses_keeps_its_age(tmp_path, unhurried
         assert opened(response.cookie).made_at == opened(cookie).made_at
 
 
-@pytest.mark.parametrize("sticky", [BY_COOKIE, BY_HEADER])
+@pytest.mark.parametrize("sticky", [BY_COOKIE_20M, BY_HEADER])
 async def test_a_draining_backend_keeps_its_sessions_and_gets_no_new_ones(tmp_path, sticky):
     async with scripted(tmp_path, "s1", "s2", sticky=sticky) as rig:
         _, response = await served(rig, "s1", b"X-Key: old")
-        old = [b"X-Key: old", *([with_cookie(response.cookie)] if sticky == BY_COOKIE else [])]
+        old = [b"X-Key: old", *([with_cookie(response.cookie)] if sticky == BY_COOKIE_20M else [])]
         rig.backend("s1").set_admin_state(BackendState.DRAINING)
         for number in range(3):
             await served(rig, "s2", b"X-Key: new-%d" % number)
@@ -317,7 +317,7 @@ async def test_maintenance_moves_a_session_once(tmp_path):
 
 
 async def test_a_backend_that_is_down_loses_its_sessions_once(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         _, response = await served(rig, "s1")
         rig.backend("s1").set_healthy(False)
         _, moved = await served(rig, "s2", with_cookie(response.cookie))
@@ -330,7 +330,7 @@ async def test_a_backend_that_is_down_loses_its_sessions_once(tmp_path):
 
 
 async def test_a_pin_of_a_backend_that_no_longer_exists_moves(tmp_path):
-    async with scripted(tmp_path, "s1", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", sticky=BY_COOKIE_20M) as rig:
         _, response = await served(rig, "s1", with_cookie(sealed(backend="gone", epoch=4)))
         assert opened(response.cookie).epoch == 5
         (claim,) = rig.table.claims
@@ -399,7 +399,7 @@ async def test_only_a_trusted_proxy_says_for_whom_it_asks(tmp_path, trusted):
 
 
 async def test_an_http10_client_is_pinned_by_cookie_as_well(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         _, first = await served(rig, "s1")
         client = await rig.exchange(head(b"GET / HTTP/1.0", with_cookie(first.cookie)))
         backend = await rig.accept_request("s1")

@@ -8,7 +8,7 @@ import trio
 
 from tests.peers.harness.collector import Collector
 from tests.runtime.proxy.listeners.test_reload import BY_HEADER
-from tests.runtime.proxy.logs.test_access_log import LOGGED, lines
+from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
 
@@ -28,7 +28,7 @@ def told(directory: Path, collector: Collector) -> list[dict[str, Any]]:
         waits = [name for name in WAITS if fields[prefix + name] >= 1_000]
         return words | ({"waits": waits} if waits else {})
 
-    logged = {line["trace_id"]: summary(line, "") for line in lines(directory)}
+    logged = {line["trace_id"]: summary(line, "") for line in log_lines(directory)}
     spans = collector.spans
     assert logged == {
         each.span.trace_id.hex(): summary(each.attributes, "meshlb.") for each in spans
@@ -67,7 +67,7 @@ async def test_a_wait_in_the_queue_is_told(tmp_path, collector, unhurried, liste
         await backend.answer(client)
         await backend.message()
         await backend.answer(waiting)
-    assert [line["queue_ms"] >= 1_000 for line in lines(tmp_path)] == [False, False, True]
+    assert [line["queue_ms"] >= 1_000 for line in log_lines(tmp_path)] == [False, False, True]
     if listener == RECORDED:
         assert told(tmp_path, collector)[-1] == {"backend": "s1", "waits": ["queue_ms"]}
 
@@ -149,4 +149,4 @@ async def test_a_log_can_be_limited_to_errors_and_slow_requests(tmp_path, unhurr
         await backend.message()
         await client.close()
         await eventually(lambda: not rig.backend().connections)
-    assert [line["target"] for line in lines(tmp_path)] == ["/slow", "/failed", "/left"]
+    assert [line["target"] for line in log_lines(tmp_path)] == ["/slow", "/failed", "/left"]

@@ -14,7 +14,7 @@ from meshlb.native import is_compiled
 from meshlb.proxy.traces.variables import ignored_variables
 from tests.runtime.proxy.fast_path.test_plans import TRUSTED, by_python, exchange, warmed_up
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.listeners.test_reload import Scene
+from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.logins.test_route_logins import ASKS, asked, asking
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import scripted
@@ -179,7 +179,7 @@ async def test_a_reload_turns_tracing_on_and_off(tmp_path, collector):
     tracing = f'tracing = {{ endpoint = "{collector.url}/own", service = "lb" }}'
     async with scripted(tmp_path, listener="compress = false") as rig:
         client, backend = await warmed_up(rig, get(), ok())
-        scene = Scene(rig, tmp_path)
+        scene = RigConfig(rig, tmp_path)
         await scene.change(("compress = false", tracing))
         await exchange(client, backend, get(b"/on"))
         await client.say(get(b"/meanwhile"))
@@ -221,7 +221,7 @@ async def test_clients_are_served_if_the_sdk_refuses_a_variable(tmp_path, collec
     async with scripted(tmp_path, listener="tracing = {}") as rig:
         await warmed_up(rig, get(), ok())
         assert "missing" in rig.plane.tracers.failure
-        await Scene(rig, tmp_path).change(("tracing = {}", ""))
+        await RigConfig(rig, tmp_path).change(("tracing = {}", ""))
         assert not rig.plane.tracers.failure
 
 
@@ -229,4 +229,4 @@ async def test_the_error_for_a_missing_sdk_names_the_extra(tmp_path, collector, 
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
     async with scripted(tmp_path, listener="compress = false") as rig:
         with pytest.raises(ConfigError, match=r"pip install '\.\[tracing\]'"):
-            await Scene(rig, tmp_path).change(("compress = false", "tracing = {}"))
+            await RigConfig(rig, tmp_path).change(("compress = false", "tracing = {}"))

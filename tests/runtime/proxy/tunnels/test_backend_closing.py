@@ -68,18 +68,18 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
     assert len(closed) == 3 * LOOKS_MAX
 
 
-EVENTS = b"HTTP/1.1 200 OK\r\nContent-Type: Text/Event-Stream\r\n"
+EVENTS_START = b"HTTP/1.1 200 OK\r\nContent-Type: Text/Event-Stream\r\n"
 CHUNKS = b"Transfer-Encoding: chunked\r\n\r\n9\r\n"
 
 
 @pytest.mark.parametrize(
     ("asked", "said", "is_ended"),
     [
-        (get(), EVENTS + CHUNKS + b"data: 1\n\n\r\n", True),
-        (get(), EVENTS + b"\r\ndata: 1\n\n", True),
-        (get(), EVENTS + CHUNKS + b"data: 1", False),
+        (get(), EVENTS_START + CHUNKS + b"data: 1\n\n\r\n", True),
+        (get(), EVENTS_START + b"\r\ndata: 1\n\n", True),
+        (get(), EVENTS_START + CHUNKS + b"data: 1", False),
         (get(), b"HTTP/1.1 200 OK\r\n" + CHUNKS + b"data: 1\n\n\r\n", False),
-        (post(b"?"), EVENTS + CHUNKS + b"data: 1\n\n\r\n", False),
+        (post(b"?"), EVENTS_START + CHUNKS + b"data: 1\n\n\r\n", False),
     ],
     ids=["chunked", "until close", "within a chunk", "download", "post"],
 )

@@ -8,7 +8,7 @@ from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.test_backend_closing import CHUNKS, EVENTS
+from tests.runtime.proxy.tunnels.test_backend_closing import CHUNKS, EVENTS_START
 from tests.runtime.proxy.tunnels.test_surplus_closing import COME_BACK
 from tests.runtime.proxy.upgrade.test_handover import tunnel
 
@@ -96,7 +96,7 @@ async def test_an_event_stream_of_a_room_is_ended(tmp_path, is_known, rest):
             await backend.answer(client)
             await client.say(get())
             await backend.message()
-        await backend.say(EVENTS + CHUNKS + b"data: 1" + rest)
+        await backend.say(EVENTS_START + CHUNKS + b"data: 1" + rest)
         await client.until(b"data: 1")
         await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)
         close_all_rooms(rig)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import trio
 
 from meshlb.net.reactor import Reactor
-from tests.runtime.proxy.tunnels.test_tunnel import Rig, running
+from tests.runtime.proxy.tunnels.test_tunnel import TunnelRig, running
 
 TUNNELS = int(os.environ.get("MESHLB_TUNNELS", "120"))
 SEED = int(os.environ.get("MESHLB_SEED", "1"))
@@ -99,7 +99,7 @@ def judge(client: End, backend: End, seed: str) -> None:
             assert end.saw_reset or end.resets, seed
 
 
-async def use_tunnel(rig: Rig, seed: str, *, resets: bool) -> tuple[int, int]:
+async def use_tunnel(rig: TunnelRig, seed: str, *, resets: bool) -> tuple[int, int]:
     """Carry out what the seed says; returns how many bytes went up and down."""
     streams = rig.tunnel()
     client, backend = (
@@ -117,7 +117,7 @@ async def use_tunnel(rig: Rig, seed: str, *, resets: bool) -> tuple[int, int]:
     return len(backend.received), len(client.received)
 
 
-async def use_tunnels(rig: Rig, *, resets: bool) -> tuple[int, int]:
+async def use_tunnels(rig: TunnelRig, *, resets: bool) -> tuple[int, int]:
     """Many of them at a time, one seed each."""
     moved: list[tuple[int, int]] = []
     limit = trio.CapacityLimiter(AT_A_TIME)
@@ -165,7 +165,7 @@ async def test_no_order_of_events_keeps_a_byte_from_arriving():
         await gone(rig)
 
 
-async def gone(rig: Rig) -> None:
+async def gone(rig: TunnelRig) -> None:
     """All tunnels have ended, and hold nothing."""
     while rig.released < TUNNELS:  # noqa: ASYNC110 - it depends on many tunnels
         await trio.sleep(0.005)

@@ -29,7 +29,7 @@ def before_its_tunnel(reactor: Reactor, sock: SocketChannel) -> ReactorStream:
     return TunnelEnd(reactor, sock)
 
 
-class Rig:
+class TunnelRig:
     """Tunnels between outer sockets, and what they reported."""
 
     def __init__(self, reactor: Reactor) -> None:
@@ -99,8 +99,8 @@ def tcp_pair() -> tuple["trio.socket.SocketType", socket.socket]:
 
 
 @asynccontextmanager
-async def running(make_reactor: Callable[[], Reactor] = Reactor) -> AsyncIterator[Rig]:
-    rig = Rig(make_reactor())
+async def running(make_reactor: Callable[[], Reactor] = Reactor) -> AsyncIterator[TunnelRig]:
+    rig = TunnelRig(make_reactor())
     try:
         with trio.fail_after(TEST_S_MAX):
             async with trio.open_nursery() as nursery:
@@ -116,7 +116,7 @@ async def running(make_reactor: Callable[[], Reactor] = Reactor) -> AsyncIterato
 
 
 @pytest.fixture
-async def rig() -> AsyncIterator[Rig]:
+async def rig() -> AsyncIterator[TunnelRig]:
     async with running() as made:
         yield made
 
@@ -132,7 +132,7 @@ async def read_all(stream: trio.SocketStream) -> bytes:
     return bytes(received)
 
 
-async def test_bytes_go_both_ways_and_are_counted_per_direction(rig: Rig):
+async def test_bytes_go_both_ways_and_are_counted_per_direction(rig: TunnelRig):
     client, backend = rig.tunnel()
     await client.send_all(b"ping")
     assert await backend.receive_some() == b"ping"
@@ -147,7 +147,7 @@ async def test_bytes_go_both_ways_and_are_counted_per_direction(rig: Rig):
     assert rig.watched == 0
 
 
-async def test_a_half_closed_tunnel_goes_on_in_the_other_direction(rig: Rig):
+async def test_a_half_closed_tunnel_goes_on_in_the_other_direction(rig: TunnelRig):
     client, backend = rig.tunnel()
     await client.send_all(b"request")
     await client.send_eof()
@@ -161,7 +161,7 @@ async def test_a_half_closed_tunnel_goes_on_in_the_other_direction(rig: Rig):
     assert rig.released == 1
 
 
-async def test_a_slow_reader_gets_every_byte_after_the_sender_has_closed(rig: Rig):
+async def test_a_slow_reader_gets_every_byte_after_the_sender_has_closed(rig: TunnelRig):
     payload = random.Random(7).randbytes(8 << 20)
     client, backend = rig.tunnel()
 
@@ -179,7 +179,7 @@ async def test_a_slow_reader_gets_every_byte_after_the_sender_has_closed(rig: Ri
     await backend.aclose()
 
 
-async def test_a_slow_reader_holds_its_sender_back_instead_of_filling_memory(rig: Rig):
+async def test_a_slow_reader_holds_its_sender_back_instead_of_filling_memory(rig: TunnelRig):
     client, _backend = rig.tunnel()
     sent = 0
     with trio.move_on_after(0.5):
@@ -225,7 +225,7 @@ async def test_bulk_goes_from_socket_to_socket_without_being_read():
         assert rig.counters.relayed_up_bytes == rounds * len(payload) + 3 * len(b"message")
 
 
-async def test_both_directions_at_once_stay_in_order(rig: Rig):
+async def test_both_directions_at_once_stay_in_order(rig: TunnelRig):
     client, backend = rig.tunnel()
     up, down = random.Random(1).randbytes(3 << 20), random.Random(2).randbytes(3 << 20)
     got: dict[str, bytes] = {}
@@ -249,7 +249,7 @@ async def test_both_directions_at_once_stay_in_order(rig: Rig):
     assert got == {"up": up, "down": down}
 
 
-async def test_a_reset_at_one_end_is_a_reset_at_the_other(rig: Rig):
+async def test_a_reset_at_one_end_is_a_reset_at_the_other(rig: TunnelRig):
     client, backend = rig.tunnel()
     client.socket.setsockopt(
         socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\x00\x00\x00\x00\x00\x00\x00"
@@ -260,7 +260,7 @@ async def test_a_reset_at_one_end_is_a_reset_at_the_other(rig: Rig):
     assert rig.released == 1
 
 
-async def test_bytes_sent_before_a_reset_arrive_before_it(rig: Rig):
+async def test_bytes_sent_before_a_reset_arrive_before_it(rig: TunnelRig):
     for _ in range(50):
         client, backend = rig.tunnel()
         for number in range(16):
@@ -275,7 +275,7 @@ async def test_bytes_sent_before_a_reset_arrive_before_it(rig: Rig):
         assert len(received) == 30_000
 
 
-async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended(rig: Rig):
+async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended(rig: TunnelRig):
     payload = random.Random(8).randbytes(6 << 20)
     client, backend = rig.tunnel()
     for number in range(16):
@@ -294,7 +294,7 @@ async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended
     assert await read_all(backend) == payload[:sent]
 
 
-async def gone_behind(payload: bytes, rig: Rig) -> trio.SocketStream:
+async def gone_behind(payload: bytes, rig: TunnelRig) -> trio.SocketStream:
     """The client of a tunnel whose backend has said `payload` and then reset."""
     client, backend = rig.tunnel()
     for number in range(16):
@@ -307,7 +307,7 @@ async def gone_behind(payload: bytes, rig: Rig) -> trio.SocketStream:
     return client
 
 
-async def test_a_slow_reader_gets_all_that_came_before_a_reset(rig: Rig):
+async def test_a_slow_reader_gets_all_that_came_before_a_reset(rig: TunnelRig):
     payload = random.Random(8).randbytes(1 << 20)
     client = await gone_behind(payload, rig)
     await trio.sleep(0.3)
@@ -318,7 +318,7 @@ async def test_a_slow_reader_gets_all_that_came_before_a_reset(rig: Rig):
     await eventually(lambda: rig.released == 1)
 
 
-async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(rig: Rig):
+async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(rig: TunnelRig):
     await gone_behind(bytes(1 << 20), rig)
     (tunnel,) = rig.tunnels
     await eventually(lambda: tunnel.upstream.lost)
@@ -328,7 +328,7 @@ async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(ri
     assert rig.released == 1
 
 
-async def test_a_sender_learns_that_the_other_end_has_closed(rig: Rig):
+async def test_a_sender_learns_that_the_other_end_has_closed(rig: TunnelRig):
     client, backend = rig.tunnel()
     for number in range(16):
         await client.send_all(b"message %d" % number)
@@ -341,7 +341,7 @@ async def test_a_sender_learns_that_the_other_end_has_closed(rig: Rig):
     await eventually(lambda: rig.released == 1)
 
 
-async def test_an_answer_arrives_though_its_sender_is_gone_and_still_spoken_to(rig: Rig):
+async def test_an_answer_arrives_though_its_sender_is_gone_and_still_spoken_to(rig: TunnelRig):
     """The client reads late, and says something while the answer is on its way."""
     payload = random.Random(8).randbytes(1 << 20)
     client, backend = rig.tunnel()
@@ -360,7 +360,7 @@ async def test_an_answer_arrives_though_its_sender_is_gone_and_still_spoken_to(r
     assert received == payload
 
 
-async def test_a_closed_end_does_not_push_its_last_bytes_past_the_bound(rig: Rig):
+async def test_a_closed_end_does_not_push_its_last_bytes_past_the_bound(rig: TunnelRig):
     client, backend = rig.tunnel()
     await client.send_eof()
     assert await read_all(backend) == b""
@@ -379,7 +379,9 @@ async def test_a_closed_end_does_not_push_its_last_bytes_past_the_bound(rig: Rig
     assert rig.released == 1
 
 
-async def test_an_idle_tunnel_is_closed_and_a_living_one_renews_its_lease(rig: Rig, unhurried):
+async def test_an_idle_tunnel_is_closed_and_a_living_one_renews_its_lease(
+    rig: TunnelRig, unhurried
+):
     client, backend = rig.tunnel(idle_s=0.6, renew_every_s=0.1)
     for _ in range(8):
         await client.send_all(b".")
@@ -391,7 +393,7 @@ async def test_an_idle_tunnel_is_closed_and_a_living_one_renews_its_lease(rig: R
     assert rig.released == 1
 
 
-async def test_a_tunnel_that_has_ended_is_not_held_until_it_would_have_been_idle(rig: Rig):
+async def test_a_tunnel_that_has_ended_is_not_held_until_it_would_have_been_idle(rig: TunnelRig):
     client, backend = rig.tunnel(idle_s=3_600.0, renew_every_s=3_600.0)
     await client.aclose()
     await backend.aclose()
@@ -403,7 +405,7 @@ async def test_a_tunnel_that_has_ended_is_not_held_until_it_would_have_been_idle
     assert deadlines.next_at == float("inf")
 
 
-async def test_a_tunnel_renews_its_lease_no_more_often_than_it_says(rig: Rig):
+async def test_a_tunnel_renews_its_lease_no_more_often_than_it_says(rig: TunnelRig):
     rig.tunnel(idle_s=3_600.0, renew_every_s=300.0)
     now = trio.current_time()
     for later_s in range(0, 1_000, 10):
@@ -411,7 +413,7 @@ async def test_a_tunnel_renews_its_lease_no_more_often_than_it_says(rig: Rig):
     assert rig.renewals == 3
 
 
-async def test_a_thousand_tunnels_leave_nothing_behind(rig: Rig):
+async def test_a_thousand_tunnels_leave_nothing_behind(rig: TunnelRig):
     for _ in range(10):
         pairs = [rig.tunnel() for _ in range(100)]
         for client, backend in pairs:

@@ -11,7 +11,7 @@ from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.upgrade.test_handover import tunnel
 
 GOING_AWAY = b"\x88\x02\x03\xe9"
-ANSWER = b"\x88\x82\x00\x00\x00\x00\x03\xe9"
+CLOSE_REPLY = b"\x88\x82\x00\x00\x00\x00\x03\xe9"
 PATIENCE_S = 120.0
 
 
@@ -34,8 +34,8 @@ async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unh
             await backend.hear(b"to %d" % number)
         async with draining(rig):
             await client.hear(GOING_AWAY)
-            await client.say(b"the last words" + ANSWER)
-            await backend.hear(b"the last words" + ANSWER)
+            await client.say(b"the last words" + CLOSE_REPLY)
+            await backend.hear(b"the last words" + CLOSE_REPLY)
             await backend.say(GOING_AWAY)
             await backend.close()
             await client.ended()  # Nothing follows the Close frame.
@@ -51,7 +51,7 @@ async def test_a_client_that_does_not_answer_is_disconnected_and_the_backend_tol
         async with draining(rig):
             await client.hear(GOING_AWAY)
             told = await backend.remains()
-            assert told[:2] == ANSWER[:2]
+            assert told[:2] == CLOSE_REPLY[:2]
             mask, payload = told[2:6], told[6:]
             assert bytes(a ^ b for a, b in zip(payload, mask, strict=False)) == GOING_AWAY[2:]
             await client.gone()

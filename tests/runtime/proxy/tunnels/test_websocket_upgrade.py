@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from meshlb.model import BackendState
 from tests.runtime.proxy.messages import get, head, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.stickiness.test_stickiness import BY_COOKIE
+from tests.runtime.proxy.stickiness.test_stickiness import BY_COOKIE_20M
 from tests.runtime.proxy.wire import Wire
 
 OPENING = get(
@@ -218,7 +218,7 @@ async def test_bytes_after_a_refused_upgrade_with_a_body_are_not_taken_for_a_req
 
 
 async def test_the_switch_carries_the_cookie(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         client = await rig.exchange(OPENING)
         backend = await rig.accept("s1")
         await backend.head()

@@ -20,7 +20,7 @@ from tests.runtime.proxy.listeners.test_proxy_protocol import BY_TLS, ENDS, EXPE
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.patience import NEVER_S, patient_reactor
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, DictTable, Rig, eventually, scripted
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.wire import Wire
 
 UPGRADE = get(
@@ -323,7 +323,7 @@ async def test_a_queued_request_is_served_if_no_process_takes_over(tmp_path):
 
 
 async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener) as rig:
         client = await site.client(rig)
         await client.say(UPGRADE)
@@ -348,7 +348,7 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
 
 
 async def test_an_idle_tls_client_is_served_during_the_pause_and_told_to_reconnect(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener) as rig:
         client = await site.client(rig)
         await eventually(lambda: rig.tally.handshakes == 1 and len(rig.downstreams) == 1)
@@ -360,7 +360,7 @@ async def test_an_idle_tls_client_is_served_during_the_pause_and_told_to_reconne
 
 
 async def test_an_earlier_process_closes_silent_clients_and_serves_half_a_head(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener) as rig:
         silent, slow = await site.client(rig), await site.client(rig)
         await slow.say(get()[:-2])

@@ -11,7 +11,7 @@ from meshlb.upstream.connections.connector import ATTEMPTS_MAX, ENDPOINT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, running, scripted
 from tests.runtime.proxy.wire import Message, Origin, Wire
-from tests.unit.upstream.discovery.test_host_names import Names
+from tests.unit.upstream.discovery.test_host_names import FakeResolver
 
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
@@ -381,7 +381,7 @@ async def with_addresses(folder, count: int, pool: str = ""):
     """Run a rig whose only backend has a name with `count` addresses, each with an origin."""
     first = Origin()
     origins = [first, *(Origin(f"127.0.0.{1 + n}", first.port) for n in range(1, count))]
-    Names(*(origin.host for origin in origins))
+    FakeResolver(*(origin.host for origin in origins))
     async with running(folder, {"s1": f"app.test:{first.port}"}, pool=pool) as rig:
         rig.origins = {origin.host: origin for origin in origins}
         yield rig

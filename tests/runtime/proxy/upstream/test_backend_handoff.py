@@ -19,8 +19,8 @@ from tests.runtime.proxy.messages import head, ok
 from tests.runtime.proxy.patience import patient_reactor
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, Rig, eventually, running, scripted
 from tests.runtime.proxy.wire import Origin
-from tests.unit.upstream.discovery.test_host_names import Names
-from tests.unit.upstream.discovery.test_service_discovery import Scene
+from tests.unit.upstream.discovery.test_host_names import FakeResolver
+from tests.unit.upstream.discovery.test_service_discovery import DiscoveredPool
 
 BY_PAGE = 'path = "/healthz"\ninterval = "50ms"\ntimeout = "1m"\nfall = 3'
 FAILS = head(b"HTTP/1.1 500 Oops", b"Content-Length: 0")
@@ -97,7 +97,7 @@ async def test_a_new_backend_that_hangs_delays_no_client_and_gets_no_session(tmp
 
 
 async def test_a_host_name_keeps_its_addresses_while_name_servers_are_silent(tmp_path):
-    names, origin = Names("127.0.0.1"), Origin()
+    names, origin = FakeResolver("127.0.0.1"), Origin()
     async with running(tmp_path, {"s1": f"app.example:{origin.port}"}) as rig:
         names.takes_s = 3_600
         async with successor(rig, tmp_path) as heir:
@@ -107,7 +107,7 @@ async def test_a_host_name_keeps_its_addresses_while_name_servers_are_silent(tmp
 
 
 async def test_discovered_backends_are_kept_with_those_that_leave():
-    before, after = Scene(), Scene()
+    before, after = DiscoveredPool(), DiscoveredPool()
     before.pool.set_discovered(
         [
             BackendSettings.model_construct(

@@ -15,18 +15,18 @@ from tests.fakes.certificates import Files
 from tests.runtime.proxy.http2_end import Http2End
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, Site, TlsEnd
+from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
 
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    return Site(tmp_path)
+def site(tmp_path: Path) -> TlsSite:
+    return TlsSite(tmp_path)
 
 
-def pool(site: Site, **options: str) -> str:
+def pool(site: TlsSite, **options: str) -> str:
     shown = {"ca": f'"{site.authority.ca}"', "server_name": f'"{NAME}"', **options}
     return f"tls = {{ {', '.join(f'{name} = {value}' for name, value in shown.items() if value)} }}"
 
@@ -72,7 +72,7 @@ class Farm:
 
 @asynccontextmanager
 async def farm(
-    directory: Path, site: Site, *, context: ssl.SSLContext | None = None, **settings: str
+    directory: Path, site: TlsSite, *, context: ssl.SSLContext | None = None, **settings: str
 ) -> AsyncIterator[tuple[Rig, Farm]]:
     """A rig whose backend speaks TLS, and has been probed."""
     settings.setdefault("pool", pool(site))
@@ -122,7 +122,7 @@ async def test_a_backend_is_not_trusted_by_an_authority_that_has_left_its_file(t
         await rig.plane.apply(load(tmp_path / "rig.toml"))
         await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
         (tmp_path / "other").mkdir()
-        site.authority.ca.write_bytes(Site(tmp_path / "other").authority.ca.read_bytes())
+        site.authority.ca.write_bytes(TlsSite(tmp_path / "other").authority.ca.read_bytes())
         await rig.plane.apply(load(tmp_path / "rig.toml"))
         await rig.settled(clients=1, descriptors=1)
         await client.say(get())

@@ -18,7 +18,7 @@ from meshlb.upstream.health.panic import kept_by_panic, panic_reason
 from meshlb.upstream.health.prober import Prober, probe
 from meshlb.upstream.pool import Pool
 from tests.runtime.proxy.rig import eventually
-from tests.unit.upstream.discovery.test_service_discovery import Scene
+from tests.unit.upstream.discovery.test_service_discovery import DiscoveredPool
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKS = [OK + b"Transfer-Encoding: chunked\r\n\r\n", b"2\r\nfi\r\n", b"2\r\nne\r\n0\r\n\r\n"]
@@ -151,7 +151,9 @@ async def test_a_standby_is_told_from_a_server_that_has_stopped(option: dict[str
 
 def pool_of(addresses: list[str], **health: str) -> Pool:
     listed = [{"name": f"s{at}", "address": each} for at, each in enumerate(addresses)]
-    return Scene().make(**dict(PoolSettings.model_validate({"health": health, "backend": listed})))
+    return DiscoveredPool().make(
+        **dict(PoolSettings.model_validate({"health": health, "backend": listed}))
+    )
 
 
 @pytest.mark.parametrize("count", [3, 300])

@@ -22,7 +22,7 @@ from tests.fakes.certificates import Authority
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Origin
-from tests.unit.upstream.discovery.test_service_discovery import Scene
+from tests.unit.upstream.discovery.test_service_discovery import DiscoveredPool
 
 HTTP = HealthSettings.model_validate({"path": "/healthz", "timeout": "1m"})
 HURRIED = HTTP.model_validate({"path": "/healthz", "timeout": "300ms"})
@@ -319,7 +319,7 @@ async def test_a_probe_fails_after_too_many_interim_responses(rig: Rig, excess):
 
 
 async def test_probes_begin_in_groups_and_silent_backends_delay_the_next_group_briefly(mock_clock):
-    with closing(Origin()) as origin, closing((scene := Scene()).reactor):
+    with closing(Origin()) as origin, closing((scene := DiscoveredPool()).reactor):
         address = Address(origin.host, origin.port)
         backends = [
             BackendSettings.model_construct(name=f"s{n}", address=address)

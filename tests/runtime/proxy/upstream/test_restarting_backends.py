@@ -23,7 +23,7 @@ WEBSOCKET = (
 )
 
 
-async def begun(rig: Rig, key: bytes = b"k") -> Wire:
+async def stranded_client(rig: Rig, key: bytes = b"k") -> Wire:
     """A client whose session has begun at s1, which has stopped since."""
     client = await rig.exchange(get(b"/", b"X-Key: " + key))
     await (await rig.accept_request("s1")).answer(client)
@@ -32,7 +32,7 @@ async def begun(rig: Rig, key: bytes = b"k") -> Wire:
     return client
 
 
-async def waits(rig: Rig, name: str = "s1") -> None:
+async def request_waits(rig: Rig, name: str = "s1") -> None:
     """Return once a request waits for a backend that refuses connections."""
     await eventually(lambda: rig.backend(name).outage.since < float("inf"))
     await eventually(lambda: rig.plane.counters.connect_failures > 3)
@@ -45,9 +45,9 @@ async def waits(rig: Rig, name: str = "s1") -> None:
 )
 async def test_a_session_stays_at_a_backend_that_restarts(tmp_path: Path, request_: bytes):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        client = await begun(rig)
+        client = await stranded_client(rig)
         await client.say(request_)
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         backend = await rig.accept("s1")
         assert (await backend.message()).raw.endswith(request_.partition(b"\r\n\r\n")[2])
@@ -58,11 +58,11 @@ async def test_a_session_stays_at_a_backend_that_restarts(tmp_path: Path, reques
 
 async def test_all_that_wait_go_on_once_one_of_them_has_got_through(tmp_path: Path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        clients = [await begun(rig)]
+        clients = [await stranded_client(rig)]
         clients += [await rig.client() for _ in range(30)]
         for client in clients:
             await client.say(get(b"/", b"X-Key: k"))
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         for _ in clients:
             await (await rig.accept_request("s1")).say(ok(b"s1"))
@@ -73,7 +73,7 @@ async def test_a_request_waits_for_the_only_backend(tmp_path: Path):
     async with scripted(tmp_path) as rig:
         rig.origins["s1"].close()
         client = await rig.exchange(get())
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         await (await rig.accept_request()).answer(client)
 
@@ -83,7 +83,7 @@ async def test_new_visitors_wait_rather_than_begin_at_a_backup(tmp_path: Path):
     async with scripted(tmp_path, "s1", "s2", own=own) as rig:
         rig.origins["s1"].close()
         client = await rig.exchange(get())
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         await (await rig.accept_request("s1")).answer(client)
 
@@ -97,7 +97,7 @@ async def test_a_connection_stays_at_a_backend_that_restarts(tmp_path: Path):
         await first.close()
         rig.origins["s1"].close()
         again = await rig.exchange(b"again")
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         await (await rig.accept("s1")).hear(b"again")
         await again.close()
@@ -107,7 +107,7 @@ async def test_a_request_by_http2_waits_for_a_backend_that_restarts(tmp_path: Pa
     async with before_http2(tmp_path) as rig:
         rig.origins["s1"].close()
         client = await rig.exchange(get())
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         backend = await accepted(rig)
         await backend.say((await backend.request())[0], b"back")
@@ -139,7 +139,7 @@ async def test_a_request_waits_for_a_unix_socket_that_is_made_anew(tmp_path: Pat
             first.close()
             place.unlink()
             client = await rig.exchange(get())
-            await waits(rig)
+            await request_waits(rig)
             with trio.socket.socket(socket.AF_UNIX) as again:
                 await again.bind(str(place))
                 again.listen()
@@ -157,7 +157,7 @@ async def test_sessions_leave_a_backend_that_stays_away_and_only_the_first_one_w
     tmp_path: Path, unhurried: trio.testing.MockClock
 ):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        client, counters = await begun(rig), rig.plane.counters
+        client, counters = await stranded_client(rig), rig.plane.counters
         (at_s1,) = rig.table.pins.values()
         await client.say(get(b"/", b"X-Key: k"))
         await (await rig.accept_request("s2")).answer(client, b"", b"Connection: close")

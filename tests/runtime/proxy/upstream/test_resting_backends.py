@@ -10,14 +10,14 @@ from structlog.testing import capture_logs
 
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 from tests.runtime.proxy.rig import eventually
-from tests.runtime.proxy.tunnels.test_tunnel import Rig, running
+from tests.runtime.proxy.tunnels.test_tunnel import TunnelRig, running
 
 
 def is_at_rest(tunnel: Tunnel) -> bool:
     return isinstance(tunnel._downstream, int) and isinstance(tunnel._upstream, int)
 
 
-async def resting(rig: Rig) -> Tunnel:
+async def resting(rig: TunnelRig) -> Tunnel:
     """The only tunnel of `rig`, once it has come to rest."""
     (tunnel,) = rig.tunnels
     await eventually(lambda: is_at_rest(tunnel))

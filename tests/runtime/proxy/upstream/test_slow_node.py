@@ -9,17 +9,21 @@ from trio.testing import MockClock
 from tests.runtime.proxy.http2_end import accepted, before_http2
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upstream.test_restarting_backends import BY_HEADER, begun, waits
+from tests.runtime.proxy.upstream.test_restarting_backends import (
+    BY_HEADER,
+    request_waits,
+    stranded_client,
+)
 
 
 async def test_sessions_stay_at_a_backend_that_came_back_while_the_node_stood_still(
     tmp_path: Path, unhurried: MockClock
 ):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        clients = [await begun(rig), *[await rig.client() for _ in range(10)]]
+        clients = [await stranded_client(rig), *[await rig.client() for _ in range(10)]]
         for client in clients:
             await client.say(get(b"/", b"X-Key: k"))
-        await waits(rig)
+        await request_waits(rig)
         rig.origins["s1"].open()
         unhurried.jump(20.0)
         for _ in clients:

@@ -10,7 +10,8 @@ from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.connections.connector import IDENTIFIED_S_MAX
 from tests.fakes.name_server import NameServer
-from tests.runtime.proxy.listeners import test_udp
+from tests.runtime.proxy.listeners.test_udp import Port
+from tests.runtime.proxy.listeners.test_udp import running as running_udp
 from tests.runtime.proxy.rig import ASKED, DictTable, running, scripted
 from tests.runtime.proxy.wire import Origin
 
@@ -75,8 +76,8 @@ async def test_a_client_moves_where_nobody_is_at_the_address_of_its_pin(tmp_path
 
 async def test_a_flow_of_datagrams_finds_it_too(server):
     server.records["app.test", "A"] = [NOBODY]
-    port = test_udp.Port()
-    async with test_udp.running("s1", pool=found_by(server, port.port)) as rig:
+    port = Port()
+    async with running_udp("s1", pool=found_by(server, port.port)) as rig:
         pin(rig.plane, rig.table, HERE)
         client = rig.client()
         await rig.send(client, b"question")

@@ -19,14 +19,14 @@ from meshlb.redis.clients.liveness import GAVE_UP_S, StallDetector, TlsClientLiv
 from meshlb.redis.clients.tls import HANDSHAKE_S, RedisTls
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.kit import connected, request, serving
-from tests.unit.cli.setup.test_authority import NODE, make
+from tests.unit.cli.setup.test_authority import NODE, made_files
 
 
 async def test_stalled_handshakes_make_room_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mock_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr(server, "STRANGERS_MAX", 4)
-    make(tmp_path)
+    made_files(tmp_path)
     table = 'redis = { bind = "127.0.0.1:0", tls = { issuer_file = "issuer.pem" } }'
     (tmp_path / "node.toml").write_text(NODE + table)
     tls = RedisTls.read(load(tmp_path / "node.toml"))
@@ -75,7 +75,7 @@ async def test_a_client_that_closes_without_reading_loses_no_write(
 ) -> None:
     monkeypatch.setattr("meshlb.redis.clients.liveness.GAVE_UP_S", 600)  # The machine may be busy.
     monkeypatch.setattr("meshlb.redis.clients.connection.ORPHANED_S_MAX", 600)
-    make(tmp_path)
+    made_files(tmp_path)
     table = '[redis]\nbind = "127.0.0.1:0"\ntls = {issuer_file = "issuer.pem", allow_plain = true}'
     (tmp_path / "node.toml").write_text(NODE + table)
     tls = RedisTls.read(load(tmp_path / "node.toml"))
@@ -148,7 +148,7 @@ async def test_requests_of_a_client_that_has_closed_do_not_begin_late(monkeypatc
 async def test_a_subscriber_that_reads_late_gets_messages_and_replies_in_order(
     tmp_path: Path, has_tls: bool
 ) -> None:
-    make(tmp_path)
+    made_files(tmp_path)
     table = '[redis]\nbind = "127.0.0.1:0"\ntls = {issuer_file = "issuer.pem", allow_plain = true}'
     (tmp_path / "node.toml").write_text(NODE + table)
     async with (

@@ -18,7 +18,7 @@ from meshlb.workers.upgrade import earlier_line
 from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
-from tests.runtime.proxy.tls import Site
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.tunnels.test_websocket_closing import GOING_AWAY
 from tests.runtime.proxy.upgrade.test_handover import BY_HEADER, SWITCHED, UPGRADE
 from tests.runtime.proxy.wire import Wire
@@ -49,7 +49,7 @@ async def during_pause(rig: Rig) -> AsyncIterator[ParcelService]:
 @asynccontextmanager
 async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, Wire, Wire]]:
     """The node's end of the line, the client and its backend; waits for the process to end."""
-    site = Site(directory)
+    site = TlsSite(directory)
     async with scripted(directory, listener=site.listener, sticky=BY_HEADER) as rig:
         client = await site.client(rig)
         await client.say(UPGRADE.replace(b"\r\n\r\n", b"\r\nX-Key: one\r\n\r\n"))
@@ -149,7 +149,7 @@ async def test_a_login_is_delivered_without_a_pin_if_the_next_process_is_too_old
 
 
 async def test_a_request_during_the_pause_follows_the_pin_that_the_next_process_has(tmp_path):
-    site = Site(tmp_path)
+    site = TlsSite(tmp_path)
     async with scripted(tmp_path, "s1", "s2", listener=site.listener, sticky=BY_HEADER) as rig:
         client = await site.client(rig)
         async with during_pause(rig) as node:

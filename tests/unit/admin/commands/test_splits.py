@@ -9,7 +9,7 @@ from meshlb.config.values.pool_weights import read_weights
 from meshlb.errors import AdminError
 from meshlb.model import BackendState
 from meshlb.monitoring.split_views import covered_pools
-from tests.runtime.proxy.routing.test_sites import serving
+from tests.runtime.proxy.routing.test_sites import ingress_hosts
 
 SPLITS = {"a+b": read_weights({"b": 95, "a": 5})}
 
@@ -42,7 +42,7 @@ def test_weights_that_do_not_fit_are_refused(
 async def test_a_closed_pool_of_a_split_is_needed_once_another_host_uses_it_alone(
     tmp_path: Path,
 ) -> None:
-    async with serving(tmp_path) as hosts:
+    async with ingress_hosts(tmp_path) as hosts:
         await hosts.put("a.test", split={"one": 9, "two": 1})
         plane = hosts.rig.plane
         plane.pools["two"].backends["s2"].set_admin_state(BackendState.MAINTENANCE)

@@ -17,25 +17,25 @@ pool.app.backend = [{ name = "a", address = "127.0.0.1:9001" }]
 """
 
 
-def make(folder: Path) -> dict[str, bytes]:
+def made_files(folder: Path) -> dict[str, bytes]:
     make_ca.main(["--folder", str(folder)], standalone_mode=False)
     return {each.name: each.read_bytes() for each in folder.iterdir()}
 
 
 def test_the_key_is_private_and_is_never_replaced(tmp_path):
-    made = make(tmp_path)
+    made = made_files(tmp_path)
     assert [name for name in made if b"PRIVATE KEY" in made[name]] == ["issuer.pem"]
     assert (tmp_path / "issuer.pem").stat().st_mode & 0o007 == 0
-    assert make(tmp_path) == made
+    assert made_files(tmp_path) == made
     (tmp_path / "ca.pem").unlink()
-    assert make(tmp_path) == made
+    assert made_files(tmp_path) == made
 
 
 @pytest.mark.parametrize("name", ["ca.pem", "issuer.pem"])
 def test_another_file_with_one_of_the_names_is_left_alone(tmp_path, name):
     (tmp_path / name).write_text("something else")
     with pytest.raises(NodeRefusedError, match="nothing was written"):
-        make(tmp_path)
+        made_files(tmp_path)
     assert [each.read_text() for each in tmp_path.iterdir()] == ["something else"]
 
 
@@ -52,7 +52,7 @@ def test_another_file_with_one_of_the_names_is_left_alone(tmp_path, name):
     ],
 )
 def test_a_table_that_cannot_work_is_refused(tmp_path, options, fault):
-    make(tmp_path)
+    made_files(tmp_path)
     own = Authority(tmp_path).sign("own")
     (tmp_path / "both.pem").write_bytes(own.cert.read_bytes() + own.key.read_bytes())
     (tmp_path / "node.toml").write_text(f"{NODE}admin.tls = {{ {options} }}")
@@ -65,7 +65,7 @@ def test_a_table_that_cannot_work_is_refused(tmp_path, options, fault):
     "options", ['issuer_file = "issuer.pem"', 'cert = "own.pem", key = "own.key"']
 )
 def test_the_dates_of_the_certificate_are_watched(tmp_path, options):
-    make(tmp_path)
+    made_files(tmp_path)
     Authority(tmp_path).sign("own")
     (tmp_path / "node.toml").write_text(f"{NODE}admin.tls = {{ {options} }}")
     (file,) = files_of(load(tmp_path / "node.toml"))

@@ -24,7 +24,7 @@ HERE = NodeAddresses(("10.0.0.1",), NodeStanding.READY, ObservedNode.WELL)
 THERE = NodeAddresses(("10.0.0.2", "2001:db8::2"), NodeStanding.READY, ObservedNode.WELL)
 
 
-class Rig:
+class AnnouncingMember:
     def __init__(self) -> None:
         self.said = MemberAddresses(NodeStanding.READY, HERE.addresses)
         self.mesh = FakeMesh("a", "b")
@@ -47,7 +47,7 @@ class Rig:
 async def test_changes_are_broadcast_at_once_and_a_newcomer_gets_the_full_state(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
-    rig = Rig()
+    rig = AnnouncingMember()
     nursery.start_soon(rig.clients.run)
     await trio.sleep(10 * POLL_S)
     assert rig.posted == [([2, ["10.0.0.1"]], None)]
@@ -59,7 +59,7 @@ async def test_changes_are_broadcast_at_once_and_a_newcomer_gets_the_full_state(
 
 
 async def test_a_member_is_seen_by_its_state_and_its_stream() -> None:
-    rig = Rig()
+    rig = AnnouncingMember()
     assert rig.others() == []
     rig.hear([2, THERE.addresses])
     assert rig.others() == [THERE]
@@ -79,7 +79,7 @@ async def test_a_member_is_seen_by_its_state_and_its_stream() -> None:
 async def test_a_member_that_leaves_the_view_is_forgotten(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    rig = Rig()
+    rig = AnnouncingMember()
     rig.hear([2, THERE.addresses])
     rig.mesh.view[1:] = []
     with trio.move_on_after(POLL_S / 2):
@@ -95,7 +95,7 @@ async def test_a_member_that_leaves_the_view_is_forgotten(
     ],
 )
 def test_a_malformed_address_report_changes_nothing(said: object) -> None:
-    rig = Rig()
+    rig = AnnouncingMember()
     rig.hear([2, THERE.addresses])
     rig.hear(said)
     rig.mesh.hear("b", CLIENT_ADDRESSES, b"\xc1")
@@ -103,7 +103,7 @@ def test_a_malformed_address_report_changes_nothing(said: object) -> None:
 
 
 def test_a_node_announces_no_more_addresses_than_its_peers_take() -> None:
-    rig = Rig()
+    rig = AnnouncingMember()
     addresses = [f"10.0.1.{number}" for number in range(ADDRESSES_MAX + 1)]
     rig.said = MemberAddresses(NodeStanding.READY, tuple(addresses))
     rig.clients.announce()

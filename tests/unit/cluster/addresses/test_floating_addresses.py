@@ -60,7 +60,7 @@ class Interfaces:
         pass
 
 
-class Rig:
+class LeasingMember:
     """A member that is the only voter, or one of three."""
 
     def __init__(self, *voters, addresses=(f"{X}/24",), lacks="", there=("10.0.0.1/24",)):
@@ -140,7 +140,7 @@ class Rig:
 
 
 async def test_an_address_is_taken_announced_renewed_and_given_up(autojump_clock):
-    rig = Rig()
+    rig = LeasingMember()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.floating.run)
         await trio.sleep(2 * LEASE_S)
@@ -155,7 +155,7 @@ async def test_an_address_is_taken_announced_renewed_and_given_up(autojump_clock
 async def test_an_unfit_member_hands_its_address_over_once_another_could_have_it(
     autojump_clock, nursery
 ):
-    rig = Rig()
+    rig = LeasingMember()
     rig.mesh.fitness.duties["a"] = Duty.ADDRESS
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)
@@ -170,7 +170,7 @@ async def test_an_unfit_member_hands_its_address_over_once_another_could_have_it
 async def test_crash_cleanup_removes_the_addresses_and_releases_their_leases(
     autojump_clock, nursery
 ):
-    rig = Rig()
+    rig = LeasingMember()
     nursery.start_soon(rig.floating.run)
     await trio.sleep(0.01)
     assert rig.will[0] == [X], "also one that it may be given the next moment"
@@ -184,7 +184,7 @@ async def test_crash_cleanup_removes_the_addresses_and_releases_their_leases(
 
 
 async def test_a_voter_records_a_lease_in_its_snapshot_before_answering(autojump_clock):
-    rig = Rig()
+    rig = LeasingMember()
     heard = []
 
     def post(topic, said, to=None):
@@ -206,7 +206,7 @@ async def test_a_voter_records_a_lease_in_its_snapshot_before_answering(autojump
 
 
 async def test_a_process_leaves_its_addresses_to_the_one_that_goes_on(autojump_clock):
-    rig = Rig()
+    rig = LeasingMember()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.floating.run)
         await trio.sleep(2 * LEASE_S)
@@ -219,7 +219,7 @@ async def test_a_process_leaves_its_addresses_to_the_one_that_goes_on(autojump_c
 
 
 async def test_an_inherited_address_is_kept_until_this_process_serves(autojump_clock, nursery):
-    rig = Rig(there=["10.0.0.1/24", f"{X}/24"])
+    rig = LeasingMember(there=["10.0.0.1/24", f"{X}/24"])
     rig.serves = False
     nursery.start_soon(rig.floating.run)
     await trio.sleep(1.0)
@@ -233,7 +233,7 @@ async def test_an_inherited_address_is_kept_until_this_process_serves(autojump_c
 async def test_an_address_is_removed_from_its_interface_before_it_is_released(
     autojump_clock, nursery
 ):
-    rig = Rig()
+    rig = LeasingMember()
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)
     rig.done.clear()
@@ -244,7 +244,7 @@ async def test_an_address_is_removed_from_its_interface_before_it_is_released(
 async def test_clients_are_drained_before_an_address_is_released_and_it_can_return(
     autojump_clock, nursery
 ):
-    rig = Rig()
+    rig = LeasingMember()
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)
     rig.done.clear()
@@ -261,7 +261,7 @@ async def test_clients_are_drained_before_an_address_is_released_and_it_can_retu
 
 
 async def test_an_address_that_another_member_gives_back_is_sought_at_once(autojump_clock, nursery):
-    rig = Rig()
+    rig = LeasingMember()
 
     def say(number, *held):
         rig.floating.receive_question("b", LeaseRequest(number, (1, 7), 2, held, (), held))
@@ -277,7 +277,7 @@ async def test_an_address_that_another_member_gives_back_is_sought_at_once(autoj
 
 
 async def test_an_address_added_after_a_pause_outlasted_its_lease_is_removed(autojump_clock):
-    rig = Rig()
+    rig = LeasingMember()
     add = rig.interfaces.add
 
     def add_late(*arguments, **options):
@@ -295,7 +295,7 @@ async def test_an_address_added_after_a_pause_outlasted_its_lease_is_removed(aut
 
 
 async def test_a_malformed_lease_message_changes_nothing(autojump_clock):
-    rig = Rig()
+    rig = LeasingMember()
     for question in ([5, [1], 2, [], [], []], [5, [1, 7], 2, [], ["x"] * 1_025, []]):
         rig.mesh.hear("b", ADDRESSES, msgpack.packb(question))
         rig.mesh.hear("b", LEASED, msgpack.packb(question))
@@ -303,7 +303,7 @@ async def test_a_malformed_lease_message_changes_nothing(autojump_clock):
 
 
 async def test_a_voter_without_addresses_of_its_own_answers_others(autojump_clock):
-    rig = Rig(addresses=())
+    rig = LeasingMember(addresses=())
     for number in (1, 2):
         rig.floating.receive_question("b", LeaseRequest(number, (1, 7), 2, (), (X,), (X,)))
         await trio.sleep(LEASE_S)
@@ -318,7 +318,7 @@ async def test_a_voter_without_addresses_of_its_own_answers_others(autojump_cloc
     ],
 )
 async def test_it_says_why_it_cannot_have_an_address(autojump_clock, address, lacks, reason):
-    rig = Rig(addresses=[address], lacks=lacks)
+    rig = LeasingMember(addresses=[address], lacks=lacks)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.floating.run)
         await trio.sleep(2 * LEASE_S)
@@ -328,7 +328,7 @@ async def test_it_says_why_it_cannot_have_an_address(autojump_clock, address, la
 
 
 async def test_an_address_goes_with_the_network_of_its_interface(autojump_clock, nursery):
-    rig = Rig()
+    rig = LeasingMember()
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)
     rig.interfaces.there = []
@@ -337,7 +337,7 @@ async def test_an_address_goes_with_the_network_of_its_interface(autojump_clock,
 
 
 async def test_an_interface_that_vanishes_ends_nothing(autojump_clock, nursery):
-    rig = Rig()
+    rig = LeasingMember()
 
     def remove(address, index):
         raise InterfaceError("no such device")
@@ -356,7 +356,7 @@ async def test_an_interface_that_vanishes_ends_nothing(autojump_clock, nursery):
 
 
 async def test_an_address_that_the_kernel_refuses_is_left_to_others(autojump_clock, nursery):
-    rig = Rig()
+    rig = LeasingMember()
     rig.interfaces.fails = True
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)
@@ -368,7 +368,7 @@ async def test_an_address_that_the_kernel_refuses_is_left_to_others(autojump_clo
 
 
 async def test_a_node_without_addresses_is_drained_by_an_operator_alone(autojump_clock):
-    rig = Rig(addresses=())
+    rig = LeasingMember(addresses=())
     await rig.floating.run()
     assert not rig.floating.is_away
     await rig.floating.stay_away()
@@ -378,7 +378,7 @@ async def test_a_node_without_addresses_is_drained_by_an_operator_alone(autojump
 
 def test_request_numbers_grow_across_processes():
     async def question():
-        rig = Rig()
+        rig = LeasingMember()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(rig.floating.run)
             await trio.sleep(0.1)
@@ -395,7 +395,7 @@ PRESENT = ("10.0.0.1/24", f"{X}/24")
 async def test_address_history_is_broadcast_once_and_then_periodically(
     autojump_clock,
 ):
-    teller, hearer = Rig(there=PRESENT), Rig()
+    teller, hearer = LeasingMember(there=PRESENT), LeasingMember()
     began_at = hearer.floating._now()
     for _ in range(3):
         teller.floating._announce_history()
@@ -412,15 +412,15 @@ async def test_address_history_is_broadcast_once_and_then_periodically(
 
 
 async def test_the_next_process_keeps_the_time_an_address_was_acquired(autojump_clock):
-    kept = Rig(there=PRESENT).floating.kept()
+    kept = LeasingMember(there=PRESENT).floating.kept()
     await trio.sleep(50.0)
-    later = Rig(there=PRESENT)
+    later = LeasingMember(there=PRESENT)
     later.floating.recall({**kept, "10.0.0.102": (1.0, "it has given that back")})
     assert later.floating.kept() == kept
 
 
 async def test_a_member_that_gives_up_its_addresses_broadcasts_an_empty_history(autojump_clock):
-    rig = Rig(there=PRESENT)
+    rig = LeasingMember(there=PRESENT)
     rig.floating._announce_history()
     rig.floating.give_up()
     assert rig.histories[-1] == {}
@@ -429,7 +429,7 @@ async def test_a_member_that_gives_up_its_addresses_broadcasts_an_empty_history(
 @pytest.fixture
 async def alone(nursery):
     """One of two voters that hears nothing of the other one."""
-    rig = Rig("a", "b")
+    rig = LeasingMember("a", "b")
     nursery.start_soon(rig.floating.run)
     await trio.sleep(0.01)
     return rig
@@ -518,11 +518,11 @@ async def test_on_a_conflict_the_address_is_removed_and_no_longer_reported_as_he
 async def test_a_lease_request_with_too_many_addresses_is_refused() -> None:
     question = LeaseRequest(5, (1, 7), 2, (), (), ("x",) * (NAMED_MAX + 1))
     with pytest.raises(ValueError, match="too many addresses"):
-        Rig().floating.receive_question("b", question)
+        LeasingMember().floating.receive_question("b", question)
 
 
 async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_clock, nursery):
-    rig, idle = Rig("a", "b", "c"), LeaseRequest(5, (1, 7), 2, (), (), ())
+    rig, idle = LeasingMember("a", "b", "c"), LeaseRequest(5, (1, 7), 2, (), (), ())
     nursery.start_soon(rig.floating.run)
     await trio.sleep(1)
     assert not rig.floating.is_held_unheard(X), "without a majority, it may just as well be free"
@@ -536,7 +536,7 @@ async def test_an_address_may_be_at_a_member_that_only_the_others_hear(autojump_
 
 
 async def test_the_address_of_another_site_may_be_held_while_that_site_is_alive(autojump_clock):
-    rig = Rig("a", "b", "c", there=["10.1.0.1/24"])
+    rig = LeasingMember("a", "b", "c", there=["10.1.0.1/24"])
     rig.mesh.hear("b", SITE, msgpack.packb([[X], False, False]))
     assert rig.floating.is_held_unheard(X)
     rig.mesh.lose("b")
@@ -544,7 +544,7 @@ async def test_the_address_of_another_site_may_be_held_while_that_site_is_alive(
 
 
 async def test_a_member_without_a_vote_leases_to_its_site(autojump_clock, nursery):
-    rig = Rig("b", "c", "d")
+    rig = LeasingMember("b", "c", "d")
     rig.voters, rig.serves = rig.voters._replace(may_lease=False), False
     rig.mesh.hear("b", SITE, msgpack.packb([[X], False, False]))
     rig.mesh.hear("c", SITE, msgpack.packb([[], False, False]))
@@ -558,7 +558,7 @@ async def test_a_member_without_a_vote_leases_to_its_site(autojump_clock, nurser
 async def test_a_member_whose_renewals_keep_raising_leaves_the_address_to_others(
     autojump_clock, nursery
 ):
-    rig = Rig()
+    rig = LeasingMember()
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)
     rig.interfaces.add = None
@@ -572,7 +572,7 @@ async def test_a_member_whose_renewals_keep_raising_leaves_the_address_to_others
 
 @pytest.mark.plants_bug
 async def test_no_lease_is_used_or_granted_while_saving_it_raises(autojump_clock, nursery):
-    rig = Rig()
+    rig = LeasingMember()
     rig.serves = False
     nursery.start_soon(rig.floating.run)
     await trio.sleep(2 * LEASE_S)

@@ -15,7 +15,7 @@ MACHINES = {PEER: "02::2", FLOATING: "02::2", GATEWAY: "02::fe", GUEST: "02::77"
 OTHERS = (PEER, FLOATING)
 
 
-class Rig:
+class BridgedMember:
     """A member at a bridge with a cable and a virtual machine, whose neighbours a test sets."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Rig:
 
 @pytest.fixture
 async def rig(autojump_clock):
-    made = Rig()
+    made = BridgedMember()
     await made.silence.look_around(BRIDGE, OTHERS, 50.0)
     return made
 
@@ -81,7 +81,7 @@ async def test_a_machine_that_has_the_address_is_reported_even_without_other_rep
 
 
 async def test_only_a_few_floating_addresses_of_the_other_voter_are_asked(autojump_clock) -> None:
-    rig, floating = Rig(), [f"10.0.0.{200 + number}" for number in range(HOLDERS_MAX + 1)]
+    rig, floating = BridgedMember(), [f"10.0.0.{200 + number}" for number in range(HOLDERS_MAX + 1)]
     probes = NeighbourProbes(rig, rig, floating)
     probes.set_interfaces([BRIDGE], [InterfaceAddress(BRIDGE, ip_interface("10.0.0.1/24"))], 0.0)
     await probes.look_around(BRIDGE, floating, 50.0)

@@ -23,7 +23,7 @@ from tests.fakes.mesh import FakeMesh, a_member
 S1, S2 = ((PoolName("app"), BackendName(name)) for name in ("s1", "s2"))
 
 
-class Scene:
+class LoadReporter:
     def __init__(self, topic: Topic[Loads] = CONNECTIONS, *, reports_none: bool = False) -> None:
         self.topic = topic
         self.urgent: dict[BackendId, int] = {}
@@ -53,7 +53,7 @@ def says(*entries: object) -> Payload:
 
 
 def test_connection_counts_of_other_members_are_summed() -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.hear("b", says([*S1, 3], [*S2, 1]))
     scene.hear("c", says([*S1, 4]))
     assert scene.sums == {S1: 7, S2: 1}
@@ -64,7 +64,7 @@ def test_connection_counts_of_other_members_are_summed() -> None:
 async def test_queue_lengths_are_broadcast_like_connection_counts(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    scene = Scene(WAITING)
+    scene = LoadReporter(WAITING)
     scene.here = {S1: 2}
     nursery.start_soon(scene.loads.run)
     await trio.sleep(BROADCAST_EVERY_S / 2)
@@ -72,7 +72,7 @@ async def test_queue_lengths_are_broadcast_like_connection_counts(
 
 
 def test_the_counts_of_a_lost_member_are_dropped() -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.hear("b", says([*S1, 3]))
     scene.hear("c", says([*S1, 4]))
     scene.mesh.lose("b")
@@ -88,7 +88,7 @@ def test_the_counts_of_a_lost_member_are_dropped() -> None:
     ],
 )
 def test_a_malformed_report_changes_nothing(payload: bytes) -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.hear("b", says([*S1, 3]))
     scene.mesh.hear("b", CONNECTIONS, payload)
     assert scene.sums == {S1: 3}
@@ -98,13 +98,13 @@ def test_the_backends_in_a_members_report_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reports, "BACKENDS_MAX", 2)
-    scene = Scene()
+    scene = LoadReporter()
     scene.hear("b", says(*(["app", f"s{number}", 1] for number in range(5))))
     assert sum(scene.sums.values()) == 2
 
 
 def test_only_changes_are_sent_and_each_payload_fits() -> None:
-    scene = Scene()
+    scene = LoadReporter()
     name = "n" * 63
     backends = [(PoolName(name), BackendName(f"{number:063}")) for number in range(1_000)]
     scene.here = dict.fromkeys(backends, CONNECTIONS_MAX * 2)
@@ -119,7 +119,7 @@ def test_only_changes_are_sent_and_each_payload_fits() -> None:
 async def test_changes_are_sent_each_second_and_the_full_state_periodically(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.here = {S1: 2}
     nursery.start_soon(scene.loads.run)
     await trio.sleep(BROADCAST_EVERY_S / 2)
@@ -134,7 +134,7 @@ async def test_changes_are_sent_each_second_and_the_full_state_periodically(
 async def test_urgent_changes_are_sent_sooner(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.urgent = {S1: 1}
     scene.here = {S1: 1, S2: 1}
     nursery.start_soon(scene.loads.run)
@@ -150,7 +150,7 @@ async def test_urgent_changes_are_sent_sooner(
 async def test_a_newcomer_gets_the_full_state(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.here = {S1: 2}
     nursery.start_soon(scene.loads.run)
     await trio.sleep(BROADCAST_EVERY_S * 1.5)
@@ -162,7 +162,7 @@ async def test_a_newcomer_gets_the_full_state(
 async def test_a_new_stream_gets_the_full_state_even_if_there_is_no_load(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    scene = Scene(reports_none=True)
+    scene = LoadReporter(reports_none=True)
     nursery.start_soon(scene.loads.run)
     await trio.sleep(BROADCAST_EVERY_S * 1.5)
     scene.mesh.opened("b")
@@ -173,7 +173,7 @@ async def test_a_new_stream_gets_the_full_state_even_if_there_is_no_load(
 async def test_silence_means_no_load_only_from_an_older_member_and_after_a_while(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    scene = Scene()
+    scene = LoadReporter()
     nursery.start_soon(scene.loads.run)
     scene.hear("b", says())
     await trio.sleep(REPEAT_EVERY_S)
@@ -185,7 +185,7 @@ async def test_silence_means_no_load_only_from_an_older_member_and_after_a_while
 
 
 def test_a_backend_that_is_gone_is_forgotten_once_all_have_heard_of_its_end() -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.here = {S1: 3}
     assert scene.loads.news()
     scene.here = {}
@@ -195,7 +195,7 @@ def test_a_backend_that_is_gone_is_forgotten_once_all_have_heard_of_its_end() ->
 
 
 async def test_a_node_reports_no_larger_count_than_its_peers_take(nursery, autojump_clock) -> None:
-    scene = Scene()
+    scene = LoadReporter()
     scene.here = {S1: CONNECTIONS_MAX + 1}
     nursery.start_soon(scene.loads.run)
     await trio.sleep(BROADCAST_EVERY_S / 2)

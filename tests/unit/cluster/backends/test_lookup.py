@@ -19,7 +19,7 @@ PLACE = Address("10.0.0.2", 9001)
 T = TypeVar("T")
 
 
-class Scene:
+class LookupPair:
     """Two nodes; the one that seeks has a configuration of the time 100."""
 
     def __init__(self, *, other_since_ms: int, has_it: bool = True, place: Address = PLACE) -> None:
@@ -41,7 +41,7 @@ class Scene:
 class Here(FakeMesh):
     """Returns from a broadcast once the other node has answered."""
 
-    def __init__(self, scene: Scene) -> None:
+    def __init__(self, scene: LookupPair) -> None:
         super().__init__("a", "b")
         self.scene = scene
 
@@ -54,25 +54,25 @@ class Here(FakeMesh):
 
 
 async def test_an_unknown_backend_is_found_at_a_member_with_a_newer_configuration() -> None:
-    assert await Scene(other_since_ms=101).seeker.find(APP, S2) == PLACE
-    assert await Scene(other_since_ms=101).seeker.find(APP, BackendName("s3")) is None
-    assert await Scene(other_since_ms=101, has_it=False).seeker.find(APP, S2) is None
+    assert await LookupPair(other_since_ms=101).seeker.find(APP, S2) == PLACE
+    assert await LookupPair(other_since_ms=101).seeker.find(APP, BackendName("s3")) is None
+    assert await LookupPair(other_since_ms=101, has_it=False).seeker.find(APP, S2) is None
 
 
 async def test_an_earlier_configuration_brings_nothing_back() -> None:
     """This node has been reloaded without the backend since then."""
-    assert await Scene(other_since_ms=99).seeker.find(APP, S2) is None
+    assert await LookupPair(other_since_ms=99).seeker.find(APP, S2) is None
 
 
 async def test_a_fast_clock_does_not_make_an_earlier_configuration_the_later_one() -> None:
     for since_ms, place in ((99, None), (101, PLACE)):
-        scene = Scene(other_since_ms=3_600_000 + since_ms)
+        scene = LookupPair(other_since_ms=3_600_000 + since_ms)
         scene.ahead_s = 3_600
         assert await scene.seeker.find(APP, S2) == place
 
 
 async def test_an_unsolicited_or_malformed_answer_is_ignored() -> None:
-    scene = Scene(other_since_ms=101, has_it=False)
+    scene = LookupPair(other_since_ms=101, has_it=False)
     said = Payload(msgpack.packb(["app", "s2", str(PLACE), 101]))
     scene.here.hear("b", FOUND, said)
     for nonsense in (b"", b"\xc1", msgpack.packb(["app"]), msgpack.packb([1, 2, 3, 4])):
@@ -82,7 +82,7 @@ async def test_an_unsolicited_or_malformed_answer_is_ignored() -> None:
 
 
 async def test_a_unix_socket_backend_is_not_shared_with_other_members() -> None:
-    scene = Scene(other_since_ms=101, place=UnixAddress.at("/run/app.sock"))
+    scene = LookupPair(other_since_ms=101, place=UnixAddress.at("/run/app.sock"))
     assert await scene.seeker.find(APP, S2) is None
     assert scene.there.told == []
 

@@ -13,7 +13,7 @@ from meshlb.core.membership.members import Member
 from meshlb.core.pins.events import SuspectsChanged
 from meshlb.model import BootId, NodeName
 from tests.fakes.swim import ALIVE, DEAD, SUSPECT, address_of, member
-from tests.unit.cluster.pins.test_replicated_pins import World
+from tests.unit.cluster.pins.test_replicated_pins import SteppedNode
 
 A, B, C = (NodeName(name) for name in "abc")
 
@@ -22,7 +22,7 @@ class Surroundings:
     """All that hears of members, and remembers it: streams, datagrams, broadcasts, claims."""
 
     def __init__(self) -> None:
-        self.world = World()
+        self.world = SteppedNode()
         self.closed: list[NodeName] = []
         self.introduced: list[NodeName] = []
         self.left: list[NodeName] = []

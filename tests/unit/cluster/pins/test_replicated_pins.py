@@ -5,21 +5,13 @@ from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, claim_from_proposal
 from meshlb.counters import MeshCounters
 from meshlb.model import BootId, NodeName
-from meshlb.wire.messages import (
-    Claim,
-    Delta,
-    DeltaAck,
-    Message,
-    PullChunk,
-    Replicate,
-    ViewMarker,
-)
+from meshlb.wire.messages import Claim, Delta, DeltaAck, Message, PullChunk, Replicate, ViewMarker
 from tests.fakes.claims import ME, B, key_held_by
 from tests.fakes.loop import ManualPins
 from tests.fakes.pins import NOW, DictStore, a_key, a_pin, a_proposal
 
 
-class World:
+class SteppedNode:
     """Store and streams of one node that stands between turns."""
 
     def __init__(self) -> None:
@@ -52,7 +44,7 @@ def a_claim(nth: int) -> Claim:
 
 
 def test_replies_to_several_frames_are_sent_in_one_turn() -> None:
-    world = World()
+    world = SteppedNode()
     world.sent.clear()
     world.turns.receive_frame(B, [a_claim(0)])
     world.turns.receive_frame(B, [a_claim(1)])
@@ -64,7 +56,7 @@ def test_replies_to_several_frames_are_sent_in_one_turn() -> None:
 
 
 def test_a_mark_for_a_stream_that_was_replaced_is_not_sent_on_the_new_one() -> None:
-    world = World()
+    world = SteppedNode()
     world.turns.receive(ViewChanged((ME, B), view_id=8, quorate=True))
     world.turns.opened(B, BootId(2))
     world.sent.clear()
@@ -73,7 +65,7 @@ def test_a_mark_for_a_stream_that_was_replaced_is_not_sent_on_the_new_one() -> N
 
 
 def test_a_marker_behind_a_gap_is_valid_only_once_the_gap_is_filled() -> None:
-    world = World()
+    world = SteppedNode()
     world.turns.receive_frame(B, [Delta(BootId(2), 5, 6, ()), ViewMarker(7)])
     assert world.turns.claims.barrier_missing == {B}
     world.turns.pull(B, is_synced=True)
@@ -82,7 +74,7 @@ def test_a_marker_behind_a_gap_is_valid_only_once_the_gap_is_filled() -> None:
 
 
 def test_a_prolonged_tombstone_is_replicated() -> None:
-    world = World()
+    world = SteppedNode()
     stone = a_pin("", stamp_ms=round(NOW * 1_000), expires_at=NOW + 1.0)
     world.pins[a_key()] = stone
     assert world.turns.prolong(a_key(), stone)
@@ -94,6 +86,6 @@ def test_a_prolonged_tombstone_is_replicated() -> None:
 
 
 def test_a_tombstone_of_long_ago_is_not_prolonged() -> None:
-    world = World()
+    world = SteppedNode()
     assert not world.turns.prolong(a_key(), a_pin("", stamp_ms=1_000, expires_at=NOW + 1.0))
     assert world.pins == {}

@@ -19,15 +19,7 @@ from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, StampClock, record_from_pin
 from meshlb.counters import MeshCounters
 from meshlb.model import BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
-from meshlb.wire.messages import (
-    Delta,
-    DeltaAck,
-    Message,
-    PullChunk,
-    PullRequest,
-    Rank,
-    ViewMarker,
-)
+from meshlb.wire.messages import Delta, DeltaAck, Message, PullChunk, PullRequest, Rank, ViewMarker
 
 A, B = NodeName("a"), NodeName("b")
 MANY = PEERS_AT_ONCE_MAX + 1
@@ -51,7 +43,7 @@ def pin(backend: str = "s1", *, stamp_ms: int = 1) -> Pin:
     )
 
 
-class Rig:
+class Replicator:
     """Replication with a table in a dict and streams in lists."""
 
     has_replaced = False
@@ -90,15 +82,15 @@ class Rig:
 
 
 @pytest.fixture
-def rig() -> Rig:
-    rig = Rig()
+def rig() -> Replicator:
+    rig = Replicator()
     rig.replication.opened(A)
     assert rig.said(A) == [DeltaAck(BootId(0), 0)]
     return rig
 
 
 def test_among_many_peers_the_log_goes_out_in_fewer_frames_and_never_behind_a_message() -> None:
-    rig, peers = Rig(), [NodeName(f"p{number}") for number in range(MANY)]
+    rig, peers = Replicator(), [NodeName(f"p{number}") for number in range(MANY)]
     first, second, *_ = peers
     for peer in peers:
         rig.replication.opened(peer)
@@ -143,7 +135,7 @@ def test_deltas_are_coalesced_only_among_many_peers(
 
 
 def test_a_new_stream_among_many_is_fed_at_once() -> None:
-    rig, peers = Rig(), [NodeName(f"p{number}") for number in range(MANY)]
+    rig, peers = Replicator(), [NodeName(f"p{number}") for number in range(MANY)]
     late = peers[-1]
     rig.replication.append(key(1), pin())
     rig.replication.flush(peers, table_now=10.0)
@@ -154,7 +146,7 @@ def test_a_new_stream_among_many_is_fed_at_once() -> None:
     assert [type(message) for message in rig.said(late)] == [DeltaAck, Delta]
 
 
-def test_nothing_is_sent_before_the_peer_has_said_where_it_is(rig: Rig) -> None:
+def test_nothing_is_sent_before_the_peer_has_said_where_it_is(rig: Replicator) -> None:
     rig.replication.append(key(1), pin())
     assert rig.flush(A) == []
     assert rig.said(A) == []
@@ -165,7 +157,7 @@ def test_nothing_is_sent_before_the_peer_has_said_where_it_is(rig: Rig) -> None:
     assert [record.key for record in delta.pins] == [key(1)]
 
 
-def test_only_a_member_that_leaves_asks_for_acknowledgements(rig: Rig) -> None:
+def test_only_a_member_that_leaves_asks_for_acknowledgements(rig: Replicator) -> None:
     rig.replication.append(key(1), pin())
     rig.replication.acked(A, DeltaAck(OURS, 0))
     rig.flush(A)
@@ -176,21 +168,21 @@ def test_only_a_member_that_leaves_asks_for_acknowledgements(rig: Rig) -> None:
     assert sent == [(0, 1, False), (1, 1, True), (1, 2, True)]
 
 
-def test_a_delta_that_wants_no_acknowledgement_sets_no_timer(rig: Rig) -> None:
+def test_a_delta_that_wants_no_acknowledgement_sets_no_timer(rig: Replicator) -> None:
     rig.replication.merged(A, Delta(THEIRS, 0, 5, (), wants_ack=False))
     rig.flush(A)
     assert (rig.said(A), rig.replication.next_deadline()) == ([], math.inf)
     assert rig.replication.position(A) == DeltaAck(THEIRS, 5)
 
 
-def test_an_empty_delta_is_acknowledged_at_once(rig: Rig) -> None:
+def test_an_empty_delta_is_acknowledged_at_once(rig: Replicator) -> None:
     rig.replication.merged(A, Delta(THEIRS, 0, 5, (), wants_ack=False))
     rig.replication.merged(A, Delta(THEIRS, 5, 5, ()))
     rig.flush(A)
     assert (rig.said(A), rig.replication.next_deadline()) == ([DeltaAck(THEIRS, 5)], math.inf)
 
 
-def test_a_new_stream_goes_on_where_the_peer_is(rig: Rig) -> None:
+def test_a_new_stream_goes_on_where_the_peer_is(rig: Replicator) -> None:
     for number in range(3):
         rig.replication.append(key(number), pin())
     rig.replication.acked(A, DeltaAck(OURS, 2))
@@ -200,7 +192,9 @@ def test_a_new_stream_goes_on_where_the_peer_is(rig: Rig) -> None:
     assert (delta.after_seq, delta.upto_seq) == (2, 3)
 
 
-def test_deltas_are_acknowledged_together_and_the_position_outlives_the_stream(rig: Rig) -> None:
+def test_deltas_are_acknowledged_together_and_the_position_outlives_the_stream(
+    rig: Replicator,
+) -> None:
     rig.replication.merged(A, Delta(THEIRS, 0, 5, ()))
     rig.replication.flush([A], table_now=0.0)
     rig.replication.merged(A, Delta(THEIRS, 5, 9, ()))
@@ -217,7 +211,7 @@ def test_deltas_are_acknowledged_together_and_the_position_outlives_the_stream(r
     assert rig.said(A) == [DeltaAck(THEIRS, 10)]
 
 
-def test_a_mark_behind_a_gap_waits_for_the_pull_that_fills_it(rig: Rig) -> None:
+def test_a_mark_behind_a_gap_waits_for_the_pull_that_fills_it(rig: Replicator) -> None:
     assert not rig.replication.hold_back(A, ViewMarker(1))
     rig.replication.merged(A, Delta(THEIRS, 7, 9, ()))
     assert rig.replication.gaps == {A}
@@ -230,7 +224,7 @@ def test_a_mark_behind_a_gap_waits_for_the_pull_that_fills_it(rig: Rig) -> None:
     assert not rig.replication.hold_back(A, ViewMarker(3))
 
 
-def test_the_table_of_a_peer_in_sync_fills_the_gaps_of_others(rig: Rig) -> None:
+def test_the_table_of_a_peer_in_sync_fills_the_gaps_of_others(rig: Replicator) -> None:
     rig.replication.merged(A, Delta(THEIRS, 7, 9, ()))
     rig.replication.opened(B)
     rig.replication.pull(B, is_synced=False, now=0.0)
@@ -243,7 +237,7 @@ def test_the_table_of_a_peer_in_sync_fills_the_gaps_of_others(rig: Rig) -> None:
     assert rig.replication.has_pulled_synced
 
 
-def test_a_gap_that_opens_during_a_pull_is_not_filled_by_it(rig: Rig) -> None:
+def test_a_gap_that_opens_during_a_pull_is_not_filled_by_it(rig: Replicator) -> None:
     rig.replication.opened(B)
     rig.replication.pull(B, is_synced=True, now=0.0)
     rig.replication.merged(A, Delta(THEIRS, 7, 9, ()))
@@ -251,7 +245,7 @@ def test_a_gap_that_opens_during_a_pull_is_not_filled_by_it(rig: Rig) -> None:
     assert rig.replication.gaps == {A}
 
 
-def test_a_second_gap_that_opens_during_a_pull_is_not_filled_by_it(rig: Rig) -> None:
+def test_a_second_gap_that_opens_during_a_pull_is_not_filled_by_it(rig: Replicator) -> None:
     """What is missing may be behind what was pulled: the marker behind it must wait."""
     rig.replication.merged(A, Delta(THEIRS, 7, 9, ()))
     rig.replication.pull(A, is_synced=True, now=0.0)
@@ -260,7 +254,7 @@ def test_a_second_gap_that_opens_during_a_pull_is_not_filled_by_it(rig: Rig) -> 
     assert rig.replication.gaps == {A}
 
 
-def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Rig) -> None:
+def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Replicator) -> None:
     rig.replication.merged(A, Delta(THEIRS, 7, 9, ()))
     assert rig.replication.hold_back(A, ViewMarker(2))
     rig.replication.compare(A, is_synced=True, now=0.0)
@@ -278,7 +272,7 @@ def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Rig) -> None
 
 
 @pytest.mark.parametrize("way", ["pull", "compare"])
-def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Rig, way: str) -> None:
+def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Replicator, way: str) -> None:
     rig.table.update((key(number), pin()) for number in range(FEW_PINS))
     for times, may_compare in [(1, True), (2, True), (4, False), (8, False), (8, False), (1, True)]:
         if times == 1:  # A success ends both.
@@ -293,7 +287,7 @@ def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Rig, way: str) ->
         assert rig.replication.may_compare(A) == may_compare
 
 
-def test_a_comparison_that_somebody_else_began_ends_no_pull(rig: Rig) -> None:
+def test_a_comparison_that_somebody_else_began_ends_no_pull(rig: Replicator) -> None:
     """It did, and with a copy half taken in the node died of the next one."""
     rig.replication.pull(A, is_synced=True, now=0.0)
     assert rig.replication.compared(A) == []
@@ -301,7 +295,7 @@ def test_a_comparison_that_somebody_else_began_ends_no_pull(rig: Rig) -> None:
     assert not rig.replication.has_pulled_synced
 
 
-def test_a_pull_ends_with_its_stream_or_when_it_stalls(rig: Rig) -> None:
+def test_a_pull_ends_with_its_stream_or_when_it_stalls(rig: Replicator) -> None:
     rig.replication.pull(A, is_synced=True, now=0.0)
     rig.replication.closed(A)
     assert rig.replication.pulling_from is None
@@ -316,7 +310,7 @@ def test_a_pull_ends_with_its_stream_or_when_it_stalls(rig: Rig) -> None:
     assert not rig.replication.has_pulled_synced
 
 
-def test_pins_missing_from_a_pulled_table_are_replicated(rig: Rig) -> None:
+def test_pins_missing_from_a_pulled_table_are_replicated(rig: Replicator) -> None:
     """Pins from this node's disk that nobody else remembers."""
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
     rig.table = {key(n): pin() for n in range(6)}
@@ -333,7 +327,9 @@ def test_pins_missing_from_a_pulled_table_are_replicated(rig: Rig) -> None:
     assert told == [key(0), key(2), key(4), key(5)]
 
 
-def test_after_a_pull_expired_pins_are_not_replicated_but_newly_agreed_ones_are(rig: Rig) -> None:
+def test_after_a_pull_expired_pins_are_not_replicated_but_newly_agreed_ones_are(
+    rig: Replicator,
+) -> None:
     """Nobody takes what is over, so it would be told anew with each pull, for ever."""
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
     rig.table = {key(1): pin(), key(2): replace(pin(), expires_at=5_000.0)}
@@ -348,7 +344,7 @@ def test_after_a_pull_expired_pins_are_not_replicated_but_newly_agreed_ones_are(
 
 
 def test_a_node_away_longer_than_tombstones_last_drops_pins_that_others_deleted(
-    rig: Rig,
+    rig: Replicator,
 ) -> None:
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
     stale: list[SessionKey] = []
@@ -369,7 +365,7 @@ def test_a_node_away_longer_than_tombstones_last_drops_pins_that_others_deleted(
     assert rig.replication.away_since_ms is None
 
 
-def test_where_nobody_is_in_sync_nothing_is_dropped(rig: Rig) -> None:
+def test_where_nobody_is_in_sync_nothing_is_dropped(rig: Replicator) -> None:
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
     rig.replication.away_since_ms = 100
     rig.table = {key(1): pin(stamp_ms=50)}

@@ -23,7 +23,7 @@ NEWS, OTHER = Topic("news", Payload), Topic("other", Payload)
 TIMEOUT_S = 5.0
 
 
-class Rig:
+class Broadcaster:
     def __init__(self) -> None:
         self.sent: list[tuple[NodeName, Message]] = []
         self.handled: list[tuple[NodeName, Payload]] = []
@@ -60,7 +60,7 @@ class Rig:
 
 
 async def test_it_is_done_once_every_member_has_acknowledged(autojump_clock: object) -> None:
-    rig = Rig()
+    rig = Broadcaster()
 
     def acknowledge() -> None:
         rig.ack(B)
@@ -76,14 +76,14 @@ async def test_it_is_done_once_every_member_has_acknowledged(autojump_clock: obj
 
 
 async def test_members_that_stay_silent_are_named_in_the_end(autojump_clock: object) -> None:
-    rig = Rig()
+    rig = Broadcaster()
     receipt = await rig.tell(B, C, then=lambda: rig.ack(C))
     assert receipt == Receipt((C,), (B,), ())
     assert receipt.waiting_for
 
 
 async def test_nobody_waits_for_a_member_that_is_gone(autojump_clock: object) -> None:
-    rig = Rig()
+    rig = Broadcaster()
 
     def lose() -> None:
         rig.ack(C)
@@ -98,7 +98,7 @@ async def test_nobody_waits_for_a_member_that_is_gone(autojump_clock: object) ->
 
 
 async def test_unacknowledged_broadcasts_are_resent_on_a_new_stream(autojump_clock: object) -> None:
-    rig = Rig()
+    rig = Broadcaster()
 
     def reconnect() -> None:
         rig.ack(C)
@@ -115,7 +115,7 @@ async def test_unacknowledged_broadcasts_are_resent_on_a_new_stream(autojump_clo
 
 
 async def test_alone_or_without_waiting_it_returns_at_once(autojump_clock: object) -> None:
-    rig = Rig()
+    rig = Broadcaster()
     before = trio.current_time()
     assert await rig.tell() == Receipt((), (), ())
     assert (await rig.tell(B, timeout_s=0.0)).waiting_for == (B,)
@@ -125,7 +125,7 @@ async def test_alone_or_without_waiting_it_returns_at_once(autojump_clock: objec
 async def test_acks_from_the_wrong_member_or_for_another_broadcast_are_ignored(
     autojump_clock: object,
 ) -> None:
-    rig = Rig()
+    rig = Broadcaster()
 
     def confuse() -> None:
         rig.ack(C)
@@ -137,7 +137,7 @@ async def test_acks_from_the_wrong_member_or_for_another_broadcast_are_ignored(
 async def test_only_so_many_are_under_way_and_the_others_wait_their_turn(
     autojump_clock: object,
 ) -> None:
-    rig = Rig()
+    rig = Broadcaster()
     async with trio.open_nursery() as nursery:
         for _ in range(UNDER_WAY_MAX + 2):
             nursery.start_soon(rig.tell, B)
@@ -151,11 +151,11 @@ async def test_only_so_many_are_under_way_and_the_others_wait_their_turn(
 
 async def test_a_payload_that_is_too_long_is_refused() -> None:
     with pytest.raises(ValueError, match="at most 16384 bytes"):
-        await Rig().broadcasts.broadcast(NEWS, Payload(bytes(PAYLOAD_BYTES_MAX + 1)))
+        await Broadcaster().broadcasts.broadcast(NEWS, Payload(bytes(PAYLOAD_BYTES_MAX + 1)))
 
 
 def test_a_duplicate_is_acknowledged_again_and_handled_once() -> None:
-    rig = Rig()
+    rig = Broadcaster()
     for boot_id in (BOOT, BOOT, BootId(2)):
         rig.broadcasts.receive(B, boot_id, Broadcast(1, NEWS.name, Payload(b"x")))
     assert rig.handled == [(B, b"x"), (B, b"x")]
@@ -163,7 +163,7 @@ def test_a_duplicate_is_acknowledged_again_and_handled_once() -> None:
 
 
 def test_a_malformed_broadcast_is_logged_and_acknowledged() -> None:
-    rig = Rig()
+    rig = Broadcaster()
     rig.broadcasts.handle(NEWS, lambda sender, payload: msgpack.unpackb(payload))
     with capture_logs() as lines:
         rig.broadcasts.receive(B, BOOT, Broadcast(1, NEWS.name, Payload(b"\xc1")))
@@ -174,20 +174,20 @@ def test_a_malformed_broadcast_is_logged_and_acknowledged() -> None:
 
 
 def test_a_topic_that_nobody_handles_is_not_acknowledged() -> None:
-    rig = Rig()
+    rig = Broadcaster()
     rig.broadcasts.receive(B, BOOT, Broadcast(1, OTHER, Payload(b"x")))
     assert rig.sent == []
 
 
 def test_only_so_many_are_remembered() -> None:
-    rig = Rig()
+    rig = Broadcaster()
     for number in range(1, HANDLED_MAX + 2):
         rig.broadcasts.receive(B, BOOT, Broadcast(number, NEWS.name, Payload(b"")))
     assert len(rig.broadcasts._handled) == HANDLED_MAX
 
 
 async def test_a_posting_is_handled_each_time_and_never_acknowledged() -> None:
-    rig = Rig()
+    rig = Broadcaster()
     for _ in range(2):
         rig.broadcasts.receive(B, BOOT, Broadcast(POSTED, NEWS.name, Payload(b"x")))
     assert rig.handled == [(B, b"x"), (B, b"x")]
@@ -198,7 +198,7 @@ async def test_a_posting_is_handled_each_time_and_never_acknowledged() -> None:
 async def test_an_order_waits_for_the_slow_disk_of_a_member_that_answers_probes(
     autojump_clock: object, alive: tuple[NodeName, ...]
 ) -> None:
-    rig, known = Rig(), Overrides(ME, overrides_file(None, NO_CLUSTER))
+    rig, known = Broadcaster(), Overrides(ME, overrides_file(None, NO_CLUSTER))
     rig.members = (B,)
     gossip = OverrideGossip(known, broadcasts=rig.broadcasts, on_news=id, send_to_all=print)
 

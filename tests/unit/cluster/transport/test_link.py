@@ -10,12 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.cluster.transport.link import (
-    KEEPALIVE_S,
-    OUTBOX_BYTES_MAX,
-    SILENCE_S,
-    Link,
-)
+from meshlb.cluster.transport.link import KEEPALIVE_S, OUTBOX_BYTES_MAX, SILENCE_S, Link
 from meshlb.model import Address, BootId, KeyId, NodeName
 from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import write_some
@@ -67,7 +62,7 @@ async def connected(kind: Kind) -> tuple[MemberStream, MemberStream]:
     return ends
 
 
-class Rig:
+class RunningLink:
     """A link that runs, and the other end of its connection in the hands of the test."""
 
     def __init__(
@@ -134,14 +129,16 @@ class Rig:
 
 
 @asynccontextmanager
-async def linked(kind: Kind, rest: bytes = b"", dialect: Dialect = ALL) -> AsyncIterator[Rig]:
+async def linked(
+    kind: Kind, rest: bytes = b"", dialect: Dialect = ALL
+) -> AsyncIterator[RunningLink]:
     ours, theirs = await connected(kind)
     if rest:  # The handshake reads only a part of what has arrived.
         for start in range(0, len(rest), 10):
             await theirs.send_all(rest[start : start + 10])
         rest = bytes(await ours.receive_some(5))
     reactor = Reactor()
-    rig = Rig(reactor, ours, theirs, rest=rest, dialect=dialect)
+    rig = RunningLink(reactor, ours, theirs, rest=rest, dialect=dialect)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reactor.run)
         nursery.start_soon(rig.run)

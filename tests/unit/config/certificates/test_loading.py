@@ -32,7 +32,7 @@ def authority(tmp_path: Path) -> Authority:
     return Authority(tmp_path)
 
 
-def text(files: Files, ca: Path, /, **options: Any) -> str:
+def tls_cluster_file(files: Files, ca: Path, /, **options: Any) -> str:
     shown = {"cert": files.cert.name, "key": files.key.name, "ca": ca.name}
     table = ", ".join(f'{name} = "{value}"' for name, value in {**shown, **options}.items())
     return f"""
@@ -48,13 +48,13 @@ tls = {{ {table} }}
 
 def faults(authority: Authority, files: Files, /, **options: Any) -> list[str]:
     with pytest.raises(ConfigError) as caught:
-        parse(text(files, authority.ca, **options), directory=authority.directory)
+        parse(tls_cluster_file(files, authority.ca, **options), directory=authority.directory)
     return list(caught.value.faults)
 
 
 def test_files_that_fit_are_good(authority: Authority) -> None:
     files = authority.sign("lb-1", roles=BOTH_ROLES)
-    settings = parse(text(files, authority.ca), directory=authority.directory)
+    settings = parse(tls_cluster_file(files, authority.ca), directory=authority.directory)
     assert settings.cluster is not None
     assert settings.cluster.tls is not None
     assert settings.cluster.tls.cert == files.cert
@@ -136,7 +136,7 @@ def test_a_certificate_must_name_its_node_unless_names_are_left_unchecked(
         'cluster.tls.cert = "lb-1.pem": does not name this node: expected the DNS name lb-1 among'
         f" its alternative names, but found {there}; reissue it, or set `verify_names = false`"
     )
-    unchecked = text(files, authority.ca, verify_names="false")
+    unchecked = tls_cluster_file(files, authority.ca, verify_names="false")
     assert parse(unchecked, directory=authority.directory)
 
 
@@ -159,7 +159,7 @@ def test_a_certificate_outside_its_validity_fails_check_but_still_loads(
 ) -> None:
     files = authority.sign("lb-1", begins=begins, ends=ends)
     config = authority.directory / "meshlb.toml"
-    config.write_text(text(files, authority.ca), encoding="utf-8")
+    config.write_text(tls_cluster_file(files, authority.ca), encoding="utf-8")
     assert load(config).cluster is not None
     result = CliRunner().invoke(check, [str(config)])
     assert result.exit_code == 2
@@ -170,7 +170,7 @@ def test_check_warns_of_a_certificate_that_expires_soon(authority: Authority) ->
     config = authority.directory / "meshlb.toml"
     for ends, warnings in ((9 * DAY, 1), (90 * DAY, 0)):
         files = authority.sign("lb-1", ends=ends)
-        config.write_text(text(files, authority.ca), encoding="utf-8")
+        config.write_text(tls_cluster_file(files, authority.ca), encoding="utf-8")
         result = CliRunner().invoke(check, [str(config)])
         assert result.exit_code == 0
         assert result.output.count(f"meshlb: warning: {files.cert}: expires soon, at ") == warnings

@@ -29,7 +29,7 @@ tls = { cert = "cert", key = "key", client_ca = "cas", client_crl = "crl" }
 Contents = dict[str, bytes]
 
 
-class Site:
+class CertificateFolder:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.one, self.two = Authority(folder, "one"), Authority(folder, "two")
@@ -91,9 +91,9 @@ class Site:
     ],
 )
 def test_a_file_is_refused_only_if_it_would_do_harm(
-    tmp_path: Path, make: Callable[[Site], Contents], fault: str
+    tmp_path: Path, make: Callable[[CertificateFolder], Contents], fault: str
 ) -> None:
-    site = Site(tmp_path)
+    site = CertificateFolder(tmp_path)
     found = site.faults(make(site), is_renamed=True)
     assert fault in found if fault else not found
 
@@ -102,7 +102,7 @@ def test_a_file_is_refused_only_if_it_would_do_harm(
 def test_a_file_that_is_written_in_place_is_refused_until_it_is_whole(
     tmp_path: Path, name: str
 ) -> None:
-    site = Site(tmp_path)
+    site = CertificateFolder(tmp_path)
     content = site.files[name]
     for size in range(content.rindex(b"-----END")):
         if size % 50 == 0 or b"-" in content[size - 3 : size + 3]:
@@ -120,9 +120,11 @@ def test_a_file_that_is_written_in_place_is_refused_until_it_is_whole(
     ],
 )
 def test_a_bad_file_does_not_hold_back_a_good_one(
-    tmp_path: Path, good: Callable[[Site], Contents], bad: Callable[[Site], Contents]
+    tmp_path: Path,
+    good: Callable[[CertificateFolder], Contents],
+    bad: Callable[[CertificateFolder], Contents],
 ) -> None:
-    site = Site(tmp_path)
+    site = CertificateFolder(tmp_path)
     usable, unusable = good(site), bad(site)
     files = {tmp_path / name: each for name, each in (usable | unusable).items()}
     judged = Replacements(files, renamed=files, now=utc_now())
@@ -132,7 +134,7 @@ def test_a_bad_file_does_not_hold_back_a_good_one(
 
 
 def test_a_ca_may_be_renewed_in_place_with_its_key(tmp_path: Path) -> None:
-    site = Site(tmp_path)
+    site = CertificateFolder(tmp_path)
     renewed = Authority(tmp_path, "two", key=site.two.key).ca.read_bytes()
     assert not site.faults({"cas": site.first + renewed}, is_renamed=False)
 
@@ -149,9 +151,9 @@ def test_a_ca_may_be_renewed_in_place_with_its_key(tmp_path: Path) -> None:
     ],
 )
 def test_a_bad_list_does_not_hold_back_the_revocations_of_another_ca(
-    tmp_path: Path, bad: Callable[[Site], bytes]
+    tmp_path: Path, bad: Callable[[CertificateFolder], bytes]
 ) -> None:
-    site, crl = Site(tmp_path), tmp_path / "crl"
+    site, crl = CertificateFolder(tmp_path), tmp_path / "crl"
     good = site.one.revoking(site.one.sign("thief"))
     kept = site.files["crl"].partition(b"-----END X509 CRL-----\n")[2]
     for expected in ({crl: kept + good}, {}):  # A retry finds nothing new.

@@ -18,7 +18,7 @@ from meshlb.core.access.password_hashes import (
 )
 
 PASSWORD = b"open sesame"
-WRITTEN = {
+HASH_BY_TOOL = {
     "htpasswd -m": "$apr1$meshlb$4bntcJsmdYlpfYassdZUb0",
     "htpasswd -s": "{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=",
     "openssl passwd -1": "$1$meshlb$frUyXg.D3lRZBNIBYPUzW1",
@@ -28,9 +28,9 @@ WRITTEN = {
 }
 
 
-@pytest.mark.parametrize("tool", WRITTEN)
+@pytest.mark.parametrize("tool", HASH_BY_TOOL)
 def test_the_hash_of_each_tool_takes_its_own_password_alone(tool: str) -> None:
-    hashed = WRITTEN[tool].encode()
+    hashed = HASH_BY_TOOL[tool].encode()
     assert fault_of(hashed) == ""
     assert matches(hashed, PASSWORD)
     assert not matches(hashed, PASSWORD[:-1])

@@ -19,7 +19,7 @@ BY_ROOM = KeyRule(KeySource.HEADER, "X-Id", 30, is_shared=True)
 BY_ADDRESS = KeyRule(KeySource.SOURCE_IP, "", 1_800)
 
 
-class Site:
+class SessionBackends:
     """Three backends that start a new session for each cookie that they do not know."""
 
     rule, name, attributes, agent, line = BY_APP, "JSESSIONID", "HttpOnly", "Mozilla/5.0", "A: b"
@@ -100,7 +100,7 @@ PROXIED = {"line": "X-Forwarded-For: 192.0.2.{user}", "users": 20, "addresses": 
     ],
 )
 def test_a_fault_is_named_within_twenty_clicks_and_stays(flaw, cookie, site) -> None:
-    assert set(Site(**site).faults(150)[19:]) == {RuleFault(RuleFlaw(flaw), cookie)}
+    assert set(SessionBackends(**site).faults(150)[19:]) == {RuleFault(RuleFlaw(flaw), cookie)}
 
 
 HARMLESS = {
@@ -134,11 +134,11 @@ HARMLESS = {
 
 @pytest.mark.parametrize("situation", HARMLESS)
 def test_a_harmless_situation_is_never_a_fault(situation: str) -> None:
-    assert set(Site(**HARMLESS[situation]).faults(150)) == {None}
+    assert set(SessionBackends(**HARMLESS[situation]).faults(150)) == {None}
 
 
 def test_a_fault_begins_with_a_release_outlasts_a_night_and_ends_with_the_repair() -> None:
-    site = Site()
+    site = SessionBackends()
     site.faults(50)
     site.name, site.jars = "SESSION", {}
     assert site.faults(20)[-1] is not None
@@ -150,7 +150,7 @@ def test_a_fault_begins_with_a_release_outlasts_a_night_and_ends_with_the_repair
 
 @pytest.mark.parametrize(("addresses", "is_fault"), [(1, False), (2, False), (3, True)])
 def test_two_addresses_do_not_outvote_others_whose_sessions_stick(addresses, is_fault) -> None:
-    site = Site(rule=BY_OWN)
+    site = SessionBackends(rule=BY_OWN)
     site.faults(20)
     site.dropped, site.addresses = ("MESHLB",), addresses
     assert any(site.faults(12 * 60)) == is_fault
@@ -164,28 +164,28 @@ def test_two_addresses_do_not_outvote_others_whose_sessions_stick(addresses, is_
 def test_a_cookie_that_changes_with_each_response_is_only_lost_if_clients_are_sent_away(
     users_bytes, guests_bytes, method, status, is_fault
 ) -> None:
-    site = Site(renewed_bytes=users_bytes)
+    site = SessionBackends(renewed_bytes=users_bytes)
     site.faults(20)
     vars(site).update(name="", jars={}, renewed_bytes=guests_bytes, method=method, status=status)
     assert any(site.faults(150)) == is_fault
 
 
 def test_crawlers_that_pose_as_browsers_are_no_fault_in_a_night_without_users() -> None:
-    site = Site(line="Referer: http://shop.example/")
+    site = SessionBackends(line="Referer: http://shop.example/")
     site.faults(20)
     site.dropped = ("JSESSIONID",)
     assert not any(site.faults(12 * 60))
 
 
 def test_the_evidence_is_bounded() -> None:
-    site = Site(users=999, addresses=999, attributes="Secure")
+    site = SessionBackends(users=999, addresses=999, attributes="Secure")
     site.faults(2 * FOLLOWED_MAX)
     tables = [each for each in vars(site.check).values() if isinstance(each, dict | set)]
     assert max(map(len, tables)) == FOLLOWED_MAX
 
 
 def test_the_first_lost_session_raises_a_suspicion_for_a_while() -> None:
-    healthy, faulty = Site(), Site(name="PHPSESSID")
+    healthy, faulty = SessionBackends(), SessionBackends(name="PHPSESSID")
     while not faulty.check.is_suspicious(faulty.now):
         assert faulty.faults(1) == healthy.faults(1) == [None]
         assert not healthy.check.is_suspicious(healthy.now)

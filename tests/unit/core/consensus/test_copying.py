@@ -6,12 +6,7 @@ import pytest
 
 from meshlb.core.consensus.acceptor import Acceptor
 from meshlb.core.consensus.ballots import COUNT_BITS
-from meshlb.core.consensus.copying import (
-    GRACE_S_MAX,
-    KEYS_AT_LEISURE,
-    SILENCE_S,
-    Copying,
-)
+from meshlb.core.consensus.copying import GRACE_S_MAX, KEYS_AT_LEISURE, SILENCE_S, Copying
 from meshlb.core.consensus.state import LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Value
 from meshlb.model import NodeName
@@ -25,7 +20,7 @@ A, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 QUORUM = Quorum(1, (A, B, C), 2)
 
 
-class Member:
+class CopyingVoter:
     """A voter with its records."""
 
     def __init__(self, keys: range, count: int = 1) -> None:
@@ -51,7 +46,7 @@ class Member:
         return {key: record.value for key, record in scanned}
 
 
-def copy(to: Member, voter: NodeName, source: Member) -> None:
+def copy(to: CopyingVoter, voter: NodeName, source: CopyingVoter) -> None:
     """Carry all messages between the two."""
     to.copying.pull_next([voter], 0.0)
     while pulls := to.asks():
@@ -60,7 +55,7 @@ def copy(to: Member, voter: NodeName, source: Member) -> None:
 
 
 def test_an_empty_member_gets_everything_and_is_whole_with_a_majority() -> None:
-    empty, full = Member(range(0)), Member(range(3_000))
+    empty, full = CopyingVoter(range(0)), CopyingVoter(range(3_000))
     assert not empty.copying.is_whole()
     copy(empty, B, full)
     assert empty.contents() == full.contents()
@@ -68,7 +63,7 @@ def test_an_empty_member_gets_everything_and_is_whole_with_a_majority() -> None:
 
 
 def test_each_side_gets_the_others_newer_records_and_keeps_the_rest() -> None:
-    one, other = Member(range(1_000), 1), Member(range(500, 1_500), 2)
+    one, other = CopyingVoter(range(1_000), 1), CopyingVoter(range(500, 1_500), 2)
     copy(one, B, other)
     assert set(one.contents()) == {b"%05d" % number for number in range(1_500)}
     assert one.contents()[b"00600"] == Value(b"2")
@@ -77,7 +72,7 @@ def test_each_side_gets_the_others_newer_records_and_keeps_the_rest() -> None:
 
 
 def test_a_silent_voter_is_skipped_and_a_lost_stream_ends_the_pull() -> None:
-    member = Member(range(0))
+    member = CopyingVoter(range(0))
     for now in (0.0, SILENCE_S / 2, SILENCE_S):
         member.copying.pull_next([B, C], now)
     assert [peer for peer, _ in member.asks()] == [B, C]
@@ -86,7 +81,7 @@ def test_a_silent_voter_is_skipped_and_a_lost_stream_ends_the_pull() -> None:
 
 
 def test_a_comparison_continues_after_late_answers_but_not_on_a_new_stream() -> None:
-    member, full = Member(range(0)), Member(range(300))
+    member, full = CopyingVoter(range(0)), CopyingVoter(range(300))
     member.copying.pull_next([B, C], 0.0)
     first = full.copying.answer(member.asks()[0][1])
     member.copying.receive(B, first, 0.0, is_hurried=True)
@@ -99,7 +94,7 @@ def test_a_comparison_continues_after_late_answers_but_not_on_a_new_stream() -> 
 
 
 def test_an_answer_to_an_earlier_request_is_ignored() -> None:
-    member, full = Member(range(0)), Member(range(5))
+    member, full = CopyingVoter(range(0)), CopyingVoter(range(5))
     member.copying.pull_next([B], 0.0)
     late = full.copying.answer(member.asks()[0][1])
     member.copying.lost(B)
@@ -109,7 +104,7 @@ def test_an_answer_to_an_earlier_request_is_ignored() -> None:
 
 
 def test_an_unhurried_member_requests_one_range_per_call() -> None:
-    member, other, ranges = Member(range(1_000)), Member(range(1_000)), 0
+    member, other, ranges = CopyingVoter(range(1_000)), CopyingVoter(range(1_000)), 0
     member.copying.pull_next([B], 0.0)
     while pulls := member.asks():
         ranges += 1
@@ -121,7 +116,7 @@ def test_an_unhurried_member_requests_one_range_per_call() -> None:
 
 
 def test_a_hurried_pull_lists_no_more_keys_than_a_message_takes() -> None:
-    member = Member(range(2 * KEY_BALLOTS_PER_MESSAGE_MAX + 1))
+    member = CopyingVoter(range(2 * KEY_BALLOTS_PER_MESSAGE_MAX + 1))
     member.copying.pull_next([B], 0.0)
     member.copying.receive(B, member.copying.answer(member.asks()[0][1]), 0.0, is_hurried=True)
     assert len(member.asks()[0][1].known) == KEY_BALLOTS_PER_MESSAGE_MAX
@@ -129,7 +124,7 @@ def test_a_hurried_pull_lists_no_more_keys_than_a_message_takes() -> None:
 
 @pytest.mark.parametrize("answers_s", [[2.5], [2.5, 2.5], [7.0, 9.0], [math.inf, math.inf, 0.1]])
 def test_a_comparison_ends_although_voters_are_slow_or_silent(answers_s: list[float]) -> None:
-    member, other = Member(range(1_500)), Member(range(1_500))
+    member, other = CopyingVoter(range(1_500)), CopyingVoter(range(1_500))
     takes_s = dict(zip("bcd", answers_s, strict=False))
     free_at, under_way = dict.fromkeys(takes_s, 0.0), []
     for now in (step / 2 for step in range(300)):
@@ -149,7 +144,7 @@ def test_a_comparison_ends_although_voters_are_slow_or_silent(answers_s: list[fl
 def test_a_long_comparison_stays_with_a_late_voter(
     ranges: int, taken_s: int, waits_s: float
 ) -> None:
-    member = Member(range(0))
+    member = CopyingVoter(range(0))
     member.copying.pull_next([B, C], 0.0)
     for number, now in enumerate([0] * (ranges - 1) + [taken_s]):
         told = Records(member.asks()[0][1].request, ValueKey(b"%05d" % number), ())
@@ -159,7 +154,7 @@ def test_a_long_comparison_stays_with_a_late_voter(
         assert [peer for peer, _ in member.asks()] == [asked]
 
 
-def copy_packed(to: Member, source: Member) -> list[tuple[int, int]]:
+def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[tuple[int, int]]:
     """Compare through the codec; return the numbers of ballots and records of each round trip."""
     to.copying.stream_changed(B, knows_packed=True)
     to.copying.pull_next([B], 0.0)
@@ -175,14 +170,14 @@ def copy_packed(to: Member, source: Member) -> list[tuple[int, int]]:
 
 def test_a_packed_ballot_is_that_of_the_vector() -> None:
     vectors = {each["name"]: decode(bytes.fromhex(each["hex"])) for each in MESSAGES["valid"]}
-    acceptor = Member(range(0)).acceptor
+    acceptor = CopyingVoter(range(0)).acceptor
     acceptor.learn(KeyRecord(*vectors["records-pull of a range"][0].known[0], None, ()))
     (vector,) = vectors["records-pull of a range, packed"]
     assert acceptor.packed_pull(1, None, 9).packed == vector.packed
 
 
 def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> None:
-    member, other = Member(range(6_100)), Member(range(6_100))
+    member, other = CopyingVoter(range(6_100)), CopyingVoter(range(6_100))
     other.learn(range(0, 7_000, 100), 2)
     for key in (b"00001", b"new"):  # A promise is not a difference.
         ballot = Ballot(1 << COUNT_BITS | 9, 7)
@@ -193,7 +188,7 @@ def test_scattered_missed_writes_take_few_requests_and_only_they_are_sent() -> N
 
 
 def test_requests_shrink_where_most_records_differ() -> None:
-    member, other = Member(range(2_000)), Member(range(2_000))
+    member, other = CopyingVoter(range(2_000)), CopyingVoter(range(2_000))
     other.learn(range(900, 2_000), 2)
     assert copy_packed(member, other)[3:5] == [(1_024, 256), (256, 256)]
     assert member.contents() == other.contents()
@@ -201,7 +196,7 @@ def test_requests_shrink_where_most_records_differ() -> None:
 
 @pytest.mark.parametrize("key_bytes", [120, 480])
 def test_a_request_with_long_keys_fits_a_message_and_says_where_it_ends(key_bytes: int) -> None:
-    acceptor = Member(range(0)).acceptor
+    acceptor = CopyingVoter(range(0)).acceptor
     for number in range(PACKED_BALLOTS_MAX - 1):
         key = ValueKey(number.to_bytes(key_bytes))
         acceptor.learn(KeyRecord(key, Ballot(1 << COUNT_BITS, 7), None, ()))
@@ -211,7 +206,11 @@ def test_a_request_with_long_keys_fits_a_message_and_says_where_it_ends(key_byte
 
 
 def test_many_bare_promises_do_not_hide_a_value_behind_them() -> None:
-    member, other, ballot = Member(range(1)), Member(range(2)), Ballot(1 << COUNT_BITS, 7)
+    member, other, ballot = (
+        CopyingVoter(range(1)),
+        CopyingVoter(range(2)),
+        Ballot(1 << COUNT_BITS, 7),
+    )
     for number in range(300):
         other.acceptor.prepare(Prepare(1, 1, ValueKey(b"00000%d" % number), ballot, ballot), 0.0)
     copy_packed(member, other)

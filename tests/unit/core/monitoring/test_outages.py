@@ -36,7 +36,7 @@ def every(period_s: int, *counts: ClientCounts) -> Clients:
     return lambda now: () if now % period_s else counts
 
 
-class Scene:
+class ClockedDetector:
     def __init__(self) -> None:
         self.detector, self.now = OutageDetector(), 0
 
@@ -61,7 +61,7 @@ def test_clients_that_take_turns_at_three_nodes_give_one_steady_outage(
             now
         )
 
-    scene = Scene()
+    scene = ClockedDetector()
     assert not any(scene.run(10 * period_s, clients(served)))
     assert scene.run(within_s, clients(outcome))[-1] == 1
     assert set(scene.run(20 * period_s, clients(outcome))) == {1}
@@ -83,7 +83,7 @@ def test_clients_that_take_turns_at_three_nodes_give_one_steady_outage(
 def test_the_part_that_fails_is_named(
     broken: TrafficScope, scope: TrafficScope, others: int
 ) -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(10, every(1, served(others), failed(1, broken)))
     assert [each.scopes for each in scene.detector.outages()] == [(scope,)]
 
@@ -95,26 +95,26 @@ def at_random(share: float, per_s: int) -> Clients:
 
 @pytest.mark.parametrize(("share", "per_s"), [(0.5, 1), (0.2, 5), (0.1, 30)])
 def test_an_outage_of_some_clients_does_not_flap(share: float, per_s: int) -> None:
-    assert all(Scene().run(600, at_random(share, per_s))[15:])
+    assert all(ClockedDetector().run(600, at_random(share, per_s))[15:])
 
 
 @pytest.mark.parametrize("per_s", [1, 5, 30])
 def test_stray_errors_neither_begin_nor_prolong_an_outage(per_s: int) -> None:
-    scene, strays = Scene(), at_random(0.01, per_s)
+    scene, strays = ClockedDetector(), at_random(0.01, per_s)
     assert not any(scene.run(1_800, strays))
     assert scene.run(120, every(1, failed(per_s)))[-1]
     assert not any(scene.run(300, strays)[15:])
 
 
 def test_a_moment_of_failures_and_some_strays_are_not_an_outage() -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(2, every(1, failed(30)))
     assert not any(scene.run(60, every(1, served(15)), every(6, failed())))
 
 
 def test_an_outage_outlasts_a_night_and_ends_when_the_canary_is_taken_out() -> None:
     for after, idle_s, outages in (([every(1, served())], 0, 0), ([], 40_000, 1), ([], 90_000, 0)):
-        scene = Scene()
+        scene = ClockedDetector()
         assert scene.run(10, every(1, served(), failed(1, APP._replace(pool="canary"))))[-1]
         scene.now += idle_s
         assert scene.run(16, *after)[-1] == outages
@@ -136,13 +136,13 @@ USERS = every(1, served(5))
     ],
 )
 def test_a_scanner_is_not_an_outage(phases: list[list[Clients]]) -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     for clients in phases:
         assert not any(scene.run(300, *clients))
 
 
 def test_a_scanner_does_not_hide_that_users_are_locked_out() -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(60, USERS, SCANNER)
     scene.run(16, SCANNER, every(1, refused(1, DOOR, "revoked")))
     assert [each.reasons[0] for each in scene.detector.outages()] == ["revoked"]
@@ -152,7 +152,7 @@ def test_a_scanner_does_not_hide_that_users_are_locked_out() -> None:
 def test_a_new_pool_or_route_that_refuses_the_regular_clients_is_an_outage(
     new: TrafficScope,
 ) -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(10, USERS)
     scene.detector.note_reload(scene.now)
     assert scene.run(14, every(1, refused(5, new)))[-1] == 1
@@ -160,13 +160,13 @@ def test_a_new_pool_or_route_that_refuses_the_regular_clients_is_an_outage(
 
 @pytest.mark.parametrize(("reason", "outages"), [("status_404", 0), ("client_cert_expired", 1)])
 def test_after_a_single_served_client_the_reason_decides(reason: str, outages: int) -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(2, USERS)
     assert scene.run(20, every(1, refused(1, APP, reason)))[-1] == outages
 
 
 def test_the_node_whose_clients_are_overdue_first_is_not_blamed() -> None:
-    scene, other = Scene(), APP._replace(node="n2")
+    scene, other = ClockedDetector(), APP._replace(node="n2")
     scene.run(10, every(1, served(), served(1, other)))
     scene.run(2, every(1, refused(), served(1, other)))
     scene.run(10, every(1, refused(), refused(1, other)))
@@ -174,14 +174,14 @@ def test_the_node_whose_clients_are_overdue_first_is_not_blamed() -> None:
 
 
 def test_many_pools_that_fail_alike_are_one_outage_of_their_listener() -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(10, every(1, *(failed(1, APP._replace(pool=f"p{n}")) for n in range(100))))
     (outage,) = scene.detector.outages()
     assert (outage.service.listener, len(outage.places)) == ("web", PLACES_MAX)
 
 
 def test_another_process_continues_an_outage() -> None:
-    scene, successor = Scene(), OutageDetector()
+    scene, successor = ClockedDetector(), OutageDetector()
     scene.run(10, USERS)
     assert scene.run(20, every(1, failed(), refused(1, DOOR)))[-1] == 2
     successor.restore(msgpack.unpackb(msgpack.packb(scene.detector.pack())))
@@ -202,7 +202,7 @@ def test_scopes_are_bounded_and_forgotten() -> None:
 def test_after_a_start_or_a_quiet_night_the_reason_decides(
     reason: str, outages: int, earlier_s: int
 ) -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(earlier_s, USERS)
     scene.run(600)
     assert scene.run(16, every(1, refused(1, APP, reason)))[-1] == outages
@@ -210,18 +210,18 @@ def test_after_a_start_or_a_quiet_night_the_reason_decides(
 
 
 def test_a_scanner_that_gives_up_now_and_then_is_not_an_outage() -> None:
-    assert not any(Scene().run(600, SCANNER, every(5, refused(1, APP, "gave_up"))))
+    assert not any(ClockedDetector().run(600, SCANNER, every(5, refused(1, APP, "gave_up"))))
 
 
 def test_refusals_that_begin_with_a_reload_need_only_one_served_client() -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     scene.run(2, USERS)
     scene.detector.note_reload(scene.now)
     assert scene.run(14, every(1, refused(1, DOOR, "no_route")))[-1] == 1
 
 
 def test_a_steady_client_that_hangs_is_an_outage_unless_waiting_is_usual() -> None:
-    scene = Scene()
+    scene = ClockedDetector()
     for outages in (1, 0):
         assert not any(scene.run(30, USERS))
         scene.run(2, every(2, refused(1, APP, "still_waiting")))
@@ -230,12 +230,12 @@ def test_a_steady_client_that_hangs_is_an_outage_unless_waiting_is_usual() -> No
 
 @pytest.mark.parametrize(("place", "reason"), [(DOOR, "proxy_header"), (APP, "closed_unanswered")])
 def test_steady_clients_of_which_none_was_ever_served_are_a_warning(place, reason) -> None:
-    assert not any(Scene().run(3_000, every(60, refused(30, place, reason))))
-    scene = Scene()
+    assert not any(ClockedDetector().run(3_000, every(60, refused(30, place, reason))))
+    scene = ClockedDetector()
     scene.run(20, every(1, refused(1, place, reason)))
     assert [each.is_minor for each in scene.detector.outages()] == [True]
     assert scene.run(2, USERS) == [0]
-    restarted = Scene()
+    restarted = ClockedDetector()
     restarted.detector.resume(scene.detector.habits(), 0)
     restarted.run(1_200)
     restarted.run(20, every(1, refused(1, place, reason)))

@@ -35,7 +35,7 @@ def new(turn: int) -> int:
     return 1_000 + turn
 
 
-class Site:
+class VisitedSite:
     def __init__(self, pause_s: int) -> None:
         self.past, self.detector = ServedBefore(), OutageDetector()
         self.pause_s, self.now, self.turn = pause_s, 0, 0
@@ -72,8 +72,8 @@ class Site:
 
 
 @pytest.fixture(params=[2, 60])
-def site(request: pytest.FixtureRequest) -> Site:
-    return Site(request.param)
+def site(request: pytest.FixtureRequest) -> VisitedSite:
+    return VisitedSite(request.param)
 
 
 USERS, TUNNELS = clients(), clients(page=0)
@@ -107,7 +107,7 @@ TOTAL = {
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("name", TOTAL)
 def test_an_outage_lasts_until_clients_are_served_as_before(
-    site: Site, name: str, restarts: bool
+    site: VisitedSite, name: str, restarts: bool
 ) -> None:
     before, during = TOTAL[name]
     assert not any(site.run(10, before))
@@ -121,7 +121,9 @@ def test_an_outage_lasts_until_clients_are_served_as_before(
 @pytest.mark.parametrize(
     "name", ["pages are lost", "logins fail", "redirects", "slow", "no answer"]
 )
-def test_an_outage_of_every_second_client_does_not_become_usual(site: Site, name: str) -> None:
+def test_an_outage_of_every_second_client_does_not_become_usual(
+    site: VisitedSite, name: str
+) -> None:
     before, during = TOTAL[name]
     site.run(120, before)
     site.restart()
@@ -133,7 +135,7 @@ def test_an_outage_of_every_second_client_does_not_become_usual(site: Site, name
 @pytest.mark.parametrize(
     "name", ["pages are lost", "pages with a query are lost", "redirects", "slow"]
 )
-def test_a_quiet_night_does_not_make_a_node_blind(site: Site, name: str) -> None:
+def test_a_quiet_night_does_not_make_a_node_blind(site: VisitedSite, name: str) -> None:
     site.run(10, TOTAL[name][0])
     site.now += 40_000
     site.detector.forget_idle(site.now)
@@ -141,7 +143,9 @@ def test_a_quiet_night_does_not_make_a_node_blind(site: Site, name: str) -> None
 
 
 @pytest.mark.parametrize("outcome", ["tls_broken_off", "own_cert_rejected", "client_cert_missing"])
-def test_a_node_without_a_past_tells_a_crowd_from_a_stranger(site: Site, outcome: str) -> None:
+def test_a_node_without_a_past_tells_a_crowd_from_a_stranger(
+    site: VisitedSite, outcome: str
+) -> None:
     assert not any(site.run(30, at_door(outcome)))
     assert site.run(8, at_door(outcome, new))[-1]
 
@@ -183,19 +187,19 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("name", HARMLESS)
-def test_strangers_and_old_habits_are_not_an_outage(site: Site, name: str) -> None:
+def test_strangers_and_old_habits_are_not_an_outage(site: VisitedSite, name: str) -> None:
     for kind in HARMLESS[name]:
         assert not any(site.run(40, kind))
 
 
-def test_a_new_pool_that_hangs_is_an_outage(site: Site) -> None:
+def test_a_new_pool_that_hangs_is_an_outage(site: VisitedSite) -> None:
     site.run(10, USERS)
     hanging = clients("gave_up", page=77, family=78, pool="new", route="/new")
     assert site.run(10, lambda n: USERS(n) + hanging(n))[-1]
 
 
 def test_pages_are_bounded_and_a_large_pool_does_not_displace_a_small_one() -> None:
-    site = Site(2)
+    site = VisitedSite(2)
     site.run(10, USERS)
     other = PAGE._replace(pool="wiki", route="/wiki", family=78)
     site.run(1, lambda _: [other._replace(page=new(n)) for n in range(2 * REMEMBERED_MAX)])
@@ -214,13 +218,13 @@ def test_pages_are_bounded_and_a_large_pool_does_not_displace_a_small_one() -> N
     ],
 )
 def test_three_failures_suffice_unless_they_are_one_strangers(fields: dict) -> None:
-    site = Site(60)
+    site = VisitedSite(60)
     site.run(10, USERS)
     assert site.run(3, clients("status_500", **fields))[-1]
 
 
 @pytest.mark.parametrize("outcome", ["status_404", "status_500"])
-def test_a_lost_image_is_a_warning_until_pages_fail_too(site: Site, outcome: str) -> None:
+def test_a_lost_image_is_a_warning_until_pages_fail_too(site: VisitedSite, outcome: str) -> None:
     icon, lost = clients(page=9, wants_image=1), clients("status_404", page=9, wants_image=1)
     site.run(40, lambda n: USERS(n) + icon(n))
     site.run(200, lambda n: USERS(n) + lost(n))
@@ -230,7 +234,7 @@ def test_a_lost_image_is_a_warning_until_pages_fail_too(site: Site, outcome: str
 
 
 def test_two_lost_pages_at_a_quiet_site_are_a_warning_and_three_an_error() -> None:
-    site = Site(60)
+    site = VisitedSite(60)
     site.run(4, USERS)
     site.run(3, clients("status_404", page=new, address=new))
     for expected in ("", "warning", "error"):
@@ -242,7 +246,11 @@ def test_two_lost_pages_at_a_quiet_site_are_a_warning_and_three_an_error() -> No
 def test_a_backend_that_ignores_more_clients_than_its_pool_has_may_only_get_junk(
     ignored: int, expected: str
 ) -> None:
-    site, other, junk = Site(60), clients(page=0, backend="s2"), clients("unanswered", page=0)
+    site, other, junk = (
+        VisitedSite(60),
+        clients(page=0, backend="s2"),
+        clients("unanswered", page=0),
+    )
     site.run(6, TUNNELS)
     site.run(5, lambda n: other(n) + ignored * junk(n))
     assert site.severity() == expected
@@ -250,21 +258,21 @@ def test_a_backend_that_ignores_more_clients_than_its_pool_has_may_only_get_junk
     assert site.severity() == "error"
 
 
-def test_a_regular_client_that_loses_its_page_is_an_outage(site: Site) -> None:
+def test_a_regular_client_that_loses_its_page_is_an_outage(site: VisitedSite) -> None:
     site.run(10, clients(address=lambda n: n % 2))
     assert site.run(4, clients("status_500", page=1))[-1]
 
 
 @pytest.mark.parametrize(("page", "turns"), [(2, 1), (2, 8), (new, 8)])
 def test_a_redirect_loop_needs_only_one_earlier_visitor(page: object, turns: int) -> None:
-    site, visit = Site(60), clients(page=page, address=new, redirects=1)
+    site, visit = VisitedSite(60), clients(page=page, address=new, redirects=1)
     site.run(1, USERS)
     elsewhere = clients(page=77, address=new, pool="wiki", route="/wiki")
     assert site.run(3, lambda n: turns * visit(n) + elsewhere(n))[-1]
 
 
 @pytest.mark.parametrize("is_same", [False, True])
-def test_a_restart_loses_routes_only_with_other_settings(site: Site, is_same: bool) -> None:
+def test_a_restart_loses_routes_only_with_other_settings(site: VisitedSite, is_same: bool) -> None:
     site.run(10, USERS)
     site.restart(has_same_settings=is_same)
     assert site.detector.are_settings_tried() == is_same

@@ -14,7 +14,7 @@ PIN = a_pin("s1", epoch=1, expires_at=NOW + 9_000)
 B, C = PeerRun(NodeName("b"), BootId(1)), PeerRun(NodeName("c"), BootId(1))
 
 
-class Rig:
+class AskingPrimary:
     """A primary that has asked B and C to hold a pin, and is linked to both."""
 
     def __init__(self) -> None:
@@ -37,11 +37,11 @@ class Rig:
 
 
 @pytest.fixture
-def rig() -> Rig:
-    return Rig()
+def rig() -> AskingPrimary:
+    return AskingPrimary()
 
 
-def test_once_all_have_answered_the_pin_is_nowhere(rig: Rig) -> None:
+def test_once_all_have_answered_the_pin_is_nowhere(rig: AskingPrimary) -> None:
     questions = rig.ask()
     assert all(question.hedged for question in questions.values())
     assert rig.answer(B.name, questions[B.name])
@@ -51,14 +51,14 @@ def test_once_all_have_answered_the_pin_is_nowhere(rig: Rig) -> None:
     assert len(rig.queries) == 0
 
 
-def test_only_the_queried_peer_can_answer_and_only_once(rig: Rig) -> None:
+def test_only_the_queried_peer_can_answer_and_only_once(rig: AskingPrimary) -> None:
     questions = rig.ask()
     assert not rig.answer(C.name, questions[B.name])
     assert rig.answer(B.name, questions[B.name])
     assert not rig.answer(B.name, questions[B.name])
 
 
-def test_a_question_is_put_again_after_a_while_and_not_at_once(rig: Rig) -> None:
+def test_a_question_is_put_again_after_a_while_and_not_at_once(rig: AskingPrimary) -> None:
     first = rig.ask()
     assert rig.ask(NOW + QUESTION_S / 2) == {}
     second = rig.ask(NOW + QUESTION_S)
@@ -67,7 +67,7 @@ def test_a_question_is_put_again_after_a_while_and_not_at_once(rig: Rig) -> None
     assert not rig.answer(B.name, first[B.name])
 
 
-def test_a_disconnected_or_restarted_peer_is_not_queried(rig: Rig) -> None:
+def test_a_disconnected_or_restarted_peer_is_not_queried(rig: AskingPrimary) -> None:
     rig.node.lives = {B.name: PeerRun(B.name, BootId(2))}
     assert rig.ask() == {}
 
@@ -83,7 +83,7 @@ def test_a_disconnected_or_restarted_peer_is_not_queried(rig: Rig) -> None:
     ids=["b is back and c is gone", "b may have more to tell", "c may come back", "b is not back"],
 )
 def test_a_proposal_is_forgotten_once_its_holders_are_gone_or_caught_up(
-    rig: Rig, owners: list[str], has_markers: bool, is_forgotten: bool
+    rig: AskingPrimary, owners: list[str], has_markers: bool, is_forgotten: bool
 ) -> None:
     rig.node.lives = {B.name: PeerRun(B.name, BootId(2))}
     rig.node.slots = SlotMap(NodeName(owner) for owner in owners)
@@ -95,7 +95,7 @@ def test_a_proposal_is_forgotten_once_its_holders_are_gone_or_caught_up(
     assert (rig.tried.get(a_key(), NOW) is None) == is_forgotten
 
 
-def test_questions_are_bounded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_questions_are_bounded(rig: AskingPrimary, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(primary_module, "QUESTIONS_MAX", 1)
     questions = rig.ask()
     assert len(rig.queries) == 1

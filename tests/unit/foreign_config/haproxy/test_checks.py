@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.expressions import expression_of
 from tests.unit.migration.importing import imported
 
-TEXT = """
+WITH_CHECKS = """
 defaults
     mode %s
 frontend www
@@ -22,7 +22,7 @@ backend app
 
 def health(lines: str, server: str = "", mode: str = "http") -> tuple[dict[str, Any], int]:
     """The `health` of the pool without HAProxy's default time-out, and the number of notes."""
-    text = TEXT % (mode, lines.replace("; ", "\n    "), server)
+    text = WITH_CHECKS % (mode, lines.replace("; ", "\n    "), server)
     found = imported(text)
     options = tomllib.loads(found.text)["pool"]["app"].get("health", {})
     return dict(each for each in options.items() if each != ("timeout", "2s")), len(found.notes)
@@ -112,7 +112,7 @@ def test_probes_that_only_connect_do_so_as_the_checks_did() -> None:
 
 
 def test_per_server_check_options_stay_per_backend() -> None:
-    text = TEXT % ("tcp", "server s2 10.0.0.2:80 check check-ssl port 81", "")
+    text = WITH_CHECKS % ("tcp", "server s2 10.0.0.2:80 check check-ssl port 81", "")
     found = imported(text)
     pool = tomllib.loads(found.text)["pool"]["app"]
     assert [each.get("health") for each in pool["backend"]] == [
@@ -143,7 +143,7 @@ def test_the_rules_of_a_section_replace_those_of_its_defaults(own: str, status: 
     ],
 )
 def test_a_probe_may_take_as_long_as_in_haproxy(lines: str, server: str, timeout: str) -> None:
-    pool = tomllib.loads(imported(TEXT % ("http", lines, server)).text)["pool"]["app"]
+    pool = tomllib.loads(imported(WITH_CHECKS % ("http", lines, server)).text)["pool"]["app"]
     assert pool["health"]["timeout"] == timeout
 
 

@@ -20,7 +20,7 @@ from meshlb.foreign_config.routing.criteria import (
 )
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from tests.unit.foreign_config.haproxy.test_users import doors, listener_of, read
+from tests.unit.foreign_config.haproxy.test_users import doors, listener_of, with_users
 from tests.unit.migration.importing import imported
 
 
@@ -144,13 +144,13 @@ def test_rules_that_would_fill_the_file_are_refused_at_once() -> None:
     ],
 )
 def test_auth_rules_admit_the_same_users_as_before(rule: str, expected: dict[str, str]) -> None:
-    found = read(rule)
+    found = with_users(rule)
     assert doors(found) == expected
     assert "CLOSED NOW" not in " ".join(found.notes.lines())
 
 
 def test_an_office_needs_no_password_as_before() -> None:
-    found = read("http-request auth unless staff or office")
+    found = with_users("http-request auth unless staff or office")
     listener = listener_of(found)
     (route,) = listener["routes"]
     assert (route["not_from"], "users_file" in route) == (["10.0.0.0/8"], True)
@@ -158,5 +158,5 @@ def test_an_office_needs_no_password_as_before() -> None:
 
 
 def test_a_condition_that_routes_do_not_know_closes_the_place_and_says_so() -> None:
-    found = read("http-request auth unless staff or { hdr(x-key),sha1 abc }")
+    found = with_users("http-request auth unless staff or { hdr(x-key),sha1 abc }")
     assert "CLOSED NOW: http-request auth" in next(found.notes.lines())

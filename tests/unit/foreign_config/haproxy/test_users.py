@@ -4,11 +4,11 @@ from typing import Any
 
 from meshlb.core.access.password_hashes import BCRYPT_BYTES_MAX, matches
 from meshlb.migration.convert import Conversion
-from tests.unit.core.access.test_password_hashes import PASSWORD, WRITTEN
+from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL, PASSWORD
 from tests.unit.migration.importing import imported, listener_of
 
-SHA = WRITTEN["mkpasswd -m sha-512"]
-HAPROXY = f"""
+SHA = HASH_BY_TOOL["mkpasswd -m sha-512"]
+WITH_USERS = f"""
 userlist staff
     group admins users ali
     group readers
@@ -36,8 +36,8 @@ backend wiki
 """
 
 
-def read(rule: str, *, has_files: bool = True) -> Conversion:
-    return imported(HAPROXY % rule, has_files=has_files)
+def with_users(rule: str, *, has_files: bool = True) -> Conversion:
+    return imported(WITH_USERS % rule, has_files=has_files)
 
 
 def doors(found: Conversion) -> dict[str, str]:
@@ -64,7 +64,7 @@ def names_in(found: Conversion, file: str) -> str:
 
 
 def test_a_file_has_the_hashes_and_those_of_plain_passwords() -> None:
-    found = read("http-request auth realm Staff\\ only unless staff")
+    found = with_users("http-request auth realm Staff\\ only unless staff")
     hashes = dict(line.split(":") for line in found.files["staff.users"].splitlines())
     assert hashes["ali"] == SHA
     assert matches(SHA.encode(), PASSWORD)
@@ -75,7 +75,7 @@ def test_a_file_has_the_hashes_and_those_of_plain_passwords() -> None:
 
 
 def test_users_that_cannot_log_in_are_noted() -> None:
-    notes = list(read("http-request auth unless staff").notes.lines())
+    notes = list(with_users("http-request auth unless staff").notes.lines())
     assert len(notes) == 2
     assert "user old: cannot log in: expected NAME:HASH" in notes[0]
     assert (
@@ -85,14 +85,14 @@ def test_users_that_cannot_log_in_are_noted() -> None:
 
 
 def test_without_a_place_for_the_file_its_routes_are_closed() -> None:
-    found = read("http-request auth if { path_beg /a/ } !staff", has_files=False)
+    found = with_users("http-request auth if { path_beg /a/ } !staff", has_files=False)
     assert doors(found) == {"/a/*": "403", "/": "all"}
     (note,) = found.notes.lines()
     assert "refuses everybody now: import with --output" in note
 
 
 def test_an_application_gets_the_password_unless_it_was_taken_away() -> None:
-    listener = listener_of(read("use_backend wiki"))
+    listener = listener_of(with_users("use_backend wiki"))
     (route,) = listener["routes"]
     assert "pass_password" not in route
     assert listener["headers"] == {"remove_request": ["Authorization"]}
@@ -101,6 +101,6 @@ def test_an_application_gets_the_password_unless_it_was_taken_away() -> None:
 def test_a_plain_password_that_is_too_long_for_bcrypt_is_imported() -> None:
     users = f"\nuserlist long\n user ali insecure-password {'x' * (BCRYPT_BYTES_MAX + 1)}\n"
     found = imported(
-        HAPROXY % "http-request auth unless { http_auth(long) }" + users, has_files=True
+        WITH_USERS % "http-request auth unless { http_auth(long) }" + users, has_files=True
     )
     assert "ali:$2" in found.files["long.users"]

@@ -8,7 +8,7 @@ from meshlb.config import parse
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.foreign_config.nginx.logins import sign_in_of
 from meshlb.migration.convert import Conversion, convert_text
-from tests.unit.core.access.test_password_hashes import WRITTEN
+from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL
 from tests.unit.migration.importing import imported, listener_of
 
 LOCATIONS = """
@@ -24,7 +24,7 @@ SERVICE = "location = /auth { internal; proxy_pass http://10.0.2.1:4180/oauth2/a
 
 
 def converted(line: str, folder: Path) -> Conversion:
-    (folder / "users").write_text(f"ali:{WRITTEN['htpasswd -m']}\n")
+    (folder / "users").write_text(f"ali:{HASH_BY_TOOL['htpasswd -m']}\n")
     text = LOCATIONS % line
     if "/auth;" in line:
         text = text.rstrip().removesuffix("}") + SERVICE

@@ -6,13 +6,13 @@ import pytest
 
 from meshlb.kubernetes.kinds import SERVICES
 from tests.peers.harness.gateways import grant
-from tests.unit.kubernetes.gateway.test_table import Cluster
+from tests.unit.kubernetes.gateway.test_table import MixedCluster
 from tests.unit.kubernetes.test_ingresses import named
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
+def cluster(tmp_path: Path) -> MixedCluster:
+    return MixedCluster(tmp_path)
 
 
 @pytest.mark.parametrize(

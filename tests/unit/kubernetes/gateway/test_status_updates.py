@@ -23,7 +23,7 @@ from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import CA_CONFIG_MAPS, HTTP_ROUTES, INGRESSES, Name, gateway_places
 from meshlb.kubernetes.mirror import LOOK_EVERY_S, UNDEFINED_S_MIN, Mirror
 from meshlb.kubernetes.reports import IngressReports
-from tests.unit.kubernetes.test_refusals import Server, is_ready, refusal
+from tests.unit.kubernetes.test_refusals import FakeApiServer, is_ready, refusal
 
 pytestmark = pytest.mark.usefixtures("no_threads")
 
@@ -32,7 +32,7 @@ PLACES = [(INGRESSES, ""), *gateway_places(())]
 FOREIGN = {"controllerName": "other.test/x", "parentRef": {"name": "theirs"}, "conditions": []}
 
 
-class GatewayServer(Server):
+class GatewayServer(FakeApiServer):
     """Has at most one object of each kind, and refuses the URLs that contain a key of `refused`."""
 
     def __init__(self, folder: Path) -> None:

@@ -20,7 +20,7 @@ from tests.unit.kubernetes.translation.cluster import CHALLENGE, PATTERN, TLS
 TO_HTTPS = {"filters": [{"type": "RequestRedirect", "requestRedirect": {"scheme": "https"}}]}
 
 
-class Cluster(GatewayCluster):
+class MixedCluster(GatewayCluster):
     def rule(self, name: str, *matches: Any, kind: str = "HTTPRoute", **more: Any) -> None:
         self.service(name)
         rule = to(named(name).name, *matches, **more)
@@ -60,8 +60,8 @@ class Cluster(GatewayCluster):
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
+def cluster(tmp_path: Path) -> MixedCluster:
+    return MixedCluster(tmp_path)
 
 
 def pattern(text: str) -> dict[str, Any]:
@@ -89,7 +89,7 @@ def test_the_narrower_path_wins_and_an_ingress_wins_ties(cluster, says, match, p
     assert cluster.ask(path) == answer
 
 
-def test_a_rewritten_prefix_is_still_a_tie(cluster: Cluster) -> None:
+def test_a_rewritten_prefix_is_still_a_tie(cluster: MixedCluster) -> None:
     path = {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/"}
     cluster.ingress("i", "a.test/a")
     cluster.rule("r", prefix("/a"), filters=[{"type": "URLRewrite", "urlRewrite": {"path": path}}])
@@ -100,7 +100,7 @@ def test_a_rewritten_prefix_is_still_a_tie(cluster: Cluster) -> None:
     "says",
     [OFFICE, OFFICE | PATTERN, SERVICE, CLOSED, {"limit-rps": "1"}, {"force-ssl-redirect": "true"}],
 )
-def test_no_route_passes_a_guard(cluster: Cluster, says) -> None:
+def test_no_route_passes_a_guard(cluster: MixedCluster, says) -> None:
     cluster.ingress("open", "a.test/=open")
     cluster.ingress("guard", "a.test/admin", says)
     before = cluster.ask("/admin/x")
@@ -111,14 +111,14 @@ def test_no_route_passes_a_guard(cluster: Cluster, says) -> None:
 
 
 @pytest.mark.parametrize("call", [{"service": "open", "method": ".."}, {"service": "..."}])
-def test_dots_in_a_grpc_name_lead_to_no_other_path(cluster: Cluster, call) -> None:
+def test_dots_in_a_grpc_name_lead_to_no_other_path(cluster: MixedCluster, call) -> None:
     cluster.ingress("bank/all" if "method" in call else "all", "a.test/=root")
     cluster.ingress("i", "a.test/open")
     cluster.rule("r", {"method": call}, kind="GRPCRoute")
     assert cluster.ask("/") == "root"
 
 
-def test_paths_that_stay_do_not_hide_one_that_moves(cluster: Cluster) -> None:
+def test_paths_that_stay_do_not_hide_one_that_moves(cluster: MixedCluster) -> None:
     cluster.ingress("i", "a.test/")
     cluster.ingress("guard", "a.test/admin", OFFICE)
     cluster.rule("r", *(prefix(f"/admin/{number}") for number in range(40)), prefix("/b"))
@@ -127,7 +127,9 @@ def test_paths_that_stay_do_not_hide_one_that_moves(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("name", ["r", "other/r"])
 @pytest.mark.parametrize("alias", ["", "a.test", "*.test"])
-def test_no_route_passes_the_guard_of_a_wildcard_or_alias(cluster: Cluster, name, alias) -> None:
+def test_no_route_passes_the_guard_of_a_wildcard_or_alias(
+    cluster: MixedCluster, name, alias
+) -> None:
     place, says = ("b.example/", {"server-alias": alias}) if alias else ("*.test/", {})
     cluster.ingress("i", place, says | OFFICE)
     cluster.rule(name)
@@ -140,14 +142,14 @@ def test_no_route_passes_the_guard_of_a_wildcard_or_alias(cluster: Cluster, name
     assert cluster.ask("/") == (403 if (name, alias) == ("r", "a.test") else "r")
 
 
-def test_no_route_passes_a_rule_that_is_not_served(cluster: Cluster) -> None:
+def test_no_route_passes_a_rule_that_is_not_served(cluster: MixedCluster) -> None:
     cluster.ingress("i", "a.test/")
     cluster.rule("closed", pattern("/.*/secret"), filters=[{"type": "ExternalAuth"}])
     cluster.rule("r", prefix("/a"))
     assert cluster.ask("/a/secret") == "app"
 
 
-def test_another_namespace_takes_only_challenges(cluster: Cluster) -> None:
+def test_another_namespace_takes_only_challenges(cluster: MixedCluster) -> None:
     cluster.ingress("i", "a.test/")
     cluster.rule("other/r", exact("/login"), prefix("/.well-known"), exact(CHALLENGE))
     paths = "/login", "/.well-known/x", f"{CHALLENGE}/x", CHALLENGE
@@ -156,7 +158,7 @@ def test_another_namespace_takes_only_challenges(cluster: Cluster) -> None:
     assert cluster.ask(CHALLENGE) == "solver"
 
 
-def test_both_objects_report_a_path_that_moves(cluster: Cluster) -> None:
+def test_both_objects_report_a_path_that_moves(cluster: MixedCluster) -> None:
     cluster.ingress("i", "a.test/")
     cluster.rule("r", prefix("/api"))
     assert "takes /api from the Ingress shop/i" in cluster.said("r")
@@ -177,7 +179,9 @@ def test_an_ingress_without_a_host_gets_nothing_for_the_host_of_a_route(cluster,
     assert "without a host" in str(cluster.translator.findings.notes[named("other/i")])
 
 
-def test_the_status_names_each_part_of_https_that_depends_on_an_ingress(cluster: Cluster) -> None:
+def test_the_status_names_each_part_of_https_that_depends_on_an_ingress(
+    cluster: MixedCluster,
+) -> None:
     def missing() -> list[bool]:
         return [e in cluster.said("r") for e in ("for HTTPS", "certificate", "redirect to HTTPS")]
 
@@ -194,7 +198,7 @@ def test_the_status_names_each_part_of_https_that_depends_on_an_ingress(cluster:
 
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("match", [{}, {"method": {"type": "RegularExpression", "service": ".+"}}])
-def test_pages_and_calls_share_a_host(cluster: Cluster, order: int, match) -> None:
+def test_pages_and_calls_share_a_host(cluster: MixedCluster, order: int, match) -> None:
     for name, own, kind in [("ui", prefix("/"), "HTTPRoute"), ("api", match, "GRPCRoute")][::order]:
         cluster.rule(name, own, kind=kind)
     types = "json", "grpc-web+proto", "grpc", "grpc+proto"

@@ -47,7 +47,7 @@ def networks(count: int) -> dict[str, str]:
     return {"denylist-source-range": ",".join(f"10.0.{n >> 8}.{n & 255}" for n in range(count))}
 
 
-def paths(count: int) -> str:
+def numbered_paths(count: int) -> str:
     return " ".join(f"/new/{number}" for number in range(count))
 
 
@@ -57,12 +57,16 @@ NEWER = {
     "look-ahead": lambda: ingress("other/new", "/(?!new)", {**PATTERN, **OFFICE}),
     "repetition": lambda: ingress("other/new", "/x{9999}", PATTERN),
     "star": lambda: ingress("other/new", "/*"),
-    "paths": lambda: ingress("other/new", paths(PATHS_MAX + 1), OFFICE),
-    "expressions": lambda: ingress("other/new", paths(EXPRESSIONS_MAX + 1), PATTERN),
+    "paths": lambda: ingress("other/new", numbered_paths(PATHS_MAX + 1), OFFICE),
+    "expressions": lambda: ingress("other/new", numbered_paths(EXPRESSIONS_MAX + 1), PATTERN),
     "long path": lambda: ingress("other/new", "/" + "x" * 5_000),
     "networks": lambda: ingress("other/new", "/new", networks(NETWORKS_MAX + 1)),
-    "uses": lambda: ingress("other/new", paths(100), networks(NETWORK_USES_MAX // 100 + 1)),
-    "aliases": lambda: ingress("other/new", "/new", {"server-alias": paths(ALIASED_PATHS_MAX)}),
+    "uses": lambda: ingress(
+        "other/new", numbered_paths(100), networks(NETWORK_USES_MAX // 100 + 1)
+    ),
+    "aliases": lambda: ingress(
+        "other/new", "/new", {"server-alias": numbered_paths(ALIASED_PATHS_MAX)}
+    ),
     "annotations": lambda: ingress(
         "other/new", "/new", {f"a{n}": "off" for n in range(ANNOTATIONS_MAX + 1)}
     ),

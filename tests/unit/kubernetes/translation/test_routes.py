@@ -3,11 +3,11 @@
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import PATHS_MAX
 from tests.unit.kubernetes.translation.cluster import OFFICE, answers, ingress, translated
-from tests.unit.kubernetes.translation.test_host import paths
+from tests.unit.kubernetes.translation.test_host import numbered_paths
 
 
 def test_an_object_with_too_many_guarded_paths_closes_its_own_namespace() -> None:
-    made = translated(ingress("old", "/"), ingress("new", paths(PATHS_MAX), OFFICE))
+    made = translated(ingress("old", "/"), ingress("new", numbered_paths(PATHS_MAX), OFFICE))
     assert answers(made, "/new/1") == ["503"]
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.schema import RouteSettings
-from tests.unit.core.access.test_password_hashes import WRITTEN
+from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL
 from tests.unit.migration.importing import http_answer, imported, served
 
 INGRESS = """
@@ -81,7 +81,7 @@ def test_a_secret_with_users_is_a_file_without_which_the_route_is_closed(tmp_pat
     assert route.refuse == 503
     assert "so everybody gets 503" in note
     (tmp_path / "staff").mkdir()
-    (tmp_path / "staff" / "auth").write_text(f"ali:{WRITTEN['htpasswd -m']}\n")
+    (tmp_path / "staff" / "auth").write_text(f"ali:{HASH_BY_TOOL['htpasswd -m']}\n")
     notes, route = annotated(tmp_path, **asked)
     assert (notes, route.users_file) == ([], tmp_path / "staff" / "auth")
     assert route.realm == "Staff"

@@ -16,7 +16,7 @@ def found(*, backends: bool = False, heads: int = 0) -> list[LimitUsage]:
     ]
 
 
-class Scene:
+class ClockedLimits:
     def __init__(self) -> None:
         self.limits = ReachedLimits(None)  # type: ignore[arg-type]  # The test says what is used.
         self.now = 100.0
@@ -32,7 +32,7 @@ class Scene:
 
 
 def test_a_limit_is_logged_once_and_shown_for_as_long_as_it_is_reached() -> None:
-    scene = Scene()
+    scene = ClockedLimits()
     assert scene.look(found()) == ([], set())
     assert scene.look(found(backends=True)) == ([REACHED], {"pool app"})
     assert scene.look(found(backends=True)) == ([], {"pool app"})
@@ -40,7 +40,7 @@ def test_a_limit_is_logged_once_and_shown_for_as_long_as_it_is_reached() -> None
 
 
 def test_a_briefly_reached_limit_stays_visible_for_a_while() -> None:
-    scene = Scene()
+    scene = ClockedLimits()
     assert scene.look(found(heads=3)) == ([REACHED], {""})
     assert scene.look(found(heads=3), after_s=SHOWN_S - 1) == ([], {""})
     assert scene.look(found(heads=4)) == ([], {""})

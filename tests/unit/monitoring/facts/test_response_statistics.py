@@ -17,7 +17,7 @@ S1, S2 = ("app", "s1"), ("app", "s2")
 TIMES = [0] * (len(BUCKETS_S) - 1)
 
 
-class Scene:
+class ReportingNode:
     """A node, and the payloads that it has broadcast."""
 
     def __init__(self, *live: str) -> None:
@@ -53,7 +53,7 @@ class Scene:
 
 
 def test_backend_statistics_cover_only_recent_responses() -> None:
-    scene = Scene()
+    scene = ReportingNode()
     scene.answer("app/s2", 500, *[0.01] * 3)
     for now in (0.0, WINDOW_S, 2 * WINDOW_S):
         scene.answers.rotate(now)
@@ -64,7 +64,7 @@ def test_backend_statistics_cover_only_recent_responses() -> None:
 
 
 async def test_statistics_of_all_nodes_are_summed() -> None:
-    here, there = Scene("there", "third"), Scene("here", "third")
+    here, there = ReportingNode("there", "third"), ReportingNode("here", "third")
     here.answer("app/s1", 200, 0.001, 0.001)
     there.answer("app/s1", 500, 1.0)
     there.answer("app/s2", 200, 0.001)
@@ -79,7 +79,7 @@ async def test_statistics_of_all_nodes_are_summed() -> None:
 
 
 async def test_many_backends_take_several_broadcasts_and_the_first_resets_the_list() -> None:
-    here, there = Scene("there"), Scene("here")
+    here, there = ReportingNode("there"), ReportingNode("here")
     for number in range(200):
         there.answer(f"{'p' * 63}/{number:063}", 200, 0.001)
     await there.answers.broadcast()
@@ -92,7 +92,7 @@ async def test_many_backends_take_several_broadcasts_and_the_first_resets_the_li
 
 
 async def test_an_empty_report_is_broadcast_only_once() -> None:
-    scene = Scene("there")
+    scene = ReportingNode("there")
     await scene.answers.broadcast()
     assert scene.told == []
     scene.answer("app/s1", 200, 0.001)
@@ -122,7 +122,7 @@ async def test_an_empty_report_is_broadcast_only_once() -> None:
     ],
 )
 def test_a_malformed_report_changes_nothing(said: tuple[Any, ...]) -> None:
-    scene = Scene("there")
+    scene = ReportingNode("there")
     scene.hear("there", True, [[*S1, 3, 1, *TIMES, 3]])
     scene.hear("there", *said)
     scene.mesh.hear("there", ANSWERS, b"\xc1")
@@ -133,13 +133,13 @@ def test_the_backends_in_a_members_report_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reports, "BACKENDS_MAX", 2)
-    scene = Scene("there")
+    scene = ReportingNode("there")
     for number in range(4):
         scene.hear("there", False, [["app", f"s{number}", 1, 0, *TIMES, 1]])
     assert len(scene.shown) == 2
 
 
 def test_a_report_with_a_number_that_json_cannot_carry_is_ignored() -> None:
-    scene = Scene("there")
+    scene = ReportingNode("there")
     scene.hear("there", False, [["app", "s1", 2**53 + 1, 0, *TIMES, 1]])
     assert not scene.shown

@@ -25,7 +25,7 @@ def silent(counters: Callable[[], WorkerCounters]) -> ClusterResponseStatistics:
     return ClusterResponseStatistics(FakeMesh("a"), counters)  # type: ignore[arg-type]  # alike
 
 
-class Scene:
+class CountedTraffic:
     def __init__(self) -> None:
         self.web = ListenerCounters(requests={"app/s1": RequestCounters()})
         self.listeners = {"web": self.web}
@@ -48,7 +48,7 @@ class Scene:
 
 
 def test_a_point_covers_only_its_own_interval() -> None:
-    scene = Scene()
+    scene = CountedTraffic()
     assert scene.traffic.points() == ()
     scene.answer(200, *[0.001] * 15)
     scene.answer(503, *[0.001] * 5)
@@ -57,7 +57,7 @@ def test_a_point_covers_only_its_own_interval() -> None:
 
 
 def test_a_listener_or_a_backend_that_goes_makes_no_point_negative() -> None:
-    scene = Scene()
+    scene = CountedTraffic()
     scene.answer(200, 0.001)
     scene.look()
     scene.listeners.clear()
@@ -69,7 +69,7 @@ def test_a_listener_is_reported_while_none_of_its_requests_match_a_route(
 ) -> None:
     now = [1_000.0]
     monkeypatch.setattr(traffic.time, "time", lambda: now[0])
-    scene = Scene()
+    scene = CountedTraffic()
     assert scene.traffic.unrouted(0) == {}
     for _ in range(2):
         scene.answer(404, 0.001)
@@ -86,7 +86,7 @@ def test_a_listener_is_reported_while_none_of_its_requests_match_a_route(
 
 
 def test_a_quarter_of_an_hour_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    scene = Scene()
+    scene = CountedTraffic()
     for _ in range(traffic.POINTS_MAX + 3):
         scene.look()
     assert len(scene.traffic.points()) * traffic.STEP_S == 15 * 60
@@ -110,7 +110,7 @@ def test_a_quantile_is_that_of_prometheus(
 
 
 def test_a_point_says_how_long_new_clients_waited_and_how_many_were_shed() -> None:
-    scene = Scene()
+    scene = CountedTraffic()
     scene.web.waits.add([2.0] * 20)
     scene.web.shed.update({"left": 20, "no-room": 10})
     scene.look()
@@ -121,7 +121,7 @@ def test_a_point_says_how_long_new_clients_waited_and_how_many_were_shed() -> No
 
 
 def test_periods_keep_their_ages_if_a_sample_is_late() -> None:
-    scene = Scene()
+    scene = CountedTraffic()
     for requests, delay_s in ((1, 0), (2, 10), (3, 0)):
         scene.answer(200, *[0.001] * requests)
         scene.now += delay_s

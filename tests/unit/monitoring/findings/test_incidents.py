@@ -32,7 +32,7 @@ TODAY, DAY = datetime(2026, 1, 1, tzinfo=UTC), timedelta(days=1)
 Facts = dict[str, Any]
 
 
-class Site:
+class WatchedNode:
     def __init__(self, incidents: Incidents | None = None) -> None:
         self.incidents, self.uptime_s = incidents or Incidents({}), 0
 
@@ -105,7 +105,7 @@ def unmet(addresses: str, **status: object) -> Facts:
     ],
 )
 def test_no_incident_ends_before_its_subject_is_well(stages: list[Facts]) -> None:
-    site, before = Site(), set()
+    site, before = WatchedNode(), set()
     for facts in stages:
         present = {(each.id, each.rendered().since) for each in site.has(facts)}
         assert present
@@ -116,20 +116,20 @@ def test_no_incident_ends_before_its_subject_is_well(stages: list[Facts]) -> Non
 
 def test_an_incident_goes_on_after_an_upgrade_and_after_a_restart() -> None:
     since: dict[str, str] = {}
-    ids = {each.id for each in Site(Incidents(since)).has(pool("dead up"))}
+    ids = {each.id for each in WatchedNode(Incidents(since)).has(pool("dead up"))}
     for incidents in (Incidents(since), Incidents({}, ids)):
-        assert {each.id for each in Site(incidents).has(pool("dead dead"))} == ids
+        assert {each.id for each in WatchedNode(incidents).has(pool("dead dead"))} == ids
 
 
 def test_a_finding_is_dated_from_its_earliest_known_time_until_it_ends() -> None:
-    site = Site(Incidents({"Member b is dead": "2020"}))
+    site = WatchedNode(Incidents({"Member b is dead": "2020"}))
     assert site.has(member("dead"))[0].since == "2020"
     site.has({})
     assert site.has(member("dead"))[0].since == "2025-12-31T23:59:51.000+00:00"
 
 
 def test_a_wrong_clock_is_not_repaired_by_the_death_of_its_member() -> None:
-    site = Site()
+    site = WatchedNode()
     assert site.has(clocks(0, 0, 60)) == site.has(clocks(0, 0), silent="n2") != []
 
 
@@ -146,7 +146,7 @@ def test_a_wrong_clock_is_not_repaired_by_the_death_of_its_member() -> None:
     ],
 )
 def test_routine_work_and_standbys_are_no_errors(facts: Facts, severities: list[str]) -> None:
-    assert [each.severity for each in Site().has(facts)] == severities
+    assert [each.severity for each in WatchedNode().has(facts)] == severities
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_routine_work_and_standbys_are_no_errors(facts: Facts, severities: list[
 def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     facts: Facts, text: str, is_kept: bool, worse: Facts | None
 ) -> None:
-    site = Site()
+    site = WatchedNode()
     first, *_ = found = site.has(facts)
     target = f"{first.kind}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
     assert (first.id == target, former_ids(found)[first.id]) == (is_kept, target)
@@ -219,7 +219,7 @@ async def test_a_full_disk_outlasts_its_node_until_that_is_back_or_forgotten(
 def test_a_mute_hides_no_more_and_no_less_next_to_a_node_of_release_0_4(
     facts: Facts, older: str, muted: str, left: int
 ) -> None:
-    kind = (found := Site().has(facts))[0].kind
+    kind = (found := WatchedNode().has(facts))[0].kind
     found.append(Finding(ERROR, kind, older, about={"pool": "app"}, subject=older))
     marked = with_mutes(found, [Mute(id_of(kind, muted), 0, 9, covers_errors=True)])
     assert [each.text for each in marked if not each.muted_until] == [older] * left
@@ -230,7 +230,7 @@ def test_a_pool_that_misses_its_share_has_one_finding(state: str, kind: str) -> 
     pools = [{"name": "app", "weight": 10, "is_available": False}]
     splits = [{"name": "shop", "routes": ["/"], "pools": pools}]
     status = {"backends_down": {"app": ("s1",)}, "splits": splits}
-    assert [each.kind for each in Site().has(pool(state) | {"status": status})] == [kind]
+    assert [each.kind for each in WatchedNode().has(pool(state) | {"status": status})] == [kind]
 
 
 @pytest.mark.parametrize(
@@ -243,7 +243,7 @@ def test_a_pool_that_misses_its_share_has_one_finding(state: str, kind: str) -> 
     ],
 )
 async def test_a_worse_stage_of_one_severity_at_another_node_is_news(stages: list[Facts]) -> None:
-    mild, bad = (Site().has(each)[-1] for each in stages)
+    mild, bad = (WatchedNode().has(each)[-1] for each in stages)
     verdict = verdict_with(echo := Echo())
     echo.reports.send([bad])
     (worse,) = merged({"a": [mild], "b": verdict.current()}, "a")

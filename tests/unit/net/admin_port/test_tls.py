@@ -24,11 +24,11 @@ from meshlb.net.admin_port.tls import AdminTls
 from meshlb.net.descriptors import left_to_strangers
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
-from tests.unit.cli.setup.test_authority import NODE, make
+from tests.unit.cli.setup.test_authority import NODE, made_files
 
 
 async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_path: Path) -> None:
-    make(tmp_path)
+    made_files(tmp_path)
     (tmp_path / "node.toml").write_text(f'{NODE}admin.tls.issuer_file = "issuer.pem"')
     settings, limit = load(tmp_path / "node.toml"), min(STRANGERS_MAX, left_to_strangers())
     tls, trust = AdminTls.read(settings), ssl.create_default_context(cafile=tmp_path / "ca.pem")
@@ -53,7 +53,7 @@ async def test_a_local_client_needs_the_required_certificate_for_a_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may be a listener, which passes on the requests of anybody."""
-    make(tmp_path)
+    made_files(tmp_path)
     own, file = Authority(tmp_path, "people").sign("own"), tmp_path / "environment"
     table = 'admin.tls = { issuer_file = "issuer.pem", client_ca = "people.pem" }'
     (tmp_path / "node.toml").write_text(NODE + table)

@@ -7,7 +7,7 @@ from meshlb.config import load
 from meshlb.config.certificates.loading import served_names
 from meshlb.net.tls.own_ports import port_tls
 from meshlb.net.tls.to_clients import TicketContext
-from tests.unit.cli.setup.test_authority import NODE, make
+from tests.unit.cli.setup.test_authority import NODE, made_files
 
 OWN = """\
 node.name = "LB-1"
@@ -21,7 +21,7 @@ secrets = ["q0ZxV3p0c2VjcmV0LW9mLXRoaXMtdGVzdC0xMjM0NTY="]
 
 
 def test_it_has_the_names_and_addresses_of_the_configuration(tmp_path: Path) -> None:
-    make(tmp_path)
+    made_files(tmp_path)
     (tmp_path / "node.toml").write_text(NODE + OWN)
     settings = load(tmp_path / "node.toml")
     assert settings.admin.tls is not None

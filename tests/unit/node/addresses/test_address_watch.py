@@ -18,7 +18,7 @@ X, Y = "10.0.0.101", "10.1.0.101"
 STRANGER = "02:00:00:00:00:09"
 
 
-class Rig:
+class WatchingNode:
     """The watch of lb-1, beside addresses, interfaces and neighbours that a test sets."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class Rig:
 
 @pytest.fixture
 async def rig(nursery):
-    made = Rig()
+    made = WatchingNode()
     nursery.start_soon(made.watch.run)
     await trio.sleep(CHECK_EVERY_S / 2)
     return made

@@ -18,7 +18,7 @@ from tests.unit.config.test_loader import CONTRACT
 OWN, OTHER = "10.0.0.1", "10.0.0.2"
 
 
-class Rig:
+class AnsweringNode:
     """A node with another one, whose parts are as the test says."""
 
     def __init__(self, text: str = CONTRACT + DNS) -> None:
@@ -59,7 +59,7 @@ class Rig:
 
 
 def test_all_ready_nodes_are_in_the_answer() -> None:
-    rig = Rig()
+    rig = AnsweringNode()
     rig.hear(NodeStanding.READY)
     assert rig.named() == [OWN, OTHER]
     assert rig.names.addresses(6) == ()
@@ -71,7 +71,7 @@ def test_all_ready_nodes_are_in_the_answer() -> None:
 
 
 def test_a_drained_node_is_in_the_answer_only_if_no_other_is_ready() -> None:
-    rig = Rig()
+    rig = AnsweringNode()
     rig.floating.is_away = True
     assert rig.named() == [OWN]
     rig.hear(NodeStanding.READY)
@@ -79,7 +79,7 @@ def test_a_drained_node_is_in_the_answer_only_if_no_other_is_ready() -> None:
 
 
 def test_a_leaving_node_drops_out_of_its_own_answers_at_once() -> None:
-    rig = Rig()
+    rig = AnsweringNode()
     rig.hear(NodeStanding.READY)
     rig.names.leave()
     assert rig.named() == [OTHER]
@@ -90,7 +90,7 @@ def test_a_leaving_node_drops_out_of_its_own_answers_at_once() -> None:
 
 @pytest.mark.parametrize(("mode", "named"), [("available", [OWN]), ("strict", [OWN, OTHER])])
 def test_in_a_minority_the_answer_depends_on_the_cluster_mode(mode: str, named: list[str]) -> None:
-    rig = Rig((CONTRACT + DNS).replace('"available"', f'"{mode}"'))
+    rig = AnsweringNode((CONTRACT + DNS).replace('"available"', f'"{mode}"'))
     rig.hear(NodeStanding.READY)
     rig.mesh.is_quorate = rig.other.is_live = False
     rig.other.state = MemberState.DEAD
@@ -98,7 +98,7 @@ def test_in_a_minority_the_answer_depends_on_the_cluster_mode(mode: str, named: 
 
 
 def test_floating_addresses_are_in_the_answer_while_a_node_holds_them() -> None:
-    rig = Rig()
+    rig = AnsweringNode()
     rig.holders = {"10.0.0.101": "b", "10.0.0.102": None}
     assert rig.named() == ["10.0.0.101"]
     rig.holders = dict.fromkeys(rig.holders)
@@ -106,7 +106,7 @@ def test_floating_addresses_are_in_the_answer_while_a_node_holds_them() -> None:
 
 
 def test_a_reload_applies_to_the_next_answer() -> None:
-    rig = Rig()
+    rig = AnsweringNode()
     before = rig.names._zones()
     assert rig.names._zones() is before
     rig.settings = parse(CONTRACT + DNS + 'ttl = "9s"\n', directory=Path("/"))
@@ -114,7 +114,7 @@ def test_a_reload_applies_to_the_next_answer() -> None:
 
 
 async def test_a_node_without_names_has_nothing_to_answer_or_show() -> None:
-    names = Rig(CONTRACT).names
+    names = AnsweringNode(CONTRACT).names
     with trio.fail_after(60):
         await names.run()
     names.leave()

@@ -11,7 +11,7 @@ OLD = {"listener.web": b"1", "pool.app": b"1"}
 NEW = OLD | {"pool.app": b"2"}
 
 
-class Scene:
+class ComparingMember:
     """What the member `b` knows."""
 
     def __init__(self, own: dict[str, bytes], **others: dict[str, bytes]) -> None:
@@ -35,7 +35,7 @@ class Scene:
 async def test_the_member_that_differs_from_most_is_named_until_all_are_alike(
     autojump_clock: MockClock,
 ) -> None:
-    scene = Scene(OLD, a=NEW, c=OLD)
+    scene = ComparingMember(OLD, a=NEW, c=OLD)
     assert await scene.after(SETTLE_S) == {"a": ("b", ["pool.app"])}
     scene.hear(a={"pool.app": b"3"})
     assert await scene.after(0) == {"a": ("b", ["pool.app"])}
@@ -47,7 +47,7 @@ async def test_the_member_that_differs_from_most_is_named_until_all_are_alike(
 async def test_a_change_that_goes_from_node_to_node_is_not_reported(
     autojump_clock: MockClock,
 ) -> None:
-    scene = Scene(OLD, a=OLD, c=OLD)
+    scene = ComparingMember(OLD, a=OLD, c=OLD)
     scene.hear(a=NEW)
     assert await scene.after(SETTLE_S - 1) == {}
     scene.comparison.use(NEW)
@@ -58,7 +58,7 @@ async def test_a_change_that_goes_from_node_to_node_is_not_reported(
 async def test_members_that_are_gone_or_send_no_tables_are_not_compared(
     autojump_clock: MockClock,
 ) -> None:
-    scene = Scene(OLD, a={}, c=NEW)
+    scene = ComparingMember(OLD, a={}, c=NEW)
     scene.mesh.lose("c")
     assert await scene.after(SETTLE_S) == {}
 
@@ -67,7 +67,7 @@ async def test_many_tables_travel_in_pages_and_too_many_are_ignored(
     autojump_clock: MockClock,
 ) -> None:
     many = {f"pool.{number}": b"12345678" for number in range(TABLES_MAX)}
-    scene = Scene(many, a=many | {"pool.9000": b""})
+    scene = ComparingMember(many, a=many | {"pool.9000": b""})
     for number, row in enumerate((many | OLD).items()):
         scene.mesh.hear("c", TABLES, TABLES.pack(TablesPage(not number, row[0] in OLD, (row,))))
     assert await scene.after(SETTLE_S) == {"b": ("a", ["pool.9000"])}

@@ -10,12 +10,11 @@ from trio.testing import MockClock
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import AdminError, ConfigError
 from meshlb.node.config.pushed_includes import changes_for
-from tests.unit.config.test_includes import MAIN, team, write
+from tests.unit.config.test_includes import MAIN, team, write_files
 from tests.unit.config.test_loader import MINIMAL
-from tests.unit.node.config import test_pushing
 from tests.unit.node.config.test_pushing import NAMES, Cluster, Member
-
-clock, cluster = test_pushing.clock, test_pushing.cluster
+from tests.unit.node.config.test_pushing import clock as clock
+from tests.unit.node.config.test_pushing import cluster as cluster
 
 
 async def push(cluster: Cluster, teams: str, main: str = MAIN, **options: bool) -> str:
@@ -124,7 +123,7 @@ async def test_a_file_that_the_pusher_never_had_stays(clock: MockClock, cluster:
 def test_even_force_leaves_other_files_alone(
     tmp_path: Path, content: str, link: str, pushed: str
 ) -> None:
-    config = write(tmp_path, f'node.own_file = "own.toml"\n{MINIMAL}', x=content)
+    config = write_files(tmp_path, f'node.own_file = "own.toml"\n{MINIMAL}', x=content)
     if link:
         (tmp_path / link).unlink(missing_ok=True)
         (tmp_path / link).symlink_to("conf.d/x.toml")

@@ -62,7 +62,7 @@ from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
 from tests.fakes.mesh import a_member
 from tests.unit.config.test_loader import MINIMAL
 from tests.unit.node.config.test_rotations import replace_all
-from tests.unit.node.test_credentials import SOME
+from tests.unit.node.test_credentials import WITH_CREDENTIALS
 
 NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
 OLD = Versions(2, 2, NO_FEATURES)
@@ -1001,7 +1001,9 @@ async def test_after_a_theft_no_old_checkout_brings_its_password_back(
     clock: MockClock, cluster: Cluster
 ) -> None:
     async def push(password: bytes, edit: bytes = b"") -> None:
-        await cluster.members[NAMES[0]].push(SOME.encode() + edit, beside={"password": password})
+        await cluster.members[NAMES[0]].push(
+            WITH_CREDENTIALS.encode() + edit, beside={"password": password}
+        )
 
     configs = [each.file.path for each in cluster.members.values()]
     for config in configs:

@@ -40,7 +40,7 @@ from meshlb.node.credentials import NodeSecrets
 from meshlb.wire.topics import pack
 from tests.fakes.evidence import evidence_from
 from tests.peers.harness.mesh import new_secret
-from tests.unit.node.test_credentials import SOME
+from tests.unit.node.test_credentials import WITH_CREDENTIALS
 
 TLS = '[admin.tls]\nissuer_file = "issuer.pem"\n'
 
@@ -54,7 +54,7 @@ def node_in(tmp_path: Path) -> Path:
     folder, made = tmp_path / "lb-1", new_authority()
     folder.mkdir()
     for name, content in {
-        "node.toml": (SOME + TLS).encode(),
+        "node.toml": (WITH_CREDENTIALS + TLS).encode(),
         "token": b"first\n",
         "password": b"hush\n",
         "issuer.pem": made.chain + made.key,
@@ -134,7 +134,7 @@ def test_a_read_only_file_that_has_the_new_token_is_not_a_fault(config: Path) ->
 
 def test_a_member_keeps_its_files_so_that_a_rotation_applies_no_staged_one(config: Path) -> None:
     cluster = f'[cluster]\nname = "c"\nbind = "127.0.0.1:7946"\nsecrets = ["{new_secret()}"]'
-    config.write_text(SOME + cluster)
+    config.write_text(WITH_CREDENTIALS + cluster)
     settings = kept_if_needed(load(config))
     config.with_name("password").write_text("staged")
     assert NodeSecrets.read(settings).redis_password == "hush"
@@ -187,9 +187,9 @@ def test_the_file_for_clients_follows_a_ca_that_was_pushed(config: Path) -> None
 @pytest.mark.parametrize(
     ("label", "text", "reason"),
     [
-        ("ca", f'{SOME}{TLS}client_ca = "ca.pem"', "`client_ca` names"),
-        ("token", SOME.replace('"token"', '"../token"'), "is outside of"),
-        ("token", SOME.replace('"password"', '"token"'), "a file of its own"),
+        ("ca", f'{WITH_CREDENTIALS}{TLS}client_ca = "ca.pem"', "`client_ca` names"),
+        ("token", WITH_CREDENTIALS.replace('"token"', '"../token"'), "is outside of"),
+        ("token", WITH_CREDENTIALS.replace('"password"', '"token"'), "a file of its own"),
     ],
     ids=["client-ca", "outside", "shared"],
 )

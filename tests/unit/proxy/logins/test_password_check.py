@@ -11,7 +11,7 @@ from meshlb.net.scheduler import Scheduler
 from meshlb.proxy.logins import password_check
 from meshlb.proxy.logins.password_check import ANONYMOUS, CHECKS_MAX, Users
 from tests.runtime.net.test_reactor import reactor
-from tests.unit.core.access.test_password_hashes import WRITTEN
+from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL
 
 __all__ = ["reactor"]
 
@@ -110,7 +110,7 @@ async def test_the_oldest_results_are_forgotten(
 
 
 async def test_a_hash_that_needs_the_interpreter_is_spread_over_batches(reactor: Reactor) -> None:
-    known, first = Users({"ali": WRITTEN["mkpasswd -m sha-512"].encode()}), reactor.batch
+    known, first = Users({"ali": HASH_BY_TOOL["mkpasswd -m sha-512"].encode()}), reactor.batch
     assert await known.check(basic("ali:open sesame"), reactor.scheduler) == "ali"
     assert reactor.batch > first
     assert await known.check(basic("ali:other"), reactor.scheduler) == ANONYMOUS

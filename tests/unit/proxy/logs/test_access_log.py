@@ -21,7 +21,7 @@ from meshlb.proxy.logs import access_log
 from meshlb.proxy.logs.access_log import GAP_S_MAX, AccessLog, try_out
 
 
-class Scene:
+class LogOnDisk:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.counters = ProxyCounters()
@@ -37,8 +37,8 @@ class Scene:
 
 
 @pytest.fixture
-def scene(tmp_path: Path) -> Scene:
-    return Scene(tmp_path / "access.log")
+def scene(tmp_path: Path) -> LogOnDisk:
+    return LogOnDisk(tmp_path / "access.log")
 
 
 def test_the_log_file_is_recreated_after_rotation(scene):

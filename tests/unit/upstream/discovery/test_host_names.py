@@ -20,7 +20,7 @@ A, B, C = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 SIX = "2001:db8::1"
 
 
-class Names(trio.abc.HostnameResolver):
+class FakeResolver(trio.abc.HostnameResolver):
     """Gives `places`, or fails with `error`, after `takes_s`; `parts`: so many of them, in turn."""
 
     def __init__(self, *places: str) -> None:
@@ -46,7 +46,7 @@ class Names(trio.abc.HostnameResolver):
         raise AssertionError("nobody asks for names of addresses")
 
 
-class Scene:
+class NamedBackend:
     """One backend whose name is looked up."""
 
     def __init__(self, kind: type[PoolSettings] = PoolSettings) -> None:
@@ -76,8 +76,8 @@ class Scene:
 
 
 @pytest.fixture
-async def scene() -> Scene:
-    return Scene()
+async def scene() -> NamedBackend:
+    return NamedBackend()
 
 
 async def some_looks(count: int = 1) -> None:
@@ -85,9 +85,9 @@ async def some_looks(count: int = 1) -> None:
 
 
 async def test_a_backend_follows_dns_changes_and_ignores_the_order_of_records(
-    scene: Scene, nursery: trio.Nursery, autojump_clock: MockClock
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    names = Names(C, A, B)
+    names = FakeResolver(C, A, B)
     await scene.begin(nursery)
     assert scene.places == [A, B, C]
     scene.probe()
@@ -104,9 +104,9 @@ async def test_a_backend_follows_dns_changes_and_ignores_the_order_of_records(
 
 @pytest.mark.parametrize("error", [AWAY, RuntimeError("can't start new thread"), None])
 async def test_a_backend_keeps_its_addresses_while_lookups_fail(
-    scene: Scene, nursery: trio.Nursery, autojump_clock: MockClock, error: Exception | None
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock, error: Exception | None
 ) -> None:
-    names = Names(A)
+    names = FakeResolver(A)
     await scene.begin(nursery)
     scene.probe()
     names.error, names.takes_s = error, 0.0 if error else 3600.0
@@ -116,9 +116,9 @@ async def test_a_backend_keeps_its_addresses_while_lookups_fail(
 
 
 async def test_a_missing_name_takes_the_backend_down_only_if_it_stays_missing(
-    scene: Scene, nursery: trio.Nursery, autojump_clock: MockClock
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    names = Names(A)
+    names = FakeResolver(A)
     await scene.begin(nursery)
     scene.probe()
     names.error = GONE
@@ -138,13 +138,13 @@ async def test_a_missing_name_takes_the_backend_down_only_if_it_stays_missing(
     ("error", "reason"), [(AWAY, "temporary failure in name resolution"), (None, "do not answer")]
 )
 async def test_a_backend_whose_name_was_never_known_says_why(
-    scene: Scene,
+    scene: NamedBackend,
     nursery: trio.Nursery,
     autojump_clock: MockClock,
     error: Exception | None,
     reason: str,
 ) -> None:
-    names = Names(A)
+    names = FakeResolver(A)
     names.error, names.takes_s = error, 0.0 if error else 20.0
     await scene.begin(nursery)
     assert not scene.backend.healthy
@@ -155,9 +155,9 @@ async def test_a_backend_whose_name_was_never_known_says_why(
 
 
 async def test_addresses_that_a_name_server_gives_by_turns_are_all_kept(
-    scene: Scene, nursery: trio.Nursery, autojump_clock: MockClock
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    names = Names(A, B, C)
+    names = FakeResolver(A, B, C)
     names.parts = 1
     await scene.begin(nursery)
     await some_looks(8)
@@ -167,9 +167,9 @@ async def test_addresses_that_a_name_server_gives_by_turns_are_all_kept(
 
 
 async def test_the_number_of_endpoints_per_name_is_bounded(
-    scene: Scene, nursery: trio.Nursery, autojump_clock: MockClock
+    scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    Names(*(f"192.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX + 20)))
+    FakeResolver(*(f"192.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX + 20)))
     await scene.begin(nursery)
     assert len(scene.places) == resolving.ENDPOINTS_MAX
     await some_looks()
@@ -179,7 +179,7 @@ async def test_the_number_of_endpoints_per_name_is_bounded(
 async def test_a_name_of_a_remote_pool_never_leads_to_the_loopback(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
-    names, scene = Names("127.0.0.1"), Scene(RemotePoolSettings)
+    names, scene = FakeResolver("127.0.0.1"), NamedBackend(RemotePoolSettings)
     await scene.begin(nursery)
     assert scene.places == []
     assert "the node's loopback" in scene.backend.reason
@@ -189,9 +189,9 @@ async def test_a_name_of_a_remote_pool_never_leads_to_the_loopback(
 
 
 async def test_of_too_many_addresses_the_first_ones_are_used(
-    scene: Scene, nursery, autojump_clock
+    scene: NamedBackend, nursery, autojump_clock
 ) -> None:
-    names = Names(
+    names = FakeResolver(
         *(f"10.0.{100 + n // 100}.{100 + n % 100}" for n in range(resolving.ENDPOINTS_MAX + 9))
     )
     await scene.begin(nursery)
@@ -199,12 +199,12 @@ async def test_of_too_many_addresses_the_first_ones_are_used(
 
 
 async def test_addresses_that_are_given_by_turns_are_bounded_too(
-    scene: Scene, nursery, autojump_clock
+    scene: NamedBackend, nursery, autojump_clock
 ) -> None:
-    names = Names(A, B, C)
+    names = FakeResolver(A, B, C)
     names.parts = 1
     await scene.begin(nursery)
     await some_looks(8)
-    Names(*(f"10.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX)))
+    FakeResolver(*(f"10.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX)))
     await some_looks()
     assert len(scene.places) == resolving.ENDPOINTS_MAX

@@ -33,7 +33,7 @@ def pod(number: int, *, ip: str = "", port: int = 80) -> ServiceAddress:
     return ServiceAddress(f"app-{number}.app.test", port, ip or f"10.0.0.{number}")
 
 
-class Scene:
+class DiscoveredPool:
     """A pool, and a name server that the test plays."""
 
     def __init__(self, source: BackendSource = PODS, **settings: Any) -> None:
@@ -119,12 +119,12 @@ class Scene:
 
 
 @pytest.fixture
-async def scene() -> Scene:
-    return Scene()
+async def scene() -> DiscoveredPool:
+    return DiscoveredPool()
 
 
 async def test_a_discovered_backend_takes_new_sessions_after_its_first_probe(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     assert scene.open == ["app-0", "app-1"]
@@ -138,7 +138,7 @@ async def test_a_discovered_backend_takes_new_sessions_after_its_first_probe(
 
 
 async def test_backends_beyond_the_limit_are_left_out_and_counted(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     most = service_discovery.FOUND_MAX
     scene.services = [pod(n, ip=f"10.0.{n >> 8}.{n & 255}") for n in range(most + 7)]
@@ -149,7 +149,7 @@ async def test_backends_beyond_the_limit_are_left_out_and_counted(
 
 
 async def test_a_vanished_backend_drains_and_is_removed_unless_it_returns(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     gone = scene.backend("app-1")
@@ -169,7 +169,7 @@ async def test_a_vanished_backend_drains_and_is_removed_unless_it_returns(
 
 
 async def test_a_vanished_backend_that_goes_down_is_not_revived_by_a_probe(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     del scene.services[1]
@@ -188,7 +188,7 @@ async def test_a_vanished_backend_that_goes_down_is_not_revived_by_a_probe(
 
 
 async def test_a_pod_with_another_address_is_another_backend_of_the_same_name(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     before = scene.backend("app-1")
@@ -201,7 +201,7 @@ async def test_a_pod_with_another_address_is_another_backend_of_the_same_name(
 
 @pytest.mark.parametrize("error", ["SERVFAIL", ""])
 async def test_an_answer_that_fails_or_is_empty_changes_nothing(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery, error: str
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery, error: str
 ) -> None:
     await scene.begin(nursery)
     scene.error, scene.services = error, []
@@ -218,7 +218,11 @@ async def test_an_answer_that_fails_or_is_empty_changes_nothing(
 
 @pytest.mark.parametrize(("ttl_s", "pause_s"), [(0.0, 1.0), (20.0, 20.0), (86_400.0, 60.0)])
 async def test_a_name_is_looked_up_when_its_ttl_has_passed_within_bounds(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery, ttl_s: float, pause_s: float
+    scene: DiscoveredPool,
+    autojump_clock: MockClock,
+    nursery: trio.Nursery,
+    ttl_s: float,
+    pause_s: float,
 ) -> None:
     scene.ttl_s = ttl_s
     await scene.begin(nursery)
@@ -234,7 +238,7 @@ async def test_configured_backends_are_merged_with_discovered_ones(
         BackendSettings.model_validate({"name": name, "address": "10.1.1.1:80", "weight": 7})
         for name in ("own", "app-1")
     ]
-    scene = Scene(backends=tuple(listed))
+    scene = DiscoveredPool(backends=tuple(listed))
     await scene.begin(nursery)
     assert scene.open == ["own", "app-1", "app-0"]
     assert scene.backend("app-1").weight == 7
@@ -244,7 +248,7 @@ async def test_configured_backends_are_merged_with_discovered_ones(
 
 
 async def test_a_reload_keeps_backends_discovered_while_it_is_prepared(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     known = scene.backend("app-0")
@@ -263,7 +267,7 @@ async def test_a_reload_keeps_backends_discovered_while_it_is_prepared(
 
 
 async def test_a_reload_with_a_name_that_leads_nowhere_keeps_the_backends(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     prepared = scene.make(before=scene.pool, discover=BackendSource("wrong.test", 80))
@@ -276,7 +280,7 @@ async def test_a_reload_with_a_name_that_leads_nowhere_keeps_the_backends(
 # Pins to backends that this node does not know
 
 
-async def met(scene: Scene, name: str, *, made_at: float | None = None) -> Backend | None:
+async def met(scene: DiscoveredPool, name: str, *, made_at: float | None = None) -> Backend | None:
     """What a pin to `name` leads to, once that is decided."""
     at = trio.current_time() if made_at is None else made_at
     found = scene.pool.find(BackendName(name), at)
@@ -287,7 +291,7 @@ async def met(scene: Scene, name: str, *, made_at: float | None = None) -> Backe
 
 
 async def test_a_pin_to_a_pod_that_only_other_nodes_know_finds_it(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     scene.ttl_s = 50
     await scene.begin(nursery)
@@ -306,7 +310,7 @@ async def test_a_pin_to_a_pod_that_only_other_nodes_know_finds_it(
 async def test_an_address_in_a_pin_is_enough_to_find_it(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
-    scene = Scene(ADDRESSES)
+    scene = DiscoveredPool(ADDRESSES)
     scene.services = [ServiceAddress("app.test", 80, "10.0.0.1")]
     await scene.begin(nursery)
     for name, ip in (("10.0.0.2", "10.0.0.2"), ("2001-db8--2", "2001:db8::2")):
@@ -317,7 +321,7 @@ async def test_an_address_in_a_pin_is_enough_to_find_it(
 
 
 async def test_a_pod_that_is_gone_for_all_loses_its_pins(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     assert await met(scene, "app-7") is None, "there is no such host"
@@ -328,14 +332,14 @@ async def test_a_pod_that_is_gone_for_all_loses_its_pins(
 
 
 async def test_a_pod_that_is_gone_loses_the_pins_that_a_fast_clock_has_stamped(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     assert await met(scene, "app-7", made_at=trio.current_time() + 3_600) is None
 
 
 async def test_a_new_pod_keeps_the_pins_that_a_slow_clock_has_stamped(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     scene.discoverer.has_slower_member = lambda: True
@@ -344,7 +348,7 @@ async def test_a_new_pod_keeps_the_pins_that_a_slow_clock_has_stamped(
 
 
 async def test_a_pinned_backend_stays_unknown_while_name_servers_fail(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     scene.error = "SERVFAIL"
@@ -392,7 +396,7 @@ def test_a_long_name_is_cut_and_stays_unique() -> None:
     ],
 )
 async def test_weights_are_those_of_the_records_in_the_range_of_the_configuration(
-    scene: Scene,
+    scene: DiscoveredPool,
     autojump_clock: MockClock,
     nursery: trio.Nursery,
     stated: tuple[int, ...],
@@ -407,7 +411,7 @@ async def test_weights_are_those_of_the_records_in_the_range_of_the_configuratio
 
 
 async def test_srv_records_of_higher_numbers_are_backups(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     scene.services = [
         pod(0),
@@ -431,7 +435,7 @@ async def test_srv_records_of_higher_numbers_are_backups(
 async def test_a_remote_pool_uses_no_loopback_address_from_an_answer_or_a_pin(
     nursery: trio.Nursery, autojump_clock: MockClock, ip: str
 ) -> None:
-    scene = Scene(ADDRESSES, kind=RemotePoolSettings)
+    scene = DiscoveredPool(ADDRESSES, kind=RemotePoolSettings)
     scene.services = [pod(0), pod(1, ip=ip)]
     await scene.begin(nursery)
     scene.services = [pod(1, ip=ip)]
@@ -442,7 +446,7 @@ async def test_a_remote_pool_uses_no_loopback_address_from_an_answer_or_a_pin(
 
 
 async def test_large_weights_are_scaled_to_those_that_a_backend_takes(
-    scene: Scene, autojump_clock, nursery
+    scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     scene.services = [
         ServiceAddress(f"app-{n}.app.test", 80, f"10.0.0.{n}", weight=16 * WEIGHT_MAX >> n)
@@ -456,7 +460,7 @@ async def test_large_weights_are_scaled_to_those_that_a_backend_takes(
 
 
 async def test_a_huge_dns_answer_fills_the_pool_only_up_to_the_limit(
-    scene: Scene, autojump_clock, nursery
+    scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     scene.services = [
         ServiceAddress(f"app-{n}.app.test", 1 + n, "10.0.0.1") for n in range(FOUND_MAX + 3)
@@ -468,7 +472,7 @@ async def test_a_huge_dns_answer_fills_the_pool_only_up_to_the_limit(
 
 
 async def test_a_name_with_a_ttl_of_a_day_is_looked_up_again_soon(
-    scene: Scene, autojump_clock, nursery
+    scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     scene.ttl_s = 86_400
     await scene.begin(nursery)
@@ -478,7 +482,7 @@ async def test_a_name_with_a_ttl_of_a_day_is_looked_up_again_soon(
 
 
 async def test_a_long_ttl_does_not_make_old_pins_wait_for_a_look_up(
-    scene: Scene, autojump_clock, nursery
+    scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     scene.ttl_s = 86_400
     await trio.sleep(2 * service_discovery.STALE_S_MAX)
@@ -488,7 +492,7 @@ async def test_a_long_ttl_does_not_make_old_pins_wait_for_a_look_up(
 
 
 async def test_a_silent_name_server_does_not_hold_up_the_start(autojump_clock) -> None:
-    class Silent(Scene):
+    class Silent(DiscoveredPool):
         async def look_up(self, *question: Any) -> Any:
             await trio.sleep_forever()
 
@@ -499,7 +503,7 @@ async def test_a_silent_name_server_does_not_hold_up_the_start(autojump_clock) -
 
 
 async def test_backends_from_other_nodes_cannot_grow_a_pool_without_end(
-    scene: Scene, autojump_clock, nursery
+    scene: DiscoveredPool, autojump_clock, nursery
 ) -> None:
     async def find_listed(pool: PoolName, name: BackendName) -> Address:
         return Address("10.0.0.1", 80)
@@ -537,8 +541,8 @@ class ListedPods:
         await trio.sleep_forever()
 
 
-async def with_pods(count: int, nursery: trio.Nursery) -> Scene:
-    scene = Scene(SERVICE)
+async def with_pods(count: int, nursery: trio.Nursery) -> DiscoveredPool:
+    scene = DiscoveredPool(SERVICE)
     scene.discoverer.open_pods = lambda: ListedPods(count)
     await scene.begin(nursery)
     return scene
@@ -557,7 +561,7 @@ async def test_a_pinned_pod_stays_unknown_while_the_api_server_is_silent(
         assert isinstance(await met(scene, "app-7"), UnknownBackend)
 
 
-async def test_a_partial_reload_prepares_a_limited_number_of_pods(scene: Scene) -> None:
+async def test_a_partial_reload_prepares_a_limited_number_of_pods(scene: DiscoveredPool) -> None:
     scene.discoverer.open_pods = lambda: ListedPods(service_discovery.PREPARED_PODS_MAX)
     pools = [scene.make(discover=SERVICE) for _ in range(2)]
     await scene.discoverer.look_up_new(pools, {APP})
@@ -566,7 +570,7 @@ async def test_a_partial_reload_prepares_a_limited_number_of_pods(scene: Scene) 
 
 @pytest.mark.plants_bug
 async def test_a_bug_in_a_look_up_keeps_the_backends_and_discovery_goes_on(
-    scene: Scene, autojump_clock: MockClock, nursery: trio.Nursery
+    scene: DiscoveredPool, autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
     await scene.begin(nursery)
     del scene.services
