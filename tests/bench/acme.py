@@ -23,7 +23,7 @@ from tests.bench.frame import Column, counts, mesh_of_three, print_table
 from tests.peers.harness.authority import Pebble, shown
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Mesh, Node, Plan
-from tests.peers.test_certificates import ADDRESSES, address_of, tables
+from tests.peers.tls.acme_nodes import ADDRESSES, address_of, tables
 
 KILLED_EACH = 5
 KILLED_AFTER_S_MAX = 3.0

@@ -16,7 +16,7 @@ from meshlb.wire import codec
 from meshlb.wire.messages import Message
 from protocol.reference import messages as reference
 from protocol.reference.unpack import Malformed, TooDeep
-from tests.vectors.test_vectors import as_json
+from tests.vectors.files import as_json
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 

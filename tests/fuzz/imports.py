@@ -10,8 +10,8 @@ from pathlib import Path, PurePath
 from meshlb.config.loader import parse
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
-from tests.unit.foreign_config.squid.test_ports import OFFICE
-from tests.unit.foreign_config.test_keepalived import VIRTUAL_SERVER, VRRP_INSTANCE
+from tests.unit.foreign_config.samples import VIRTUAL_SERVER, VRRP_INSTANCE
+from tests.unit.foreign_config.squid.samples import OFFICE
 
 PUBLISHED = Path(__file__).parents[1] / "unit" / "migration" / "published"
 KINDS = tuple(SourceKind)

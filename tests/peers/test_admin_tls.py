@@ -15,17 +15,10 @@ import pytest
 from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, Child, wait_until
+from tests.peers.harness.empty_machines import INIT, STATUS_PAGE, EmptyMachine, flags, get, run
 from tests.peers.harness.network import Host, Network
-from tests.peers.test_joining import EmptyMachine
 
-INIT = ("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
 ALL_PROTOCOLS = socket.htons(3)
-STATUS_PAGE = """
-[[listener]]
-name = "status"
-bind = "0.0.0.0:8404"
-routes = [{ status_page = true, from = ["10.0.0.0/8"] }]
-"""
 
 
 @pytest.fixture
@@ -66,31 +59,10 @@ def captured(host: Host) -> Iterator[bytearray]:
             reader.join()
 
 
-def flags(node: EmptyMachine, scheme: str = "https") -> tuple[str, ...]:
-    return (
-        f"--admin={scheme}://{node.host.address}:7900",
-        f"--token-file={node.folder / 'token'}",
-        f"--admin-ca={node.folder / 'ca.pem'}",
-    )
-
-
-def run(machine: EmptyMachine, *words: str) -> str:
-    done = machine.says(*words)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
 def refusal(client: EmptyMachine, *words: str) -> str:
     done = client.says("members", *words)
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stderr
-
-
-def get(host: Host, connection: HTTPConnection, path: str, token: str = "") -> tuple[int, bytes]:
-    with host.entered():
-        connection.request("GET", path, headers={"Authorization": f"Bearer {token}"})
-    response = connection.getresponse()
-    return response.status, response.read()
 
 
 def scrape(nodes: list[EmptyMachine], host: Host, scheme: str, folder: Path) -> None:

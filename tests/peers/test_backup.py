@@ -26,14 +26,14 @@ from meshlb.cli.client import ClientTls
 from meshlb.wire.backup import PINS, VALUES, SavedValue, ValueWrite, pack_content, unpack_content
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartBackends, StartMesh
-from tests.peers.harness.backends import Backend, accepts, require, tool
-from tests.peers.harness.child import PYTHON, Child, wait_until
+from tests.peers.harness.backends import Backend, start_redis
+from tests.peers.harness.child import PYTHON, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, Plan, alive, new_secret
+from tests.peers.harness.operating import recent_events
 from tests.peers.harness.ports import free_port
-from tests.peers.test_events import recent_events
 
 READ = {
     b"string": lambda redis, key: redis.get(key),
@@ -96,15 +96,6 @@ def new_cluster(folder: Path, backends: Sequence[Backend], size: int, **plan: An
 
 def backend_of(node: Node, user: int) -> str:
     return asyncio.run(fetch(node.door, "/", {"X-Session": f"user{user}"})).backend
-
-
-def start_redis(folder: Path, *options: str) -> int:
-    require("redis-server")
-    port = free_port()
-    argv = [tool("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    Child("redis", [*argv, "--dir", str(folder), *options], folder / f"redis{port}.log").start()
-    wait_until(lambda: accepts(port), "Redis accepts")
-    return port
 
 
 @pytest.fixture

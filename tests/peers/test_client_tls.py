@@ -13,23 +13,16 @@ import pytest
 from tests.fakes.certificates import Authority
 from tests.peers.conftest import StartMesh, StartNode
 from tests.peers.harness import backends
+from tests.peers.harness.backends import NGINX_WITH_TLS
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Mesh, Node, new_secret
+from tests.peers.harness.operating import rotate
 from tests.peers.harness.ports import free_port
-from tests.peers.test_rotation import rotate
 
 NAME = "shop.example"
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 REQUEST = f"GET / HTTP/1.1\r\nHost: {NAME}\r\nConnection: close\r\n\r\n".encode()
-
-NGINX_WITH_TLS = """
-    server {{
-        listen 127.0.0.1:{port} ssl;
-        ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {cert}; ssl_certificate_key {key};
-        location / {{ return 200 "$ssl_protocol $ssl_server_name $http_x_forwarded_proto\\n"; }}
-    }}
-"""
 
 
 @pytest.fixture

@@ -6,8 +6,7 @@ import pytest
 
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.http import fetch
-from tests.peers.harness.recipes import COMING_FROM, Recipe
-from tests.peers.test_common_jobs import VISITS, Visitor, two_servers
+from tests.peers.harness.recipes import COMING_FROM, VISITS, Recipe, Visitor, two_servers
 
 
 @pytest.mark.parametrize(("section", "count"), [("Envoy", 2), ("Traefik", 3)])

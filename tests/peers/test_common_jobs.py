@@ -6,11 +6,9 @@ gRPC and the Ingress are run by `test_logins.py`, `test_grpc.py` and `test_ingre
 
 import asyncio
 import json
-import random
 import re
 import ssl
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -25,6 +23,8 @@ from websockets.exceptions import InvalidProxyStatus
 from meshlb.config import parse
 from tests.fakes.certificates import Authority
 from tests.fakes.soap import CLIENT_ID, element
+from tests.peers.affinity.soap_client import SoapClient
+from tests.peers.affinity.websocket_client import StickyClient
 from tests.peers.backends.websocket import PATIENT, PROTOCOLS
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness import backends, socketio
@@ -33,13 +33,21 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.ports import free_port
-from tests.peers.harness.recipes import COMING_FROM, PAGE, Recipe, Tables, code, code_blocks, put
+from tests.peers.harness.recipes import (
+    COMING_FROM,
+    PAGE,
+    VISITS,
+    Recipe,
+    Tables,
+    Visitor,
+    code,
+    code_blocks,
+    put,
+    two_servers,
+)
 from tests.peers.harness.shops import shop
 from tests.peers.harness.socketio import SocketIOClients
-from tests.peers.test_soap import SoapClient
-from tests.peers.test_websockets import StickyClient
 
-VISITS = 6
 PASSWORD = "open-sesame"
 INTERNET_PROXY = "An Internet proxy for appliances"
 SOCKET_IO = "Socket.IO on several servers"
@@ -49,14 +57,6 @@ Listen 127.0.0.1
 Port {port}
 LogLevel Connect
 """
-
-
-def two_servers(addresses: str, servers: Sequence[Backend]) -> dict[str, str]:
-    """Where the two servers are that a section calls 10.0.1.1 and 10.0.1.2, or alike."""
-    return {
-        addresses.format(number): f"127.0.0.1:{server.port}"
-        for number, server in enumerate(servers, start=1)
-    }
 
 
 def sources(count: int) -> list[str]:
@@ -303,27 +303,6 @@ def haproxy(text: str, root: Path) -> Backend:
 
 
 # Huawei ELB, AWS ALB and NLB ---------------------------------------------------------------
-
-
-@dataclass
-class Visitor:
-    """Has an address, and of the cookies that it is given keeps one."""
-
-    source: str
-    port: int
-    """Of the listener that it uses, as the page has it."""
-    keeps: str = ""
-    cookies: dict[str, str] = field(default_factory=dict)
-
-    async def visit(self, ports: Sequence[int]) -> str:
-        """The server that answers, through any node."""
-        target = "/" if self.cookies else "/login"
-        fields = {"Cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items())}
-        answer = await fetch(random.choice(ports), target, fields, source=self.source)
-        for name, value in answer.fields:
-            if name == "set-cookie" and value.startswith(f"{self.keeps}="):
-                self.cookies[self.keeps] = value.partition(";")[0].partition("=")[2]
-        return answer.backend
 
 
 def visitors(network: int) -> list[Visitor]:

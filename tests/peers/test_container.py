@@ -12,12 +12,11 @@ import yaml
 
 from tests.peers.conftest import StartBackends, StartNode
 from tests.peers.harness.backends import require
-from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
+from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
-
-DOCKER = REPOSITORY / "docker"
+from tests.peers.packaging.container import DOCKER, container
 
 
 def test_the_entry_point_fills_in_the_template_and_becomes_a_node_that_stops_by_sigterm(
@@ -123,22 +122,6 @@ def test_an_upgrade_that_would_end_the_container_is_refused_and_the_node_goes_on
     assert "an upgrade would end this container" in answer["error"]["message"]
     assert node.is_ready
     assert "upgrade" in node.status()
-
-
-def container(name: str, address: str, folder: Path) -> Child:
-    """What the image runs, before a template in `folder`."""
-    config = str(folder / f"{name}.toml")
-    return Child(
-        name,
-        ["sh", str(DOCKER / "entrypoint.sh"), PYTHON, "-m", "meshlb", "run", config],
-        folder / f"{name}.log",
-        env={
-            "TEMPLATE": str(folder / "template.toml"),
-            "CONFIG": config,
-            "NODE_NAME": name,
-            "NODE_ADDRESS": address,
-        },
-    )
 
 
 def health(admin: str) -> int:

@@ -11,9 +11,8 @@ import pytest
 import redis
 
 from tests.peers.harness.child import PATIENCE_S, wait_until
+from tests.peers.harness.empty_machines import INIT, STATUS_PAGE, EmptyMachine, flags, get, run
 from tests.peers.harness.network import Network
-from tests.peers.test_admin_tls import INIT, STATUS_PAGE, flags, get, run
-from tests.peers.test_joining import EmptyMachine
 
 NAMED = '[[admin.tokens]]\nname = "graphs"\nrole = "read"\ntoken_file = "graphs.token"\n'
 CREDENTIALS = ("token", "token graphs", "redis-password", "ca")

@@ -6,8 +6,8 @@ import urllib.request
 from tests.fakes.data_dir import DAMAGES, is_listed
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
+from tests.peers.harness.operating import refused_start
 from tests.peers.harness.ports import free_port
-from tests.peers.test_disks import refused_start
 
 ONE_BY_ONE = "MESHLB_EACH_FILE" in os.environ
 """Whether to restart the node for each file, which takes minutes."""

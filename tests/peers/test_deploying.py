@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.fakes.certificates import Authority
+from tests.peers.cli.crowd import CLIENTS, Crowd, crowd_at
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.backends import python_backend, start
 from tests.peers.harness.child import PYTHON, wait_until
@@ -20,8 +21,7 @@ from tests.peers.harness.deploying import COME_BACK, KINDS, PAGE, STICKY, Operat
 from tests.peers.harness.lasting import earlier
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.recipes import Tables, code, put
-from tests.peers.test_earlier import upgrade
-from tests.peers.test_rebalance import CLIENTS, Crowd, crowd_at
+from tests.peers.harness.upgrades import upgrade
 
 RULE = '{ by = "app-cookie", name = "JSESSIONID", ttl = "20m" }'
 SOONER = {"30m": "300ms", "1m": "300ms"}

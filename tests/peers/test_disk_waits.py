@@ -18,6 +18,7 @@ from meshlb.store.files import overrides_file
 from meshlb.wire.seal import cluster_label
 from tests.fakes.certificates import DAY, Authority
 from tests.fakes.webhook_receiver import receiving
+from tests.peers.config.pushed_cluster import own_part
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.authority import Pebble
 from tests.peers.harness.child import PATIENCE_S, wait_until
@@ -27,13 +28,12 @@ from tests.peers.harness.ingress_nodes import IngressNodes, pools
 from tests.peers.harness.kubernetes import Cluster
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.network import Network
+from tests.peers.harness.operating import HASH, rename_onto
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgraded
 from tests.peers.harness.workloads import App, host_of, namespace, site, tls_secret
-from tests.peers.test_certificates import tables as acme_tables
-from tests.peers.test_certificates import wait_issued
-from tests.peers.test_pushing import own_part
-from tests.peers.test_replaced_certificates import HASH, rename_onto
+from tests.peers.tls.acme_nodes import tables as acme_tables
+from tests.peers.tls.acme_nodes import wait_issued
 
 READING = "*open* *stat* read close"
 

@@ -20,6 +20,7 @@ from tests.peers.harness.backends import require
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.disk import SmallDisk
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret
+from tests.peers.harness.operating import refused_start
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody, ask_everybody, keys
 
@@ -241,17 +242,6 @@ def test_a_damaged_store_is_a_clear_error_or_an_empty_start_if_so_configured(
     assert "starting without its pins" in victim.output()
     assert data.with_name("data.mdb.unusable").exists()
     assert asyncio.run(ask_anybody([victim.port], list(expected))) == expected
-
-
-def refused_start(node: Node) -> str:
-    """Start a node that must end with status 1 and one line; returns that line."""
-    before = len(node.output())
-    node.start()
-    assert node.wait() == 1
-    said = node.output()[before:].strip()
-    assert len(said.splitlines()) == 1, said
-    assert "Traceback" not in said
-    return said
 
 
 def test_a_store_of_another_cluster_or_one_that_cannot_be_used_is_a_clear_error(

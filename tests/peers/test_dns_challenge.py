@@ -19,7 +19,7 @@ from tests.peers.harness.commands import meshlb
 from tests.peers.harness.dynamic_zones import DynamicZones, new_key, texts
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.test_certificates import address_of
+from tests.peers.tls.acme_nodes import address_of
 
 NAMES = ["shop.test", "*.shop.test"]
 RECORD = "_acme-challenge.shop.test"

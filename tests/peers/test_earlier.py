@@ -25,7 +25,7 @@ from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
 from tests.peers.harness.lasting import STAYING, GrpcChat, LastingSite, clients_of, earlier
 from tests.peers.harness.mesh import Node, replace_in_file
-from tests.peers.harness.upgrades import is_there, node_is_ready, order, tunnels, upgraded
+from tests.peers.harness.upgrades import is_there, node_is_ready, order, tunnels, upgrade, upgraded
 
 GOING_AWAY = 1001
 
@@ -35,13 +35,6 @@ with_and_without_workers = pytest.mark.parametrize("workers", [0, 2])
 @pytest.fixture
 def site(tmp_path: Path) -> LastingSite:
     return LastingSite(tmp_path / "site")
-
-
-def upgrade(node: Node) -> int:
-    """Upgrade, and wait until the new process knows all earlier ones; return its pid."""
-    pid = asyncio.run(upgraded(node))
-    wait_until(lambda: 0 not in earlier(node), "the handover is complete")
-    return pid
 
 
 def left(node: Node) -> int:

@@ -2,17 +2,13 @@
 
 import asyncio
 from datetime import datetime
-from typing import Any
 
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node
+from tests.peers.harness.operating import recent_events
 from tests.peers.harness.upgrades import upgraded
-
-
-def recent_events(node: Node, match: str = "") -> list[dict[str, Any]]:
-    return list(node.ask(f"/v1/events?match={match}")[1]["events"])
 
 
 def findings(node: Node) -> dict[str, float]:

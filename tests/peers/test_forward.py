@@ -24,8 +24,8 @@ from tests.descriptors import readable
 from tests.peers.harness import socketio
 from tests.peers.harness.backends import require, tool
 from tests.peers.harness.child import PATIENCE_S, Child, wait_until
+from tests.peers.harness.named_network import AddressServer, NamedNetwork
 from tests.peers.harness.socketio import FOLDER
-from tests.peers.test_names import AddressServer, NamedNetwork
 
 NODE = """
 node = {{ name = "lb-{number}", workers = {workers} }}

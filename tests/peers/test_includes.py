@@ -4,12 +4,12 @@ from pathlib import Path
 
 import httpx
 
+from tests.peers.config.pushed_cluster import PushedCluster
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
-from tests.peers.test_pushing import PushedCluster
-from tests.unit.config.test_includes import team, write_files
+from tests.unit.config.samples import team, write_files
 
 
 def test_included_routes_reach_all_nodes_or_none(

@@ -1,59 +1,14 @@
 """Machines become nodes of one cluster by `meshlb init` and `meshlb join`."""
 
-import json
 import re
 import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.peers.harness.child import PYTHON, Child, wait_until
-from tests.peers.harness.commands import command
-from tests.peers.harness.network import Host, Network
-
-
-class EmptyMachine:
-    """An empty machine."""
-
-    def __init__(self, host: Host, folder: Path) -> None:
-        self.host, self.folder = host, folder / "meshlb"
-        argv = [PYTHON, "-m", "meshlb", "run", str(self.folder / "node.toml")]
-        folder.mkdir()
-        self.node = Child(folder.name, argv, folder / "log", place=host)
-
-    def says(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run a command of meshlb there."""
-        return command(*words, place=self.host)
-
-    def begins(self, *words: str) -> str:
-        """Make the node with a command, and start it; returns what that printed."""
-        done = self.says(*words, "--folder", str(self.folder), "--address", self.host.address)
-        assert done.returncode == 0, done.stderr
-        # All machines of the test have one name.
-        own = self.folder / ("node.toml" if "--witness" in words else "own.toml")
-        before, _, after = own.read_text().partition("[node]\n")
-        named = re.sub(r'name = ".*"\n', "", after.partition("\n[")[0])
-        rest = after.partition("\n[")[1] + after.partition("\n[")[2]
-        own.write_text(f'{before}\n[node]\nname = "{self.node.name}"\n{named}{rest}')
-        self.node.start()
-        wait_until(self.status, f"{self.node.name} can be asked")
-        return done.stdout
-
-    def members(self) -> int:
-        """How many are alive, as this one sees it."""
-        return sum(each["state"] == "alive" for each in self.tells("members").get("members", ()))
-
-    def status(self) -> dict[str, Any]:
-        """What it says of itself."""
-        return self.tells("status")
-
-    def tells(self, what: str) -> dict[str, Any]:
-        """An answer of its admin API; a witness has that for its own machine alone."""
-        token = self.folder / "token"
-        where = ("--admin", f"http://{self.host.address}:7900", "--token-file", str(token))
-        done = self.says(what, *(where if token.exists() else ()), "--json")
-        return dict(json.loads(done.stdout)) if done.returncode == 0 else {}
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.empty_machines import EmptyMachine
+from tests.peers.harness.network import Network
 
 
 @pytest.fixture

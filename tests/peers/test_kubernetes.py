@@ -19,7 +19,7 @@ from tests.peers.harness.http import Response, fetch
 from tests.peers.harness.mesh import new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import put
-from tests.peers.test_container import DOCKER, container
+from tests.peers.packaging.container import DOCKER, container
 
 PODS = {f"meshlb-{number}": f"127.0.0.{number + 1}" for number in range(3)}
 TOKEN = "of-the-operators"

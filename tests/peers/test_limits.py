@@ -2,18 +2,14 @@
 
 import asyncio
 import time
-from collections import Counter
 
 import pytest
 
+from tests.peers.cluster.rate_limits import LIMIT, ROUTES, ask, is_refused, let_in_before_it_knows
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.http import Connection, Door, fetch
 from tests.peers.harness.mesh import replace_in_file
 from tests.peers.harness.upgrades import node_is_ready, order
-
-LIMIT = 30
-ROUTES = f'routes = [{{ pool = "app", limit = {{ requests = {LIMIT}, per = "1d" }} }}]'
 
 
 def test_a_client_has_one_limit_at_all_nodes_and_none_takes_it_along(start_mesh: StartMesh) -> None:
@@ -37,32 +33,6 @@ def test_the_workers_of_all_nodes_count_together(start_mesh: StartMesh) -> None:
     mesh.nodes[1].kill()
     mesh.start_again(mesh.nodes[1:])
     assert let_in_before_it_knows(mesh.doors[1]) < LIMIT / 2
-
-
-def is_refused(door: Door) -> bool:
-    return asyncio.run(fetch(door)).status == 429
-
-
-def let_in_before_it_knows(door: Door) -> int:
-    """How many requests a node lets in that has begun anew, until the others have told it."""
-    answers: list[bool] = []
-
-    def is_told() -> bool:
-        time.sleep(0.2 * len(answers))  # Each request uses up the limit, and nodes may be slow.
-        answers.append(is_refused(door))
-        return answers[-1]
-
-    wait_until(is_told, "the node knows that the client is beyond its limit")
-    return answers.count(False)
-
-
-async def ask(door: Door, times: int) -> Counter[int]:
-    """The statuses of so many requests of one client."""
-    statuses: Counter[int] = Counter()
-    for _ in range(times):
-        async with await Connection.open(door) as connection:
-            statuses[(await connection.request()).status] += 1
-    return statuses
 
 
 @pytest.mark.parametrize("workers", [0, 2])

@@ -14,13 +14,13 @@ import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
 
+from tests.fakes.passwords import HASH_BY_TOOL, PASSWORD
 from tests.peers.conftest import StartMesh
 from tests.peers.harness import backends
 from tests.peers.harness.backends import python_backend, require
 from tests.peers.harness.http import Response, fetch
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Tables, code, put
-from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL, PASSWORD
 
 NGINX = """
 server {{

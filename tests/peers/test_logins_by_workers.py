@@ -15,8 +15,8 @@ from tests.peers.harness.backends import Backend, python_backend
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Node
+from tests.peers.harness.operating import workers
 from tests.peers.harness.recipes import Tables
-from tests.peers.test_workers import workers
 
 CLIENTS = 12
 """Connections for each question: as good as surely, some to each worker."""

@@ -13,9 +13,9 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed, InvalidHandshake
 
+from tests.peers.addresses.floating_tier import ADDRESSES, FloatingTier, NodeHost
 from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.network import Network
-from tests.peers.test_addresses import ADDRESSES, FloatingTier, NodeHost
 
 CLIENTS = 40
 DIAL_S = 20.0

@@ -13,7 +13,15 @@ from pathlib import Path
 import pytest
 
 from tests.peers.conftest import StartMesh
-from tests.peers.harness.backends import Backend, accepts, nginx_with, require, start, tool
+from tests.peers.harness.backends import (
+    Backend,
+    accepts,
+    nginx_with,
+    require,
+    start,
+    start_redis,
+    tool,
+)
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import command, meshlb
 from tests.peers.harness.mesh import Node
@@ -21,7 +29,6 @@ from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import Tables, code_blocks, put
 from tests.peers.harness.shoppers import BACK, BOTH, MOVE, USERS, Browser, Shoppers
 from tests.peers.harness.tomcat import tomcat
-from tests.peers.test_backup import start_redis
 
 PAGE = REPOSITORY / "docs" / "moving.md"
 

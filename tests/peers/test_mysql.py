@@ -14,9 +14,8 @@ from meshlb.core.protocols import mysql
 from meshlb.model import Address
 from meshlb.upstream.health.prober import probe
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
-from tests.runtime.proxy.rig import scripted
-from tests.runtime.proxy.upstream.test_failover import reload
-from tests.unit.foreign_config.haproxy.test_checks import health
+from tests.runtime.proxy.rig import reload, scripted
+from tests.unit.foreign_config.haproxy.samples import health
 
 SERVER = shutil.which("mariadbd") or shutil.which("/usr/sbin/mariadbd")
 OTHER_PORT = 3307

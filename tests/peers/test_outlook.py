@@ -13,7 +13,7 @@ from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
-from tests.peers.test_earlier import upgrade
+from tests.peers.harness.upgrades import upgrade
 
 
 def texts(node: Node) -> str:

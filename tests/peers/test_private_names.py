@@ -17,10 +17,10 @@ from cryptography import x509
 
 from tests.fakes.certificates import Authority
 from tests.peers.harness import backends
+from tests.peers.harness.backends import NGINX_WITH_TLS
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.mesh import Mesh, Plan, alive, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.test_client_tls import NGINX_WITH_TLS
 
 RENAME_IN_C = """
 import _ssl, ctypes, gc

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.fakes.certificates import Authority
+from tests.peers.cli.crowd import rebalance
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
-from tests.peers.test_earlier import upgrade
-from tests.peers.test_rebalance import rebalance
+from tests.peers.harness.upgrades import upgrade
 
 KINDS = {"tcp": "TCP tunnels", "forward": "CONNECT tunnels", "redis": "Redis connections"}
 CLIENTS = 12

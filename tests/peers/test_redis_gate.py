@@ -14,7 +14,7 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.mesh import Node, replace_in_file
 from tests.peers.harness.ports import free_port
-from tests.peers.test_earlier import upgrade
+from tests.peers.harness.upgrades import upgrade
 
 LOGIN, PING, OK, PONG = b"AUTH open-sesame-open-sesame\r\n", b"PING\r\n", b"+OK\r\n", b"+PONG\r\n"
 DENIED = b"-ERR connections from this address are not allowed\r\n"

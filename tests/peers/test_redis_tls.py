@@ -26,7 +26,7 @@ from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.mesh import replace_in_file
 from tests.peers.harness.ports import free_port
-from tests.peers.test_earlier import upgrade
+from tests.peers.harness.upgrades import upgrade
 
 PING, PONG = b"PING\r\n", b"+PONG\r\n"
 

@@ -13,8 +13,8 @@ from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
 from tests.peers.harness.live import eventually, live, more
 from tests.peers.harness.mesh import Node, replace_in_file
+from tests.peers.harness.operating import at_backend
 from tests.peers.harness.ports import free_port
-from tests.peers.test_shutdown import at_backend
 
 RELOADS = 12
 

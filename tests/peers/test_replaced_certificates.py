@@ -10,12 +10,12 @@ from pathlib import Path
 
 from tests.fakes.certificates import DAY, Authority, Files
 from tests.peers.harness import backends
+from tests.peers.harness.backends import NGINX_WITH_TLS
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
+from tests.peers.harness.operating import HASH, rename_onto
 from tests.peers.harness.ports import free_port
-from tests.peers.test_client_tls import NGINX_WITH_TLS
 
-HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
 LISTENER = """
 tls = { cert = "../live/a.pem", key = "../live/a.key", client_ca = "../cas", client_crl = "../crl" }
 access_log = "logs/access"
@@ -57,11 +57,6 @@ def presents(port: int, server: Files, client: Files) -> bool:
 
 def refused(node: Node) -> list[str]:
     return [str(each) for each in node.status()["findings"] if "changed file" in str(each)]
-
-
-def rename_onto(path: Path, content: bytes) -> None:
-    path.with_name("next").write_bytes(content)
-    path.with_name("next").rename(path)
 
 
 def renew_by_link(authority: Authority, version: str) -> Files:

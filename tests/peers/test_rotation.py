@@ -13,31 +13,11 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, new_secret, replace_in_file
+from tests.peers.harness.operating import listed, rotate
 from tests.peers.harness.sessions import ask_anybody
 
 KEYS = [f"key-{number}" for number in range(60)]
 CLIENTS = 12
-
-
-def listed(node: Node) -> dict[str, dict[str, str]]:
-    """What each member does with each secret, as this node knows it."""
-    keys: list[dict[str, Any]] = node.ask("/v1/keys")[1]["keys"]
-    return {key["id"]: key["members"] for key in keys}
-
-
-def rotate(mesh: Mesh, secret: str) -> tuple[str, str]:
-    """Each step at another node; returns the ids of the old secret and of the new one."""
-    one, two = mesh.nodes[:2]
-    (old,) = listed(one)
-    installed = meshlb(one, "keys", "install", "-", given=secret)
-    assert installed.returncode == 0, installed.stderr
-    (new,) = set(listed(two)) - {old}
-    assert all(f"{node.name} holds {new}" in installed.stdout for node in mesh.nodes)
-    early = meshlb(two, "keys", "remove", old)
-    assert early.returncode == 1
-    assert f"still encrypts with the secret {old}" in early.stderr
-    assert meshlb(two, "keys", "use", new).returncode == 0
-    return old, new
 
 
 async def cookies_of(mesh: Mesh, cookies: Sequence[str]) -> list[tuple[str, str]]:

@@ -16,9 +16,9 @@ from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.live import Tunnel
 from tests.peers.harness.mesh import Node, Plan, alive, replace_in_file
+from tests.peers.harness.node_pair import NodePair, get
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import node_is_ready
-from tests.peers.test_unfit import NodePair, get
 
 ROOM = '{ by = "header", name = "X-Session", shared = true }'
 

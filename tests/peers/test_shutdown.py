@@ -9,6 +9,7 @@ from tests.peers.conftest import StartMesh, StartNode
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import Connection
 from tests.peers.harness.mesh import Mesh, Node
+from tests.peers.harness.operating import at_backend
 
 MACHINE_SLACK_S = 30.0
 
@@ -16,16 +17,6 @@ MACHINE_SLACK_S = 30.0
 def left(mesh: Mesh, node: Node) -> bool:
     others = [other for other in mesh.nodes if other is not node]
     return all(other.members().get(node.name) in ("left", None) for other in others)
-
-
-async def at_backend(node: Node) -> None:
-    """Wait until a request is under way at the backend."""
-
-    def is_there() -> bool:
-        (pool,) = node.ask("/v1/pools")[1]["pools"]
-        return any(backend["connections"] for backend in pool["backends"])
-
-    await asyncio.to_thread(wait_until, is_there, "the request is at the backend")
 
 
 def test_sigterm_lets_a_running_response_finish_and_leaves_at_once_with_status_0(

@@ -21,6 +21,7 @@ from tests.peers.harness.history import RELEASED, RELEASES, extract
 from tests.peers.harness.http import fetch
 from tests.peers.harness.live import eventually, live, more
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.operating import workers
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody, keys
 from tests.peers.harness.upgrades import (
@@ -33,7 +34,6 @@ from tests.peers.harness.upgrades import (
     upgraded,
 )
 from tests.peers.harness.writers import Writers, redis_client
-from tests.peers.test_workers import workers
 
 
 def test_a_new_process_takes_over_all_sockets_and_loses_no_byte(start_node: StartNode) -> None:

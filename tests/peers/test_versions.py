@@ -11,6 +11,7 @@ from meshlb.model import BackendState
 from meshlb.store.files import overrides_file
 from meshlb.wire.messages import BackendOverride
 from meshlb.wire.seal import cluster_label
+from tests.peers.cluster.rate_limits import LIMIT, ROUTES, ask, let_in_before_it_knows
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.history import LATEST_RELEASE, RELEASED, RELEASES, compiled
@@ -18,7 +19,6 @@ from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody
 from tests.peers.harness.writers import redis_client
-from tests.peers.test_limits import LIMIT, ROUTES, ask, let_in_before_it_knows
 
 KEYS = [f"key-{number}" for number in range(200)]
 

@@ -12,6 +12,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import Connection, fetch
 from tests.peers.harness.live import Tunnel
 from tests.peers.harness.mesh import COOKIE, HEADER, Node
+from tests.peers.harness.operating import workers
 from tests.peers.harness.sessions import ask_everybody
 from tests.peers.harness.views import assert_one_answer_each
 
@@ -22,10 +23,6 @@ PER_NODE = 6
 CLIENTS = 30
 PAUSE_S = 0.05
 """Between two requests of a client: the new worker needs the CPU as well."""
-
-
-def workers(node: Node) -> list[dict[str, Any]]:
-    return list(node.status()["workers"])
 
 
 def is_gone(pid: int) -> bool:

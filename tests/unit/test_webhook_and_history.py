@@ -16,7 +16,7 @@ from meshlb.net.webhook_client import ping, post
 from tests.fakes.certificates import Authority
 from tests.fakes.data_dir import DAMAGES
 from tests.fakes.webhook_receiver import receiving
-from tests.unit.cli.test_run import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 
 def test_a_proxy_gets_its_login_and_only_a_file_with_a_scheme_is_sent(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from protocol.reference.messages import SCHEMA, decode
 from protocol.reference.primitives import BASE_POINT, x25519
 from protocol.reference.unpack import Malformed
 from tests.examples import examples
-from tests.vectors.test_vectors import as_json
+from tests.vectors.files import as_json
 
 PROTOCOL = Path(__file__).parents[2] / "protocol"
 

@@ -1,8 +1,5 @@
 """The golden vectors of `protocol/vectors`, read by this implementation."""
 
-import dataclasses
-import enum
-import json
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,15 +9,7 @@ from meshlb.cluster.backends.override_gossip import IN_USE, REFUSED
 from meshlb.core.pins.digest import bucket_of, record_hash
 from meshlb.core.pins.pin import NEVER, Pin
 from meshlb.errors import WireError
-from meshlb.model import (
-    Address,
-    BackendName,
-    BootId,
-    KeySource,
-    NodeName,
-    PoolName,
-    SessionKey,
-)
+from meshlb.model import Address, BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
 from meshlb.node.rate_limits import TOTALS
 from meshlb.store import LmdbPins
 from meshlb.wire import handshake
@@ -37,16 +26,10 @@ from meshlb.wire.handshake import (
 )
 from meshlb.wire.messages import TYPE_IDS, Rank, TableRun
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.seal import (
-    DatagramError,
-    DatagramOpener,
-    DatagramSealer,
-    Keyring,
-    cluster_label,
-)
+from meshlb.wire.seal import DatagramError, DatagramOpener, DatagramSealer, Keyring, cluster_label
 from meshlb.wire.versions import Dialect, Feature, Versions
+from tests.vectors.files import MESSAGES, as_json, load
 
-VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 LATER = {
     "records-pull of a release up to 0.5.1",
     "keyring-state of a cluster that has rotated",
@@ -67,33 +50,10 @@ LATER = {
 """Valid, but not what this version writes."""
 
 
-def load(name: str) -> dict[str, Any]:
-    loaded: dict[str, Any] = json.loads((VECTORS / f"{name}.json").read_text(encoding="utf-8"))
-    return loaded
-
-
 def named(vectors: list[dict[str, Any]]) -> list[Any]:
     return [pytest.param(vector, id=vector["name"]) for vector in vectors]
 
 
-def as_json(value: Any) -> Any:
-    if isinstance(value, Address):
-        return [value.host, value.port]
-    if dataclasses.is_dataclass(value):
-        names = [field.name for field in dataclasses.fields(value)]
-        return {name: as_json(getattr(value, name)) for name in names}
-    if hasattr(value, "_asdict"):
-        return {name: as_json(each) for name, each in value._asdict().items()}
-    if isinstance(value, enum.Enum):
-        return value.value
-    if isinstance(value, bytes):
-        return value.hex()
-    if isinstance(value, tuple):
-        return [as_json(item) for item in value]
-    return value
-
-
-MESSAGES = load("messages")
 DATAGRAMS = load("datagrams")
 HANDSHAKE = load("handshake")
 

@@ -32,6 +32,14 @@ NAMED_SERVER = """
     }}
 """
 
+NGINX_WITH_TLS = """
+    server {{
+        listen 127.0.0.1:{port} ssl;
+        ssl_protocols TLSv1.2 TLSv1.3; ssl_certificate {cert}; ssl_certificate_key {key};
+        location / {{ return 200 "$ssl_protocol $ssl_server_name $http_x_forwarded_proto\\n"; }}
+    }}
+"""
+
 
 class Backend(Child):
     """A backend process and the address under which the mesh knows it."""
@@ -103,3 +111,12 @@ def require(*names: str) -> None:
     for name in names:
         if not Path(tool(name)).is_absolute():
             pytest.skip(f"{name} is not installed")
+
+
+def start_redis(folder: Path, *options: str) -> int:
+    require("redis-server")
+    port = free_port()
+    argv = [tool("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    Child("redis", [*argv, "--dir", str(folder), *options], folder / f"redis{port}.log").start()
+    wait_until(lambda: accepts(port), "Redis accepts")
+    return port

@@ -1,17 +1,22 @@
 """What a page of the docs says to write, as it stands there, with the addresses of a test."""
 
+import random
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Mesh, Node, Plan
 from tests.peers.harness.ports import free_port
 
 PAGE = REPOSITORY / "docs" / "common-jobs.md"
 COMING_FROM = REPOSITORY / "docs" / "coming-from.md"
 ROOMS_PAGE = REPOSITORY / "docs" / "rooms.md"
+VISITS = 6
 
 
 def code_blocks(section: str, language: str, page: Path = PAGE) -> list[str]:
@@ -69,3 +74,32 @@ class Recipe(Tables):
 
     def __init__(self, section: str, places: Mapping[str, object], page: Path = PAGE) -> None:
         super().__init__(put(code(section, "toml", page), places))
+
+
+def two_servers(addresses: str, servers: Sequence[Backend]) -> dict[str, str]:
+    """Where the two servers are that a section calls 10.0.1.1 and 10.0.1.2, or alike."""
+    return {
+        addresses.format(number): f"127.0.0.1:{server.port}"
+        for number, server in enumerate(servers, start=1)
+    }
+
+
+@dataclass
+class Visitor:
+    """Has an address, and of the cookies that it is given keeps one."""
+
+    source: str
+    port: int
+    """Of the listener that it uses, as the page has it."""
+    keeps: str = ""
+    cookies: dict[str, str] = field(default_factory=dict)
+
+    async def visit(self, ports: Sequence[int]) -> str:
+        """The server that answers, through any node."""
+        target = "/" if self.cookies else "/login"
+        fields = {"Cookie": "; ".join(f"{name}={value}" for name, value in self.cookies.items())}
+        answer = await fetch(random.choice(ports), target, fields, source=self.source)
+        for name, value in answer.fields:
+            if name == "set-cookie" and value.startswith(f"{self.keeps}="):
+                self.cookies[self.keeps] = value.partition(";")[0].partition("=")[2]
+        return answer.backend

@@ -7,7 +7,8 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from tests.peers.harness.child import Child
+from tests.peers.harness.child import Child, wait_until
+from tests.peers.harness.lasting import earlier
 from tests.peers.harness.live import Live, eventually
 from tests.peers.harness.mesh import START_PATIENCE_S, Node
 
@@ -65,3 +66,10 @@ def tunnels(node: Node) -> float:
 
 async def all_moved(node: Node, going: Live) -> None:
     await eventually(lambda: tunnels(node) == len(going.tunnels), "all tunnels have moved")
+
+
+def upgrade(node: Node) -> int:
+    """Upgrade, and wait until the new process knows all earlier ones; return its pid."""
+    pid = asyncio.run(upgraded(node))
+    wait_until(lambda: 0 not in earlier(node), "the handover is complete")
+    return pid

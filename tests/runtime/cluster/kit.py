@@ -1,21 +1,25 @@
 """Members on loopback sockets in one trio process, with tables in dicts."""
 
+import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import trio
+import trio.lowlevel
 
 from meshlb.cluster.mesh import ClusterMember, Mesh
 from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.secrets import ClusterKeys
+from meshlb.cluster.transport.link_handshake import greet
 from meshlb.config.values.kinds import DnsSeed
 from meshlb.core.membership.timings import LOCAL, Timings
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.model import (
     Address,
     BackendName,
+    BootId,
     KeySource,
     MemberState,
     NodeName,
@@ -25,13 +29,17 @@ from meshlb.model import (
 from meshlb.net.reactor import Reactor
 from meshlb.net.tls.between_nodes import MutualTls
 from meshlb.wire.codec import encode
-from meshlb.wire.messages import BackendOverride, Ping
+from meshlb.wire.handshake import EPHEMERAL_BYTES, Identity, Initiator, SecureStream
+from meshlb.wire.messages import BackendOverride, Message, Ping
+from meshlb.wire.seal import Keyring, cluster_label
 from tests.fakes.pins import DictStore
 
 SECRET = b"s" * 32
 FREE = Address("127.0.0.1", 0)
 PATIENCE_S = 60.0
 """How long a test waits for what must happen; it never asserts how fast."""
+SLOW = NodeName("slow")
+BOOT = BootId(77)
 
 
 class Node:
@@ -175,3 +183,22 @@ def proposal(key: SessionKey, backend: str) -> Proposal:
         ttl_s=600.0,
         max_age_s=None,
     )
+
+
+async def connect(node: Node) -> tuple[trio.SocketStream, SecureStream]:
+    """A stream to `node` in the hands of the test, as a member that nobody has heard of."""
+    stream = await trio.open_tcp_stream(node.address.host, node.address.port)
+    me = Identity(SLOW, BOOT, FREE)
+    side = Initiator(
+        me,
+        keyring=Keyring((SECRET,)),
+        label=cluster_label("shop"),
+        ephemeral=secrets.token_bytes(EPHEMERAL_BYTES),
+    )
+    established = await greet(stream, side, lambda peer: None)
+    assert isinstance(established, SecureStream)
+    return stream, established
+
+
+async def say(stream: trio.SocketStream, established: SecureStream, *messages: Message) -> None:
+    await stream.send_all(established.sealer.seal(encode(messages)))

@@ -9,8 +9,7 @@ from meshlb.cluster.transport import link as socket_link
 from meshlb.wire.codec import encode
 from meshlb.wire.handshake import SecureStream
 from meshlb.wire.messages import DeltaAck, Ping
-from tests.runtime.cluster.kit import cluster, key_of, proposal, until
-from tests.runtime.cluster.test_slow_peer import BOOT, SLOW, connect, say
+from tests.runtime.cluster.kit import BOOT, SLOW, cluster, connect, key_of, proposal, say, until
 
 FRAME = encode([Ping(number, SLOW) for number in range(100)])
 

@@ -24,7 +24,7 @@ from meshlb.model import BackendName, ClusterSecret, NodeName, PoolName, Session
 from meshlb.wire.backup import SavedCluster
 from meshlb.wire.seal import key_id_of
 from tests.runtime.cluster.kit import SECRET, Node, cluster, until
-from tests.unit.config.test_loader import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 NEW, PLANTED = ClusterSecret(b"n" * 32), ClusterSecret(b"p" * 32)
 THEFT = Theft(key_id_of(NEW), (NodeName("a"), NodeName("b")))

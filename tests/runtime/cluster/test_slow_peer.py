@@ -1,6 +1,5 @@
 """A peer that is slow, or stops reading, delays no other member and no claim."""
 
-import secrets
 from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
@@ -10,39 +9,27 @@ import trio
 import trio.lowlevel
 
 from meshlb.cluster.transport import link as socket_link
-from meshlb.cluster.transport.link_handshake import greet
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.membership.timings import LOCAL
 from meshlb.model import BootId, MemberState, NodeName, SessionKey
-from meshlb.wire.codec import decode, encode
-from meshlb.wire.handshake import EPHEMERAL_BYTES, Identity, Initiator, SecureStream
-from meshlb.wire.messages import Delta, DeltaAck, MemberUpdate, Message, Rank
-from meshlb.wire.seal import Keyring, cluster_label
-from tests.runtime.cluster.kit import FREE, SECRET, Node, cluster, key_of, proposal, until
+from meshlb.wire.codec import decode
+from meshlb.wire.handshake import SecureStream
+from meshlb.wire.messages import Delta, DeltaAck, MemberUpdate, Rank
+from tests.runtime.cluster.kit import (
+    BOOT,
+    FREE,
+    SLOW,
+    Node,
+    cluster,
+    connect,
+    key_of,
+    proposal,
+    say,
+    until,
+)
 
-SLOW = NodeName("slow")
-BOOT = BootId(77)
 PINS = 40_000
 """More than the buffers of the kernel take, less than the log holds."""
-
-
-async def connect(node: Node) -> tuple[trio.SocketStream, SecureStream]:
-    """A stream to `node` in the hands of the test, as a member that nobody has heard of."""
-    stream = await trio.open_tcp_stream(node.address.host, node.address.port)
-    me = Identity(SLOW, BOOT, FREE)
-    side = Initiator(
-        me,
-        keyring=Keyring((SECRET,)),
-        label=cluster_label("shop"),
-        ephemeral=secrets.token_bytes(EPHEMERAL_BYTES),
-    )
-    established = await greet(stream, side, lambda peer: None)
-    assert isinstance(established, SecureStream)
-    return stream, established
-
-
-async def say(stream: trio.SocketStream, established: SecureStream, *messages: Message) -> None:
-    await stream.send_all(established.sealer.seal(encode(messages)))
 
 
 async def read_log(stream: trio.SocketStream, established: SecureStream, upto: int) -> list[Delta]:

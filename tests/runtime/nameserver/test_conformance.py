@@ -6,7 +6,7 @@ import trio
 from meshlb.nameserver.messages import DnsOutcome, Zones, answer
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from tests.peers.harness.backends import require
-from tests.runtime.nameserver.test_server import PATIENCE_S, served
+from tests.runtime.nameserver.echo_server import PATIENCE_S, served
 
 NAME = "www.shop.example"
 ZONES = Zones([NAME], ["lb-1.shop.example"], ttl_s=5)

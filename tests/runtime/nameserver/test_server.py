@@ -1,7 +1,7 @@
 """The name server at real sockets on loopback: turns, limits and time-outs."""
 
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
@@ -10,40 +10,14 @@ from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from meshlb.logs.bugs import bugs
-from meshlb.model import Address
 from meshlb.nameserver import server
 from meshlb.nameserver.limits import BURST
 from meshlb.nameserver.messages import QUESTION_BYTES_MAX, DnsOutcome
-from meshlb.nameserver.server import (
-    ANSWERS_PER_TURN_MAX,
-    DATAGRAMS_PER_TURN_MAX,
-    AnswerQuery,
-    NameServer,
-)
+from meshlb.nameserver.server import ANSWERS_PER_TURN_MAX, DATAGRAMS_PER_TURN_MAX
 from meshlb.net.sockets.tcp import bind_tcp, bind_udp
+from tests.runtime.nameserver.echo_server import PATIENCE_S, served
 
-PATIENCE_S = 60.0
 STILL_S = 0.05
-
-
-def echo(wire: bytes, by_tcp: bool, is_too_much: bool) -> tuple[DnsOutcome, bytes]:
-    if wire == b"fault":
-        raise RuntimeError("a bug")
-    return (DnsOutcome.BY_TCP, b"TC") if is_too_much else (DnsOutcome.ANSWERED, wire.upper())
-
-
-@asynccontextmanager
-async def served(
-    kind: Callable[[Address], socket.socket], host: str = "127.0.0.1", answer: AnswerQuery = echo
-) -> AsyncIterator[tuple[NameServer, int]]:
-    """A server at a free port."""
-    names = NameServer(answer)
-    with kind(Address(host, 0)) as bound:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(names.run, [bound])
-            await trio.testing.wait_all_tasks_blocked()
-            yield names, bound.getsockname()[1]
-            nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

@@ -4,9 +4,8 @@ import pytest
 
 from meshlb.native import is_compiled
 from meshlb.net.deadlines import ASKED_MAX
-from tests.runtime.proxy.fast_path.test_owned_tunnels import tcp
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
-from tests.runtime.proxy.logs.test_connection_log import tcp_tunnel
+from tests.runtime.proxy.rig import LOGGED, log_lines, tcp
+from tests.runtime.proxy.tunnels.opening import tcp_tunnel
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 

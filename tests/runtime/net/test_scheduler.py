@@ -25,7 +25,7 @@ from meshlb.net.scheduler import (
     Scheduler,
     Stage,
 )
-from tests.runtime.net.test_reactor import Party, fail, reactor
+from tests.runtime.net.reactors import Party, fail, reactor
 
 __all__ = ["reactor"]
 

@@ -1,18 +1,24 @@
 """Fixtures for tests of the proxy."""
 
-from collections.abc import AsyncIterator, Iterator
+import math
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 from meshlb.native import is_compiled
-from tests.runtime.proxy.rig import Rig, scripted
+from meshlb.net import scheduler
+from tests.runtime.proxy.listeners.client_certificates import Pki
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 
 STILL_S = 0.02
 
 HAS_STRUCTS = is_compiled()
 """A process that has made its classes in plain Python cannot use the compiled part later."""
+Busy = Callable[[Rig], AbstractAsyncContextManager[None]]
 
 
 @pytest.fixture
@@ -52,3 +58,31 @@ async def rig(tmp_path: Path, settings: dict[str, str]) -> AsyncIterator[Rig]:
     """A data plane before one backend that the test plays."""
     async with scripted(tmp_path, **settings) as running:
         yield running
+
+
+@pytest.fixture
+def pki(tmp_path: Path) -> Pki:
+    return Pki(tmp_path)
+
+
+@pytest.fixture
+def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
+    """A block during which more urgent work takes all turns."""
+    monkeypatch.setattr(scheduler, "PASSED_OVER_MAX", math.inf)
+
+    @asynccontextmanager
+    async def block(rig: Rig) -> AsyncIterator[None]:
+        turns, is_over = rig.plane._reactor.scheduler, trio.Event()
+
+        def work() -> None:
+            if not is_over.is_set():
+                turns.enqueue(work, scheduler.Stage.BEGUN)
+
+        work()
+        try:
+            await eventually(lambda: turns.is_behind)
+            yield
+        finally:
+            is_over.set()
+
+    return block

@@ -1,6 +1,10 @@
 """Short ways to write requests and responses."""
 
 DATE = b"Date: Thu, 01 Jan 2026 00:00:00 GMT"
+OK = b"HTTP/1.1 200 OK"
+ENDPOINT = b"event: endpoint\ndata: /messages?sessionId=7\n\n"
+EVENTS_START = b"HTTP/1.1 200 OK\r\nContent-Type: Text/Event-Stream\r\n"
+CHUNKS = b"Transfer-Encoding: chunked\r\n\r\n9\r\n"
 
 
 def head(line: bytes, *fields: bytes) -> bytes:
@@ -36,3 +40,11 @@ def ok(body: bytes = b"", *fields: bytes) -> bytes:
 def ok_chunked(*chunks: bytes, trailers: tuple[bytes, ...] = ()) -> bytes:
     start = head(b"HTTP/1.1 200 OK", b"Transfer-Encoding: chunked")
     return start + chunked(*chunks, trailers=trailers)
+
+
+EVENT_STREAM = head(OK, b"Content-Type: text/event-stream", b"Transfer-Encoding: chunked")
+EVENTS = head(b"HTTP/1.1 200 OK", b"Content-Type: Text/Event-Stream", b"Transfer-Encoding: chunked")
+
+
+def chunk(piece: bytes) -> bytes:
+    return b"%x\r\n%b\r\n" % (len(piece), piece)

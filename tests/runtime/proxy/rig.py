@@ -1,5 +1,6 @@
 """A data plane in this process, in front of real sockets, with a stick table that is a dict."""
 
+import json
 import socket
 import time
 from array import array
@@ -29,6 +30,7 @@ from tests.runtime.proxy.wire import Origin, Recorder, Wire
 COOKIE_SECRET = b"c" * 32
 KEY_SECRET = b"k" * 32
 ASKED = get()
+LOGGED = 'access_log = "access.log"'
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
@@ -350,3 +352,67 @@ async def scripted(
                 origin.close()
             for wire in rig.clients:
                 wire.stream.socket.close()
+
+
+class RigConfig:
+    """A rig, and the file that it was started from."""
+
+    def __init__(self, rig: Rig, directory: Path) -> None:
+        self.rig = rig
+        self.path = directory / "rig.toml"
+
+    async def change(self, *changes: tuple[str, str], more: str = "") -> None:
+        """Replace parts of the file, append to it, and apply it."""
+        text = self.path.read_text()
+        for old, new in changes:
+            assert old in text
+            text = text.replace(old, new)
+        self.path.write_text(text + more)
+        await self.rig.plane.apply(load(self.path))
+
+    def add_backend(self, name: str) -> str:
+        """A backend that the test plays, and its lines in the file."""
+        origin = self.rig.origins[name] = Origin()
+        return f'\n[[pool.app.backend]]\nname = "{name}"\naddress = "127.0.0.1:{origin.port}"\n'
+
+    def lines_of(self, name: str) -> str:
+        port = self.rig.origins[name].port
+        return f'[[pool.app.backend]]\nname = "{name}"\naddress = "127.0.0.1:{port}"'
+
+
+async def change(rig: Rig, folder: Path, old: str, new: str) -> None:
+    """Reload with another file."""
+    path = folder / "rig.toml"
+    text = path.read_text()
+    assert old in text
+    path.write_text(text.replace(old, new))
+    await rig.plane.apply(load(path))
+
+
+async def reload(rig, folder, old="", new=""):
+    path = folder / "rig.toml"
+    path.write_text(path.read_text().replace(old, new, 1))
+    await rig.plane.apply(load(path))
+
+
+def log_lines(directory: Path) -> list[dict[str, Any]]:
+    text = (directory / "access.log").read_text(encoding="utf-8")
+    return [json.loads(line) for line in text.splitlines()]
+
+
+def tcp(folder, *names, **settings):
+    return scripted(folder, *names, protocol="tcp", **settings)
+
+
+class LocalOccupancy:
+    """Implements `Occupancy` for one backend in one process."""
+
+    def __init__(self) -> None:
+        self.own = memoryview(bytearray(4)).cast("i")
+        self.others = 0
+
+    def here(self) -> int:
+        return self.own[0]
+
+    def everywhere(self) -> int:
+        return self.own[0] + self.others

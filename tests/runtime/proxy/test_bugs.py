@@ -5,7 +5,7 @@ from structlog.testing import capture_logs
 
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
+from tests.runtime.proxy.tunnels.opening import tunnel
 
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 

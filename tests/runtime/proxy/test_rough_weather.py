@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import ACCEPTING, OPENING
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Origin, Wire
 
 CLIENTS = 150

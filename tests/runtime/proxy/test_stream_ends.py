@@ -15,7 +15,7 @@ from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upstream.test_backend_tls import farm
+from tests.runtime.proxy.upstream.tls_backends import farm
 
 
 @pytest.mark.parametrize("event", ["drain", "stop"])

@@ -3,14 +3,17 @@
 import ssl
 from pathlib import Path
 
+import pytest
 import trio
 
 from tests.fakes.certificates import Authority, Files, with_fast_curve
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig
-from tests.runtime.proxy.wire import Wire
+from tests.runtime.proxy.wire import Origin, Wire
 
 NAME = "app.example"
+OTHER_NAME = "x.other.example"
+VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 
 
 class TlsEnd:
@@ -70,3 +73,18 @@ async def exchange(rig: Rig, client: Wire, body: bytes = b"hello") -> None:
     await backend.message()
     await backend.say(ok(body, b"Connection: close"))
     assert (await client.message()).body == body
+
+
+def sni_routes(origin: Origin, more: str = "") -> dict[str, str]:
+    """The settings of a rig whose second pool has one backend, `origin`."""
+    sni = '[[listener.sni]]\nnames = ["*.other.example", "y.example"]\npool = "other"'
+    other = f'[[pool.other.backend]]\nname = "o1"\naddress = "127.0.0.1:{origin.port}"'
+    return {"protocol": "tcp", "listener": f"{more}\n{sni}", "sticky": other}
+
+
+def client_hello(site: TlsSite, name: str) -> bytes:
+    outgoing = ssl.MemoryBIO()
+    tls = site.trust().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=name)
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.do_handshake()
+    return outgoing.read()

@@ -1,14 +1,19 @@
 """The two ends that a test plays itself: clients and backends of raw bytes, said and heard."""
 
 import contextlib
+import ctypes
 import fcntl
 import re
+import select
 import socket
 import struct
 import termios
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+import pytest
 import trio
 
 from tests.descriptors import readable
@@ -18,6 +23,9 @@ from tests.runtime.proxy.patience import PATIENCE_S
 RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 SILENCE_S = 0.05
 DELIVERY_S_MAX = 60.0
+SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
+DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
+"""A socket filter of one instruction: return 0."""
 
 
 @dataclass
@@ -345,3 +353,21 @@ class Recorder:
                     )
                 answered = len(requests)
         await wire.close()
+
+
+@contextmanager
+def losing_packets(sock: socket.socket) -> Iterator[None]:
+    """Drop all packets that arrive at `sock`."""
+    program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+    except PermissionError:
+        pytest.skip("this kernel allows filters at TCP sockets only with CAP_NET_ADMIN")
+    yield
+    sock.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+
+
+def becomes_readable(sock: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(sock, select.POLLIN)
+    return bool(poll.poll(PATIENCE_S * 1_000))

@@ -5,8 +5,8 @@ import pytest
 from meshlb.native import is_compiled
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
 from meshlb.tunnel.owned_tunnels import SPARE_PLANS_MAX, TunnelPlan
-from tests.runtime.proxy.fast_path.test_owned_tunnels import tcp
-from tests.runtime.proxy.logs.test_connection_log import tcp_tunnel
+from tests.runtime.proxy.rig import tcp
+from tests.runtime.proxy.tunnels.opening import tcp_tunnel
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 

@@ -1,13 +1,11 @@
 """Which address or parent a forward proxy uses, while DNS, destinations and parents change."""
 
 import base64
-from contextlib import asynccontextmanager
 
 import bcrypt
 import pytest
 import trio
 
-from meshlb.config.loader import load
 from meshlb.core.affinity.address_pins import ADDRESSES, FORWARD, code_of
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.upstream.discovery.destination_affinity import (
@@ -18,53 +16,24 @@ from meshlb.upstream.discovery.destination_affinity import (
     RULE,
     VARYING_HOLD_S,
 )
-from tests.runtime.proxy.listeners.test_forward_proxy import (
+from tests.runtime.proxy.listeners.forward_proxy import (
+    ALLOW,
     ESTABLISHED,
+    LIKE_ONE,
+    ONE,
+    TWO,
     Names,
     basic,
     connect,
     forwarding,
+    pinned,
     port_of,
     refused,
     tunnel,
+    with_parents,
 )
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.wire import Origin
-
-ONE, TWO, LIKE_ONE = "127.0.0.2", "127.0.0.3", "127.1.0.2"
-ALLOW = '["*.test:PORT", "127.0.0.0/8:PORT"]'
-
-
-class Service:
-    """`a.test`, at which a client is pinned to `ONE`."""
-
-    def __init__(self, rig: Rig, names: Names, path) -> None:
-        self.rig, self.names, self.path = rig, names, path
-
-    async def expect(self, ip: str, *, dns: list[str]) -> None:
-        self.names.answers["a.test"] = [dns] if dns else []
-        client = await self.rig.exchange(connect(self.rig, "a.test"))
-        await client.hear(ESTABLISHED)
-        await (await self.rig.accept(ip, talks=False)).close()
-        await client.close()
-
-    async def reload(self, old: str = "", new: str = "") -> None:
-        self.path.write_text(self.path.read_text().replace(old, new))
-        await self.rig.plane.apply(load(self.path))
-
-    def skip(self, seconds: float) -> None:
-        self.rig.table._ahead_s += seconds
-
-
-@asynccontextmanager
-async def pinned(folder):
-    names = Names()
-    async with forwarding(folder, names, ALLOW) as rig:
-        rig.origins |= {ip: Origin(ip, port_of(rig)) for ip in (ONE, TWO, LIKE_ONE)}
-        service = Service(rig, names, folder / "rig.toml")
-        await service.expect(ONE, dns=[ONE])
-        yield service
 
 
 @pytest.mark.parametrize("dns", [[TWO], [LIKE_ONE], []])
@@ -228,21 +197,6 @@ async def through(rig: Rig, parent: str, client):
     await asked.say(head(b"HTTP/1.1 200 OK"))
     await client.hear(ESTABLISHED)
     return request
-
-
-@asynccontextmanager
-async def with_parents(folder, *, host="127.0.0.1", of_first="", options=""):
-    names, first, second = Names(), Origin(), Origin()
-    names.answers = {name: [["127.0.0.1"]] for name in ("a.test", "near.test")}
-    (folder / "login").write_text("node:word\n")
-    options += f"""
-    parents = [
-        {{ url = "http://{host}:{first.port}", credentials_file = "login" {of_first} }},
-        {{ url = "http://127.0.0.1:{second.port}" }},
-    ]"""
-    async with forwarding(folder, names, ALLOW, options=options) as rig:
-        rig.origins |= {"first": first, "second": second}
-        yield rig
 
 
 async def test_destinations_have_their_own_parents_or_none(tmp_path):

@@ -112,3 +112,19 @@ class Cluster:
 
     def heal(self) -> None:
         self.run(10.0)
+
+
+def fill(cluster: Cluster, place: int, *, writer: int) -> Any:
+    """Fill a disk, and return the answer to the write that shows it."""
+    cluster.hosts[place].disk.is_full = True
+    answer = cluster.put(writer, b"other", b"%d" % place)
+    cluster.run(0.3)
+    return answer
+
+
+def restart(cluster: Cluster, *places: int) -> None:
+    for place in places:
+        cluster.kill(place)
+    for place in places:
+        cluster.boot(place)
+    cluster.run(1.5)

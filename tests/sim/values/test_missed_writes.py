@@ -4,8 +4,7 @@ import pytest
 
 from meshlb.core.consensus.copying import KEYS_AT_LEISURE
 from meshlb.wire.values import Accept, RecordsPull
-from tests.sim.values.scene import Cluster
-from tests.sim.values.test_sick_members import fill, restart
+from tests.sim.values.scene import Cluster, fill, restart
 
 
 def logged_in(size: int = 2) -> Cluster:

@@ -8,24 +8,8 @@ from meshlb.core.consensus.copying import KEYS_AT_LEISURE, SILENCE_S
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Value
 from meshlb.wire.values import DelegateAnswer, DelegateAsk, Look, RecordsPull
 from tests.sim.values.plan import draw_sick_plan
-from tests.sim.values.scene import Cluster
+from tests.sim.values.scene import Cluster, fill, restart
 from tests.sim.values.trial import run_plan
-
-
-def fill(cluster: Cluster, place: int, *, writer: int) -> Any:
-    """Fill a disk, and return the answer to the write that shows it."""
-    cluster.hosts[place].disk.is_full = True
-    answer = cluster.put(writer, b"other", b"%d" % place)
-    cluster.run(0.3)
-    return answer
-
-
-def restart(cluster: Cluster, *places: int) -> None:
-    for place in places:
-        cluster.kill(place)
-    for place in places:
-        cluster.boot(place)
-    cluster.run(1.5)
 
 
 def append(old: Value | None) -> tuple[Value, bool]:

@@ -8,10 +8,10 @@ import click
 import pytest
 
 from meshlb.cli.commands import SUMMARIES, main
+from tests.peers.cli.exit_codes import EXCEPTIONS, FAILURES, READS_ONLY
 from tests.peers.harness.child import REPOSITORY
-from tests.peers.test_exit_codes import EXCEPTIONS, FAILURES, READS_ONLY
 from tests.unit.cli.conftest import Invoke, one_line
-from tests.unit.node.test_start import SMALLEST
+from tests.unit.config.samples import SMALLEST
 
 HEAVY = {"asyncio", "httpx", "hypercorn", "lmdb", "pydantic", "starlette", "structlog", "trio"}
 """What nodes need, and takes longer to import than a command takes."""

@@ -8,7 +8,7 @@ import structlog
 
 from tests.peers.harness.ports import free_port
 from tests.unit.cli.conftest import Invoke
-from tests.unit.config.test_loader import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 CONFIG = """
 [admin]

@@ -7,7 +7,7 @@ from meshlb.model import BootId
 from meshlb.wire.messages import BucketHashes, Digest, Message, PullRequest
 from tests.fakes.claims import B
 from tests.fakes.pins import NOW, a_key, a_pin
-from tests.unit.cluster.pins.test_replicated_pins import SteppedNode
+from tests.unit.cluster.pins.stepped_node import SteppedNode
 
 PACKED = PullRequest(1, packed=True)
 

@@ -13,7 +13,7 @@ from meshlb.model import BootId, SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.pins.bulk import LIFETIME_MS_MAX
 from meshlb.wire.messages import Delta, DeltaAck, PackedEnds, PackedPins, PullRequest, TableRun
-from tests.unit.cluster.pins.test_replication import A, Replicator, key, pin
+from tests.unit.cluster.pins.replicator import A, Replicator, key, pin
 
 
 class CopyingRig(Replicator):

@@ -1,53 +1,14 @@
 """How an operator's override gets around; messages are carried by hand."""
 
-from collections.abc import Iterable
 from typing import cast
 
 from structlog.testing import capture_logs
 
-from meshlb.cluster.backends.override_gossip import BACKEND_STATE, OverrideGossip
-from meshlb.cluster.backends.overrides import Overrides
-from meshlb.cluster.transport.broadcasts import Broadcasts
 from meshlb.cluster.transport.link import Link
-from meshlb.model import BackendName, BackendState, BootId, NodeName, PoolName
-from meshlb.store.files import ClusterFile
 from meshlb.wire.codec import encode
-from meshlb.wire.messages import BackendOverride, Broadcast, Message, Payload, SettingOverride
+from meshlb.wire.messages import Message, Payload, SettingOverride
 from meshlb.wire.versions import OURS
-
-ME, B, C = NodeName("me"), NodeName("b"), NodeName("c")
-OVERRIDE = BackendOverride(PoolName("app"), BackendName("s1"), BackendState.DRAINING, 7, B)
-
-
-class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
-    """A member whose overrides go nowhere, and whose disk is watched."""
-
-    def __init__(self) -> None:
-        self.saved: list[tuple[BackendOverride, ...]] = []
-        self.news: list[BackendOverride] = []
-        self.told: list[tuple[Message, NodeName | None]] = []
-        self.answered: list[tuple[NodeName, Message]] = []
-        self.overrides = Overrides(ME, self)
-        self.broadcasts = Broadcasts(
-            lambda peer, message: self.answered.append((peer, message)),
-            lambda: (),
-        )
-        self.gossip = OverrideGossip(
-            self.overrides,
-            broadcasts=self.broadcasts,
-            on_news=self.news.append,
-            send_to_all=lambda message, but: self.told.append((message, but)),
-        )
-
-    def load(self) -> tuple[BackendOverride, ...]:
-        return ()
-
-    def save(self, overrides: Iterable[BackendOverride]) -> None:
-        self.saved.append(tuple(overrides))
-
-    def broadcast(self, payload: bytes) -> None:
-        message = Broadcast(1, BACKEND_STATE.name, Payload(payload))
-        self.broadcasts.receive(B, BootId(1), message)
+from tests.unit.cluster.saved_state import OVERRIDE, B, C, GossipingMember
 
 
 class Outbox:

@@ -15,10 +15,9 @@ from meshlb.model import ClusterSecret, NodeName
 from meshlb.store.files import KEYRING_FILE, keyring_file
 from meshlb.store.values.value_key import KEY_FILE, ValueKey
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
-from meshlb.wire.seal import Keyring, cluster_label, key_id_of
+from meshlb.wire.seal import Keyring, cluster_label
+from tests.unit.cluster.saved_state import NEW, NEW_ID, OLD, OLD_ID
 
-OLD, NEW = ClusterSecret(b"o" * 32), ClusterSecret(b"n" * 32)
-OLD_ID, NEW_ID = key_id_of(OLD), key_id_of(NEW)
 A, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 
 

@@ -9,7 +9,7 @@ from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import DeltaAck, Digest, PushPull, ViewMarker
 from tests.fakes.claims import B
 from tests.fakes.swim import told
-from tests.unit.cluster.pins.test_replicated_pins import SteppedNode
+from tests.unit.cluster.pins.stepped_node import SteppedNode
 
 BOOT = BootId(2)
 

@@ -11,8 +11,9 @@ from meshlb.wire.messages import Delta, PullChunk, PullRequest, PushPull
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.versions import WITNESS
 from tests.fakes.claims import B, C
+from tests.fakes.pins import NOW
 from tests.fakes.swim import membership, told
-from tests.unit.cluster.pins.test_replicated_pins import NOW, SteppedNode
+from tests.unit.cluster.pins.stepped_node import SteppedNode
 
 AT = Address("10.0.0.9", 7946)
 STARTED = BootId(2)

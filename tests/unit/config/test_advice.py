@@ -7,27 +7,8 @@ import pytest
 from meshlb.config import load, parse
 from meshlb.config.advice import exposed_secrets, warnings
 from tests.fakes.certificates import Authority
-from tests.unit.config.test_loader import MINIMAL, SECRET
+from tests.unit.config.samples import COOKIE, MINIMAL, SECRET, advice
 
-
-def advice(protocol: str, *rules: str) -> list[str]:
-    text = f"""
-[[listener]]
-name = "web"
-bind = "127.0.0.1:8080"
-protocol = "{protocol}"
-pool = "app"
-[pool.app]
-sticky = [{", ".join(rules)}]
-health = {{ path = "/" }}
-[[pool.app.backend]]
-name = "s1"
-address = "127.0.0.1:9001"
-"""
-    return list(warnings(parse(text, directory=Path())))
-
-
-COOKIE = '{ by = "cookie" }'
 HEADER = '{ by = "header", name = "X-Key" }'
 ADDRESS = '{ by = "source-ip" }'
 

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from meshlb.cli.commands import main
-from tests.unit.cli.setup.test_joining import INIT
+from tests.unit.cli.setup.first_steps import INIT
 
 
 def invoke(*words: str) -> Result:

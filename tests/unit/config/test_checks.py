@@ -4,15 +4,9 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.values.kinds import BACKEND_SOURCE
-from tests.unit.config.test_loader import CONTRACT, MINIMAL, SECRET, faults_of
+from tests.unit.config.samples import CONTRACT, FORWARD, MINIMAL, SECRET, UDP, faults_of
 from tests.unit.transcript import rows
 
-UDP = MINIMAL.replace("bind", 'protocol = "udp"\nbind').replace(
-    "[[pool.app.backend]]", '[pool.app]\nhealth = { protocol = "udp" }\n[[pool.app.backend]]'
-)
-FORWARD = MINIMAL.replace(
-    'pool = "app"', 'protocol = "forward"\nallow = ["*.control.example:443"]', 1
-)
 HTTP2 = MINIMAL.replace("[[pool.app.backend]]", '[pool.app]\nprotocol = "h2"\n[[pool.app.backend]]')
 ROUTE = MINIMAL + '[[listener.routes]]\npath = "/a"\n'
 UDP_TOO = '[[listener]]\nname = "too"\nbind = "127.0.0.1:8080"\npool = "app"\n'

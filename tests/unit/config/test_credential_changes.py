@@ -7,7 +7,7 @@ from meshlb.config import load
 from meshlb.config.credential_files import digest_of
 from meshlb.node.config.rotations import Rotation
 from meshlb.node.credentials import NodeSecrets
-from tests.unit.node.config.test_rotations import contents, follow, in_force, node_in, replace_all
+from tests.unit.node.config.credential_files import contents, follow, in_force, node_in, replace_all
 
 
 def test_after_a_theft_machines_make_the_same_credentials_but_for_own_tokens(

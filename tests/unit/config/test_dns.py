@@ -10,14 +10,7 @@ from meshlb.config.schema import Settings
 from meshlb.config.schema.dns import DnsSettings
 from meshlb.config.values.kinds import CLIENT_ADDRESS, DELEGATED_NAME, NAME_CHARACTERS_MAX
 from meshlb.model import Address
-from tests.unit.config.test_loader import CONTRACT, MINIMAL, faults_of
-
-DNS = """
-[dns]
-bind = ["203.0.113.1:53"]
-names = ["www.shop.example"]
-nameservers = ["lb-1.shop.example"]
-"""
+from tests.unit.config.samples import CONTRACT, DNS, MINIMAL, faults_of
 
 
 def settings(text: str) -> Settings:

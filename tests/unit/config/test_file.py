@@ -11,7 +11,7 @@ import pytest
 from meshlb.config.file import ConfigFile
 from meshlb.core.configuration.common_file import digest_of
 from meshlb.errors import ConfigError
-from tests.unit.config.test_loader import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 
 @pytest.fixture

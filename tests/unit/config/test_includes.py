@@ -12,30 +12,10 @@ from meshlb.config.drafts import DraftPath, Drafts, NewFile, SetAside, drafts
 from meshlb.config.file import ConfigFile
 from meshlb.config.includes import INCLUDED_FILES_MAX
 from meshlb.errors import ConfigError
-from tests.unit.config.test_json_schema import VALIDATOR
-from tests.unit.config.test_loader import MINIMAL
+from tests.unit.config.samples import MAIN, MINIMAL, team, write_files
+from tests.unit.config.validator import VALIDATOR
 
-MAIN = f'include = ["conf.d/*.toml"]\n{MINIMAL}'
 WITH_OWN = f'node.own_file = "own.toml"\n{MAIN}'
-
-
-def team(name: str, port: int = 9002) -> str:
-    return f"""[[listener]]
-name = "web"
-[[listener.routes]]
-path = "/{name}"
-pool = "{name}"
-[pool.{name}]
-backend = [{{ name = "{name}1", address = "127.0.0.1:{port}" }}]
-"""
-
-
-def write_files(folder: Path, main: str = MAIN, **teams: str) -> Path:
-    (folder / "conf.d").mkdir(parents=True, exist_ok=True)
-    for name, text in teams.items():
-        (folder / "conf.d" / f"{name}.toml").write_text(text)
-    (folder / "node.toml").write_text(main)
-    return folder / "node.toml"
 
 
 def faults_of(config: Path) -> str:

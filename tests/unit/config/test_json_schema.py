@@ -1,6 +1,5 @@
 """A real validator accepts the manual's examples by the JSON Schema, and finds mistakes."""
 
-import json
 import re
 import tomllib
 from pathlib import Path
@@ -8,11 +7,9 @@ from pathlib import Path
 import pytest
 from jsonschema import Draft7Validator
 
-from meshlb.config import json_schema
+from tests.unit.config.validator import SCHEMA, VALIDATOR
 
 ROOT = Path(__file__).parents[3]
-SCHEMA = json.loads(json_schema.render())
-VALIDATOR = Draft7Validator(SCHEMA)
 
 
 def test_the_schema_is_valid_and_explains_options() -> None:

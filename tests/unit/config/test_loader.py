@@ -1,4 +1,3 @@
-import base64
 from pathlib import Path
 
 import pydantic
@@ -12,76 +11,7 @@ from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.model import Address, KeySource, PoolName
 from tests.memory import allocating_below, sparse_file
-
-SECRET = base64.b64encode(bytes(range(32))).decode()
-
-CONTRACT = f"""
-[node]
-name = "lb-1"
-data_dir = "state"
-workers = 0
-shutdown_timeout = "10s"
-
-[cluster]
-name = "shop"
-bind = "127.0.0.1:7946"
-advertise = "10.0.0.1:7946"
-join = ["127.0.0.1:7947", "dns:meshlb.internal:7946"]
-secrets = ["{SECRET}"]
-mode = "available"
-profile = "lan"
-
-[admin]
-bind = "unix:/run/meshlb.sock"
-
-[[listener]]
-name = "web"
-bind = "127.0.0.1:8080"
-protocol = "http"
-pool = "app"
-trusted_proxies = ["10.0.0.0/8"]
-timeouts = {{ head = "10s", idle = "60s", tunnel_idle = "1h" }}
-max_head = "32KiB"
-
-[pool.app]
-balance = "round-robin"
-connect_timeout = "5s"
-response_timeout = "60s"
-
-[[pool.app.sticky]]
-by = "cookie"
-name = "MESHLB"
-ttl = "20m"
-max_age = "12h"
-
-[pool.app.health]
-path = "/healthz"
-interval = "2s"
-timeout = "1s"
-rise = 2
-fall = 3
-
-[[pool.app.backend]]
-name = "s1"
-address = "127.0.0.1:9001"
-weight = 1
-"""
-
-MINIMAL = """
-[[listener]]
-name = "web"
-bind = "127.0.0.1:8080"
-pool = "app"
-[[pool.app.backend]]
-name = "s1"
-address = "backend.internal:9001"
-"""
-
-
-def faults_of(text: str, directory: Path = Path("/nowhere")) -> list[str]:
-    with pytest.raises(ConfigError) as caught:
-        parse(text, directory=directory)
-    return caught.value.faults
+from tests.unit.config.samples import CONTRACT, MINIMAL, SECRET, faults_of
 
 
 def test_the_contracts_example_becomes_typed_settings() -> None:

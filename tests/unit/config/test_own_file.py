@@ -8,7 +8,7 @@ from meshlb.config import load
 from meshlb.config.loader import stated_in
 from meshlb.errors import ConfigError
 from meshlb.model import Address, PoolName
-from tests.unit.config.test_loader import MINIMAL, SECRET
+from tests.unit.config.samples import MINIMAL, SECRET
 
 COMMON = (
     MINIMAL

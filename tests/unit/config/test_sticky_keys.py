@@ -5,9 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.releases import unknown_options
-from tests.unit.config.test_advice import COOKIE, advice
-from tests.unit.config.test_checks import FORWARD, UDP
-from tests.unit.config.test_loader import MINIMAL, faults_of
+from tests.unit.config.samples import COOKIE, FORWARD, MINIMAL, UDP, advice, faults_of
 
 ROOM = '{ by = "url-path", shared = true }'
 PART = '{ by = "url-path", regex = "a" }'

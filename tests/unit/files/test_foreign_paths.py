@@ -17,7 +17,7 @@ from meshlb.config.drafts import NewFile, drafts, recover
 from meshlb.files.foreign_paths import open_to_read, target_to_write
 from tests.fakes.admin import served
 from tests.fakes.node import FakeNode
-from tests.unit.cli.test_run import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files of others")
 

@@ -4,7 +4,7 @@ from pathlib import Path
 from meshlb.admin import dashboard
 from meshlb.files import kept_program
 from meshlb.files.kept_imports import package_file
-from tests.unit.files.test_kept_program import output_of
+from tests.unit.files.linked_program import output_of
 
 
 def test_a_process_without_a_copy_reads_the_installed_file() -> None:

@@ -8,42 +8,8 @@ import pytest
 from meshlb.foreign_config.keepalived import DEPTH_MAX, FILES_MAX
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.migration.convert import Conversion, convert, convert_text
+from tests.unit.foreign_config.samples import VIRTUAL_SERVER, VRRP_INSTANCE
 
-VRRP_INSTANCE = """
-! Comments begin so too.
-vrrp_script alive { script "killall -0 haproxy" }
-$VIP=10.0.0.101
-vrrp_instance web
-{
-    state MASTER   # here
-    interface eth0
-    authentication {
-        auth_type PASS
-        auth_pass x
-    }
-    virtual_ipaddress {
-        $VIP/24 dev eth0 label eth0:1
-        2001:db8::1/64
-    }
-    virtual_ipaddress_excluded { 10.0.0.102 }
-    %s
-}
-"""
-VIRTUAL_SERVER = """
-virtual_server 10.0.0.101 3306 {
-    delay_loop 6
-    lb_algo wlc
-    lb_kind DR
-    persistence_timeout 50
-    protocol TCP
-    %s
-    real_server 10.0.1.1 3306 {
-        weight 3
-        %s
-    }
-    real_server 10.0.1.2 3306 { weight 0 }
-}
-"""
 ADDRESSES = 'addresses = ["10.0.0.101/24", "2001:db8::1/64", "10.0.0.102"]'
 OTHERS = ("instead of the client's", "has the weight 0")
 

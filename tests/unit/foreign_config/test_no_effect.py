@@ -11,7 +11,7 @@ from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.kubernetes.translation.annotations import TABLE, Treatment
 from meshlb.migration.convert import convert_text
 from tests.unit.migration.importing import HAPROXY, imported, listener_of
-from tests.unit.migration.test_published import SAMPLES, certificate, import_sample
+from tests.unit.migration.published_samples import SAMPLES, certificate, import_sample
 
 __all__ = ["certificate"]
 

@@ -1,35 +1,10 @@
 """Which keys of other proxies become `shared` or `hash_by`, and which requests they unite."""
 
-import tomllib
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-from meshlb.config import parse
-from meshlb.core.affinity.session_key import KeyRule, extract
-from meshlb.core.protocols.http.request import RequestParser
 from meshlb.foreign_config.session_keys import KEYS_MAX, UNKNOWN, ForeignKey, either
-from tests.unit.migration.importing import imported
-from tests.unit.migration.test_shared_sessions import NGINX, haproxy, ingress, nginx
-
-
-def key_in(old_file: str, target: str, host: str = "Team.example:8443") -> str | None:
-    """Return the key that the imported rules find in a request; nothing may have been lost."""
-    found = imported(old_file)
-    assert not [*found.notes.urgent()]
-    request = RequestParser().parse(f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-    for each in parse(found.text, directory=Path()).pools["a"].sticky:
-        form = {"is_shared": each.shared, "regex": each.regex, "ignores_case": each.ignore_case}
-        if key := extract(KeyRule(each.by, each.key_name, 1, **form), request, b"192.0.2.1"):
-            return key.decode()
-    return None
-
-
-def pool_and_notes(old_file: str) -> tuple[dict[str, Any], str]:
-    found = imported(old_file)
-    return tomllib.loads(found.text)["pool"]["a"], "\n".join(found.notes.lines())
-
+from tests.unit.foreign_config.samples import NGINX, haproxy, ingress, nginx
+from tests.unit.migration.importing import pool_and_notes
 
 SHARING = {
     haproxy("stick on url_param(room)"): True,

@@ -12,7 +12,7 @@ from meshlb.config.certificates.trust import trust_warnings
 from meshlb.kubernetes.certificates import CANDIDATES_MAX, IngressCertificates, candidates
 from meshlb.kubernetes.secret_files import CERTIFICATE_BYTES_MAX
 from tests.fakes.certificates import DAY, Authority
-from tests.unit.kubernetes.test_ingresses import Cluster, named
+from tests.unit.kubernetes.cluster import Cluster, named
 
 
 @pytest.fixture

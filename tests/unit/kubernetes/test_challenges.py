@@ -5,9 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.peers.harness.gateways import gateway, listener
-from tests.unit.kubernetes.gateway.cluster import SHARED
-from tests.unit.kubernetes.gateway.test_table import TO_HTTPS, MixedCluster
-from tests.unit.kubernetes.test_ingresses import OFFICE
+from tests.unit.kubernetes.cluster import OFFICE
+from tests.unit.kubernetes.gateway.cluster import SHARED, TO_HTTPS, MixedCluster
 from tests.unit.kubernetes.translation.cluster import CHALLENGE, TLS
 
 

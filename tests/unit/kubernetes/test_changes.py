@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.kubernetes.ingresses import NAMESPACE_PATHS_MAX, IngressTranslator
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from tests.unit.kubernetes.test_ingresses import PORT_80, USER, Cluster, named
+from tests.unit.kubernetes.cluster import PORT_80, USER, Cluster, named
 
 HOSTS = ("a.test", "b.test", "x.a.test", "*.a.test", "")
 ANNOTATIONS = (

@@ -15,7 +15,7 @@ from meshlb.kubernetes.mirror import Mirror
 from meshlb.kubernetes.pods import ServicePods
 from meshlb.model import BackendName
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from tests.unit.upstream.discovery.test_service_discovery import APP, DiscoveredPool
+from tests.unit.upstream.discovery.resolvers import APP, DiscoveredPool
 
 READY = {"ready": True, "serving": True}
 ENDING = {"ready": False, "serving": True, "terminating": True}

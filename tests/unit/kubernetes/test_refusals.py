@@ -2,100 +2,32 @@
 
 import json
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
 import trio
 from trio.testing import MockClock
 
-from meshlb.config.schema import KubernetesSettings
 from meshlb.kubernetes.api import (
     CONNECT_S_MAX,
     PAGE_RETRIES_MAX,
     REASON_CHARACTERS_MAX,
     RETRY_AFTER_S_MAX,
-    Api,
     ApiError,
 )
 from meshlb.kubernetes.ingresses import IngressFindings
-from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES, Name
+from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES
 from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, WatchScope, summarize
 from meshlb.kubernetes.reports import REPEAT_S_MAX, REPEATS_MAX, REQUESTS_MAX, IngressReports
-
-Answer = Callable[[httpx.Request], Awaitable[httpx.Response | None]]
+from tests.unit.kubernetes.api_server import FakeApiServer, events, is_ready, refusal
 
 pytestmark = pytest.mark.usefixtures("no_threads")
 
 EVERYWHERE: list[WatchScope] = [(INGRESSES, ""), (INGRESS_CLASSES, "")]
-
-
-def refusal(code: int, retry_after: str = "", **details: Any) -> httpx.Response:
-    status = {"code": code, "message": "refused", "details": details}
-    return httpx.Response(code, json=status, headers={"Retry-After": retry_after})
-
-
-def events(*lines: Any, then: Exception | None = None) -> httpx.Response:
-    async def body() -> AsyncIterator[bytes]:
-        for each in lines:
-            yield each if isinstance(each, bytes) else json.dumps(each).encode() + b"\n"
-        if then is not None:
-            raise then
-        await trio.sleep_forever()
-
-    return httpx.Response(200, content=body())
-
-
-class FakeApiServer(Api):
-    """An API server with these Ingress objects, one on each page; `answer` overrides it."""
-
-    def __init__(self, folder: Path, names: str = "a/app b/app") -> None:
-        (token := folder / "token").write_text("token")
-        self.settings = KubernetesSettings.model_construct(
-            api="https://api.test", token_file=token, status_addresses=("192.0.2.1",)
-        )
-        super().__init__(self.settings)
-        self.names = [Name(*each.split("/")) for each in names.split()]
-        self.answer: Answer | None = None
-        self.asked: list[tuple[float, httpx.Request]] = []
-        self.written: set[str] = set()
-        self._transport = httpx.AsyncClient(transport=httpx.MockTransport(self._serve))
-
-    def _connect(self) -> httpx.AsyncClient:
-        return self._transport
-
-    async def _serve(self, request: httpx.Request) -> httpx.Response:
-        self.asked.append((trio.current_time(), request))
-        if self.answer is not None and (response := await self.answer(request)) is not None:
-            return response
-        path, query = request.url.path, request.url.params
-        if request.method != "GET":
-            self.written.add(path.partition("/namespaces/")[2])
-            return httpx.Response(200, json={})
-        if "watch" in query:
-            return events()
-        names = [n for n in self.names if "namespaces" not in path or f"/{n.namespace}/" in path]
-        start = int(query.get("continue", 0))
-        end = start + 1 if "limit" in query and len(names) < 9 else len(names)
-        born = {"uid": "1", "creationTimestamp": "2026"}
-        items = [{"metadata": each._asdict() | born, "spec": {}} for each in names[start:end]]
-        metadata = {"resourceVersion": "1", "continue": str(end) if end < len(names) else ""}
-        return httpx.Response(200, json={"metadata": metadata, "items": items})
-
-    def refuse(self, part: str, response: Callable[[], httpx.Response | None]) -> None:
-        """Answer the requests whose URL contains `part`."""
-
-        async def answer(request: httpx.Request) -> httpx.Response | None:
-            return response() if part in str(request.url) else None
-
-        self.answer = answer
-
-    def times(self, part: str) -> list[float]:
-        return [at for at, request in self.asked if part in str(request.url)]
 
 
 @asynccontextmanager
@@ -122,12 +54,6 @@ async def reporting(server: FakeApiServer) -> AsyncIterator[IngressReports]:
         nursery.start_soon(reports.run, lambda: findings)
         yield reports
         nursery.cancel_scope.cancel()
-
-
-async def is_ready(mirror: Mirror, places: list[WatchScope]) -> bool:
-    with trio.move_on_after(20) as scope:
-        await mirror.wait_for(places)
-    return not scope.cancelled_caught
 
 
 @pytest.mark.parametrize("code", [400, 401, 403, 404, 410, 413, 422, 429, 500, 503, 504])

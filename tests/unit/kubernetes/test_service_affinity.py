@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.kubernetes.test_ingresses import COOKIE, Cluster, named
+from tests.unit.kubernetes.cluster import COOKIE, Cluster, named
 
 DOMAIN = {**COOKIE, "session-cookie-domain": "shop.test"}
 BY_USER = {"upstream-hash-by": "$arg_user"}

@@ -7,6 +7,7 @@ from typing import Any
 
 from meshlb.config import parse
 from meshlb.config.schema import ListenerSettings, PoolSettings
+from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.migration.convert import Conversion, convert_text
 from meshlb.proxy.actions.redirect import Redirect
@@ -82,3 +83,26 @@ def http_answer(
         return str(route.action.status)
     seen = route.filters.backend_target(request.target).decode()
     return route.pool.name if seen == path else f"{route.pool.name}:{seen}"
+
+
+def carried_over(text: str) -> tuple[dict[str, Any], str]:
+    found = imported(text)
+    options = {k: v for k, v in listener_of(found).items() if k.startswith(("access_log", "trac"))}
+    return options, "\n".join(found.notes.lines())
+
+
+def key_in(old_file: str, target: str, host: str = "Team.example:8443") -> str | None:
+    """Return the key that the imported rules find in a request; nothing may have been lost."""
+    found = imported(old_file)
+    assert not [*found.notes.urgent()]
+    request = RequestParser().parse(f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+    for each in parse(found.text, directory=Path()).pools["a"].sticky:
+        form = {"is_shared": each.shared, "regex": each.regex, "ignores_case": each.ignore_case}
+        if key := extract(KeyRule(each.by, each.key_name, 1, **form), request, b"192.0.2.1"):
+            return key.decode()
+    return None
+
+
+def pool_and_notes(old_file: str) -> tuple[dict[str, Any], str]:
+    found = imported(old_file)
+    return tomllib.loads(found.text)["pool"]["a"], "\n".join(found.notes.lines())

@@ -17,7 +17,7 @@ from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.fakes.certificates import Authority
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, DictTable
-from tests.unit.migration.test_published import SAMPLES, import_sample
+from tests.unit.migration.published_samples import SAMPLES, import_sample
 
 COMPILED_SHARE_MIN = 0.95
 

@@ -1,6 +1,5 @@
 """Every way to keep a client at a server is imported, or the import first says that it is lost."""
 
-import json
 import tomllib
 from pathlib import Path
 
@@ -8,39 +7,14 @@ import pytest
 
 from meshlb.config import advice, parse
 from meshlb.errors import ConfigError
+from tests.unit.foreign_config.samples import NGINX, haproxy, ingress, nginx
 from tests.unit.migration.importing import imported
-
-
-def haproxy(lines: str, name: str = "a", port: int = 80, hosts: str = "12") -> str:
-    servers = "".join(f" server {name}{n} 10.0.0.{n}:{port} cookie c{n}\n" for n in hosts)
-    lines = lines.replace(" | ", "\n ")
-    return f"listen {name}\n bind :{port}\n mode http\n option originalto\n {lines}\n{servers}"
-
-
-def nginx(line: str, name: str = "a", port: int = 80) -> str:
-    return (
-        f"server {{ listen {port}; userid on; location / {{ proxy_pass http://{name}; }} }}\n"
-        f"upstream {name} {{ {line}; server 10.0.0.1:{port}; server 10.0.0.2:{port}; }}\n"
-    )
 
 
 def keepalived(line: str) -> str:
     return f"virtual_server 10.0.0.9 80 {{\n{line}\nreal_server 10.0.0.1 80 {{\n}}\n}}\n"
 
 
-def ingress(key: str, value: str, *, on_service: bool = False, **spec: str) -> str:
-    plain, annotated = {"name": "a"}, {"name": "a", "annotations": {key: value}}
-    backend = {"service": {"name": "a", "port": {"number": 80}}}
-    service = {"clusterIP": "None", "ports": [{"port": 80}], **spec}
-    return (
-        f"apiVersion: networking.k8s.io/v1\nkind: Ingress\n"
-        f"metadata: {json.dumps(plain if on_service else annotated)}\n"
-        f"spec: {json.dumps({'defaultBackend': backend})}\n---\napiVersion: v1\nkind: Service\n"
-        f"metadata: {json.dumps(annotated if on_service else plain)}\nspec: {json.dumps(service)}\n"
-    )
-
-
-NGINX = "nginx.ingress.kubernetes.io/"
 SQUID = "http_port 3128\nhttp_access allow all\ncache_peer 10.0.0.1 parent 3128 0 "
 
 KEPT = {

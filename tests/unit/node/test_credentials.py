@@ -6,22 +6,7 @@ import pytest
 
 from meshlb.config.loader import parse
 from meshlb.node.credentials import NodeSecrets
-
-NO_CREDENTIALS = """
-[[listener]]
-name = "web"
-bind = "127.0.0.1:0"
-pool = "app"
-[pool.app]
-backend = [{ name = "s1", address = "127.0.0.1:9001" }]
-"""
-WITH_CREDENTIALS = f"""{NO_CREDENTIALS}
-[admin]
-token_file = "token"
-[redis]
-bind = "127.0.0.1:6379"
-password_file = "password"
-"""
+from tests.unit.config.samples import NO_CREDENTIALS, WITH_CREDENTIALS
 
 
 def test_each_secret_is_read_from_its_file_and_shown_nowhere(tmp_path: Path) -> None:

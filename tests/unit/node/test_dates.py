@@ -10,7 +10,7 @@ from meshlb.config import parse
 from meshlb.config.certificates.dates import utc_now
 from meshlb.node.config.warnings import CHECK_EVERY_S, CertificateDates
 from tests.fakes.certificates import DAY, Authority
-from tests.unit.config.certificates.test_loading import tls_cluster_file
+from tests.unit.config.samples import tls_cluster_file
 
 HOUR = timedelta(hours=1)
 

@@ -3,17 +3,7 @@
 import subprocess
 import sys
 
-SMALLEST = """
-[[listener]]
-name = "web"
-bind = "127.0.0.1:8080"
-pool = "app"
-
-[pool.app]
-[[pool.app.backend]]
-name = "s1"
-address = "127.0.0.1:9001"
-"""
+from tests.unit.config.samples import SMALLEST
 
 LOADED = f"""
 import sys

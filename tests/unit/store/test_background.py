@@ -15,7 +15,7 @@ from meshlb.store import LmdbPins, environment
 from meshlb.store.pins import lmdb_pins, pin_journal
 from tests.fakes.pin_journal import killed
 from tests.fakes.pins import NOW, a_key, a_pin
-from tests.unit.store.pins.test_reading import OtherProcess
+from tests.unit.store.pins.other_process import OtherProcess
 
 
 @pytest.fixture

@@ -16,8 +16,7 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.store.disk_queue import HUNG_S, WAITERS_MAX, DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file
 from meshlb.wire.codec import encode
-from tests.unit.cluster.test_override_gossip import OVERRIDE, B, GossipingMember
-from tests.unit.cluster.test_secrets import NEW, NEW_ID, OLD
+from tests.unit.cluster.saved_state import NEW, NEW_ID, OLD, OVERRIDE, B, GossipingMember
 
 
 @asynccontextmanager

@@ -13,6 +13,7 @@ from meshlb.testbed.judgement import (
     broken_promises,
     may_clear,
 )
+from tests.unit.testbed.drill_records import lost, moved, out_of_service, stayed
 
 # Outages of backends -----------------------------------------------------------------------
 
@@ -147,37 +148,6 @@ def test_the_answering_backend_is_not_compared_across_a_move() -> None:
 
 
 # The judgement -----------------------------------------------------------------------------
-
-
-def stayed() -> SessionRecord:
-    record = SessionRecord()
-    record.answered(0.0, 0.1, [ReportedPin("s1")])
-    return record
-
-
-def moved() -> SessionRecord:
-    record = stayed()
-    record.answered(5.0, 5.1, [ReportedPin("s2", epoch=1)])
-    return record
-
-
-def returned() -> SessionRecord:
-    record = stayed()
-    record.failed(5.0)
-    record.answered(5.5, 7.0, [ReportedPin("s1")])
-    return record
-
-
-def lost() -> SessionRecord:
-    record = stayed()
-    record.failed(5.0)
-    return record
-
-
-def out_of_service(name: str) -> Outages:
-    outages = Outages()
-    outages.note([{"name": name, "state": "maintenance", "reason": ""}], 5.0)
-    return outages
 
 
 def judge(record: SessionRecord, outages: Outages | None = None) -> dict[Promise, str]:

@@ -16,7 +16,7 @@ from meshlb.workers import table as table_module
 from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Message, Touch
 from meshlb.workers.table import TOUCH_AGAIN_S, WorkerTable
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin, a_proposal
-from tests.unit.workers.test_table_server import MemberSide
+from tests.unit.workers.member_side import MemberSide
 
 
 class WorkerSide:

@@ -1,8 +1,7 @@
 """What `meshlb explain` finds at a forward proxy."""
 
 from meshlb.admin.commands.forward_lookup import forward_keys, forward_route
-from tests.runtime.proxy.listeners.test_forward_proxy import port_of
-from tests.runtime.upstream.test_destinations import pinned, with_parents
+from tests.runtime.proxy.listeners.forward_proxy import pinned, port_of, with_parents
 
 
 async def test_a_client_and_its_destination_lead_to_their_pin_in_any_spelling(tmp_path):

@@ -6,12 +6,11 @@ from meshlb import native
 from meshlb.admin.commands.route_lookup import routes_for
 from meshlb.cli.inspect import show
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.test_plans import by_python, warmed_up
+from tests.runtime.proxy.fast_path.traffic import by_python, warmed_up
 from tests.runtime.proxy.known import BY_COOKIE
-from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.routing.test_route_matching import routed
+from tests.runtime.proxy.rig import Rig, RigConfig, scripted
+from tests.runtime.proxy.routing.rigs import routed
 
 SECOND = """
 [[listener]]

@@ -36,7 +36,7 @@ from tests.fakes.certificates import DAY, Authority
 from tests.fakes.evidence import evidence_from
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import until
-from tests.unit.node.config.test_rotations import contents, node_in, replace_all
+from tests.unit.node.config.credential_files import contents, node_in, replace_all
 
 FILE = """
 [node]

@@ -23,35 +23,17 @@ from meshlb.net.scheduler import Stage
 from meshlb.proxy.admission.client_guards import GRACE_S, Admission
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade.staying_connections import judge
-from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching
+from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, switching
 from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
-from tests.runtime.proxy.listeners.test_forward_proxy import Names, forwarding
-from tests.runtime.proxy.listeners.test_forward_proxy import connect as connect_request
-from tests.runtime.proxy.listeners.test_forward_proxy import tunnel as forward_tunnel
+from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding
+from tests.runtime.proxy.listeners.forward_proxy import connect as connect_request
+from tests.runtime.proxy.listeners.forward_proxy import tunnel as forward_tunnel
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, change, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
-from tests.runtime.proxy.upgrade.test_handover import SWITCHED, UPGRADE, heir_of, move, tunnel
+from tests.runtime.proxy.tunnels.opening import SWITCHED, goes_on
+from tests.runtime.proxy.upgrade.heir import UPGRADE, heir_of, move, tunnel
 from tests.runtime.proxy.wire import Wire
-
-
-async def change(rig: Rig, folder: Path, old: str, new: str) -> None:
-    """Reload with another file."""
-    path = folder / "rig.toml"
-    text = path.read_text()
-    assert old in text
-    path.write_text(text.replace(old, new))
-    await rig.plane.apply(load(path))
-
-
-async def goes_on(client: Wire, backend: Wire) -> bool:
-    """Whether a tunnel still carries what is said."""
-    with suppress(trio.BrokenResourceError):
-        await client.say(b"still there")
-        if await backend.goes_on():
-            await backend.hear(b"still there")
-            return True
-    return False
 
 
 def password(user: str, secret: str) -> str:

@@ -1,7 +1,7 @@
 """The register finds and ends connections, tunnels and flows."""
 
 from meshlb.tunnel.registry import tunnel_of
-from tests.runtime.proxy.listeners.test_udp import running
+from tests.runtime.proxy.listeners.udp_rig import running
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 
 

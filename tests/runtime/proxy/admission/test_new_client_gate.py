@@ -11,7 +11,7 @@ import pytest
 
 from meshlb.config.loader import parse
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
-from tests.runtime.proxy.listeners.test_udp import running
+from tests.runtime.proxy.listeners.udp_rig import running
 from tests.runtime.proxy.rig import eventually, scripted
 
 BY_ADDRESS = 'not_from = ["127.0.0.1"]'

@@ -16,9 +16,8 @@ from meshlb.proxy.content.static_files import LISTED_MAX, SERVER, WHOLE_BYTES_MA
 from tests.fakes.lookup_cache import skip_unless_cached
 from tests.memory import allocating_below, sparse_file
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok, post
-from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
 
 LARGE = bytes(range(256)) * 20_000
 FILES = f"""{LOGGED}

@@ -12,8 +12,8 @@ from meshlb.proxy.data_plane.address_draining import (
 )
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.test_websocket_closing import CLOSE_REPLY, GOING_AWAY
-from tests.runtime.proxy.upgrade.test_handover import tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY
+from tests.runtime.proxy.upgrade.heir import tunnel
 
 HERE = ["127.0.0.1"]
 PATIENCE_S = 60.0

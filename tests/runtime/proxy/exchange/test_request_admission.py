@@ -9,10 +9,10 @@ import trio
 
 from meshlb.config.schema.pool import StickySettings
 from tests.peers.harness.collector import collecting
-from tests.runtime.proxy.listeners.test_reload import BY_HEADER, KEYED, RigConfig
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.test_sites import ingress_hosts
+from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.routing.rigs import ingress_hosts
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.plain

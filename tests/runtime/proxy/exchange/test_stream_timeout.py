@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.runtime.proxy.fast_path.test_websockets_in_c import BY_PYTHON, asked, switching, talk
+from tests.runtime.proxy.fast_path.traffic import BY_PYTHON, asked, switching, talk
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import ok, post

@@ -14,8 +14,8 @@ from meshlb.native import is_compiled
 from meshlb.net.sockets.tcp import connected_pair, is_silent
 from meshlb.net.tls.channel import TlsChannel, handshake_fault
 from meshlb.proxy.fast_path.loading import speed_up_tls
-from tests.runtime.proxy.fast_path.test_fast_tls import becomes_readable
 from tests.runtime.proxy.tls import NAME, TlsSite
+from tests.runtime.proxy.wire import becomes_readable
 
 VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 

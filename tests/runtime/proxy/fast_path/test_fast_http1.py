@@ -17,10 +17,9 @@ from meshlb.net.reactor import Reactor
 from meshlb.proxy.fast_path.loading import speed_up
 from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.known import BY_COOKIE, Known, known
-from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.patience import NEVER_S
-from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.rig import RigConfig, eventually, scripted
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")

@@ -29,16 +29,15 @@ from meshlb.upstream.connections.http2 import (
     Http2Upstream,
     SharedConnection,
 )
-from tests.runtime.proxy.fast_path.test_fast_http2 import UNUSUAL
+from tests.runtime.proxy.fast_path.browser import UNUSUAL
 from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
 from tests.runtime.proxy.known import BY_COOKIE
-from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import get, post, post_chunked
-from tests.runtime.proxy.rig import Rig, eventually
+from tests.runtime.proxy.rig import Rig, RigConfig, eventually
 from tests.runtime.proxy.tls import TlsSite as TlsSite
-from tests.runtime.proxy.upstream.test_backend_tls import backend_context, farm
-from tests.runtime.proxy.upstream.test_backend_tls import pool as tls_pool
+from tests.runtime.proxy.upstream.tls_backends import backend_context, farm
+from tests.runtime.proxy.upstream.tls_backends import pool as tls_pool
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")

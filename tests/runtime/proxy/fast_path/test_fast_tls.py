@@ -4,7 +4,6 @@ The client is Python's `ssl` in memory, so that a test decides which bytes arriv
 """
 
 import random
-import select
 import socket
 import ssl
 from collections.abc import Iterator
@@ -18,8 +17,8 @@ from meshlb.net.sockets.tcp import connected_pair, is_silent
 from meshlb.net.stream import READ_BYTES
 from meshlb.net.tls.channel import RECORD_BYTES, TlsChannel, openssl_of_python
 from meshlb.proxy.fast_path.loading import speed_up_tls
-from tests.runtime.proxy.rig import PATIENCE_S
 from tests.runtime.proxy.tls import NAME, TlsSite
+from tests.runtime.proxy.wire import becomes_readable
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -64,12 +63,6 @@ class Connection:
         """Read once the kernel reports the socket, as the reactor does."""
         assert becomes_readable(self.channel), "expected the socket to be readable"
         return self.channel.recv(size_bytes)
-
-
-def becomes_readable(sock: socket.socket) -> bool:
-    poll = select.poll()
-    poll.register(sock, select.POLLIN)
-    return bool(poll.poll(PATIENCE_S * 1_000))
 
 
 @pytest.fixture(params=[ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=["1.2", "1.3"])

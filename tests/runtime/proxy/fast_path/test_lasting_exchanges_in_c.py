@@ -10,14 +10,12 @@ from meshlb.native import is_compiled
 from meshlb.proxy.http2.connection import STREAMS_MAX
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
-from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post
+from tests.runtime.proxy.messages import EVENT_STREAM, OK, chunked, get, head, ok, ok_chunked, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
-OK = b"HTTP/1.1 200 OK"
-EVENT_STREAM = head(OK, b"Content-Type: text/event-stream", b"Transfer-Encoding: chunked")
 TEXT = b"Content-Type: text/plain"
 BODY = random.Random(1).randbytes(100_000)
 HUGE = BODY * 120

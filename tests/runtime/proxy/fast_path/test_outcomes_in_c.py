@@ -7,8 +7,8 @@ from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.http1.connection import ConnectionPhase
 from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.known import Known, known
-from tests.runtime.proxy.listeners.test_role import LocalOccupancy
 from tests.runtime.proxy.messages import head
+from tests.runtime.proxy.rig import LocalOccupancy
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 

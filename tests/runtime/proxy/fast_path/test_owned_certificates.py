@@ -7,11 +7,9 @@ import pytest
 
 from meshlb.core.protocols.tls.client_identity import identity_of
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.test_owned_http_clients import reload, structs
-from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching
+from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, reload, structs, switching
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.listeners.test_client_certificates import pki as pki
-from tests.runtime.proxy.listeners.test_client_certificates import tls_of
+from tests.runtime.proxy.listeners.client_certificates import tls_of
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import scripted
 from tests.runtime.proxy.tls import NAME, exchange

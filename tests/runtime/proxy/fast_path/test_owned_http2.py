@@ -19,12 +19,11 @@ from hyperframe.frame import (
 
 from meshlb.native import is_compiled
 from meshlb.proxy.http2.flood_limits import USELESS_FRAMES_MAX
-from tests.runtime.proxy.fast_path.test_fast_http2 import UNUSUAL
-from tests.runtime.proxy.fast_path.test_owned_http_clients import keep_slow_clients_in_c
+from tests.runtime.proxy.fast_path.browser import UNUSUAL
+from tests.runtime.proxy.fast_path.traffic import keep_slow_clients_in_c
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.listeners.test_reload import RigConfig
 from tests.runtime.proxy.messages import ok
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.wire import Wire
 

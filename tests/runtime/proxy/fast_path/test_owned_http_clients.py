@@ -8,7 +8,6 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from trio.testing import MockClock
 
 from meshlb.config.loader import load
 from meshlb.core.protocols.tls.names_and_tickets import EXTENSIONS_MAX, offers_ticket
@@ -18,35 +17,25 @@ from meshlb.proxy.admission.overload_queue import LEFT
 from meshlb.proxy.listeners.handshakes import TIMED_OUT
 from meshlb.tunnel.backend_closing import POSITIONS
 from meshlb.upstream.backend import ALL_ADDRESSES
+from tests.fakes.client_hellos import hello, hello_of, vector
 from tests.native.building import hook
-from tests.runtime.proxy.fast_path.test_lasting_exchanges_in_c import EVENT_STREAM
-from tests.runtime.proxy.fast_path.test_websockets_in_c import WEBSOCKET, switching, talk
-from tests.runtime.proxy.listeners.test_overload import busy as busy
-from tests.runtime.proxy.messages import get, ok, post
-from tests.runtime.proxy.patience import SHORT_S
+from tests.runtime.proxy.fast_path.traffic import (
+    WEBSOCKET,
+    keep_slow_clients_in_c,
+    reload,
+    structs,
+    switching,
+    talk,
+)
+from tests.runtime.proxy.messages import EVENT_STREAM, get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsSite, exchange
 from tests.runtime.proxy.wire import Wire
-from tests.unit.core.protocols.tls.test_names_and_tickets import hello, hello_of, vector
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
 WITH_AND_WITHOUT_TLS = pytest.mark.parametrize("has_tls", [False, True])
 CLOSE = b"Connection: close"
-
-
-def structs(rig: Rig) -> list:
-    return list(rig.plane.stream_listeners[0].clients.owned)
-
-
-def keep_slow_clients_in_c(rig: Rig) -> None:
-    """Keep a busy machine from deciding who owns a client, unless the test is about time-outs.
-
-    After half a second, C gives Python a client that has not finished its handshake or its close.
-    """
-    opening = rig.plane.stream_listeners[0].clients.opening_plan
-    if opening.idle_s > SHORT_S and not isinstance(trio.lowlevel.current_clock(), MockClock):
-        opening.brief_s = opening.idle_s / 2
 
 
 @asynccontextmanager
@@ -59,12 +48,6 @@ async def connected(tmp_path, has_tls: bool, more: str = "") -> AsyncIterator[tu
             client = await (site.client(rig) if has_tls else rig.client())
             await exchange(rig, client)
         yield rig, client
-
-
-async def reload(rig: Rig, tmp_path, old: str, new: str) -> None:
-    path = tmp_path / "rig.toml"
-    path.write_text(path.read_text().replace(old, new))
-    await rig.plane.apply(load(path))
 
 
 @WITH_AND_WITHOUT_TLS

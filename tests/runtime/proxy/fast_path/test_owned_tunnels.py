@@ -17,18 +17,13 @@ from meshlb.proxy.listeners.acceptor import CREDIT_MAX
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
 from meshlb.tunnel.owned_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
 from meshlb.upstream.backend import set_addresses
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
-from tests.runtime.proxy.logs.test_connection_log import tcp_tunnel
-from tests.runtime.proxy.rig import eventually, running, scripted
+from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, running, tcp
+from tests.runtime.proxy.tunnels.opening import tcp_tunnel
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
 BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
-
-
-def tcp(folder, *names, **settings):
-    return scripted(folder, *names, protocol="tcp", **settings)
 
 
 async def part(client: Wire, backend: Wire) -> None:

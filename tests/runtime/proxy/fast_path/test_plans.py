@@ -7,7 +7,6 @@ import base64
 import gzip
 import json
 import re
-from collections import Counter
 
 import pytest
 
@@ -21,53 +20,24 @@ from meshlb.proxy.fast_path.plan import plan_of
 from meshlb.proxy.plans.steps import Do
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.peers.twins.compiled import configurations
+from tests.runtime.proxy.fast_path.traffic import (
+    TRUSTED,
+    by_python,
+    exchange,
+    route,
+    sticky,
+    warmed_up,
+)
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import BY_COOKIE, known
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post_chunked
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.wire import Message, Wire
-from tests.unit.proxy.fast_path.test_options import OPTIONS
+from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
+from tests.unit.proxy.fast_path.option_steps import OPTIONS
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
 PAGE = b"<p>hello</p>" * 200
 ANN = b"Authorization: Basic " + base64.b64encode(b"ann:secret")
-TRUSTED = 'trusted_proxies = ["127.0.0.1"]\n'
-
-
-def route(options: str) -> dict[str, str]:
-    return {"listener": f'routes = [{{ pool = "app", {options} }}]'}
-
-
-def sticky(by: str, name: str = "") -> dict[str, str]:
-    return {"sticky": f'[[pool.app.sticky]]\nby = "{by}"\n' + (name and f'name = "{name}"')}
-
-
-def by_python(rig: Rig) -> Counter[str]:
-    """Return the reasons for which Python has carried requests since the last call."""
-    rig.plane.stream_listeners[0].context.sum_up()
-    reasons = rig.tally.by_python.copy()
-    rig.tally.by_python.clear()
-    return reasons
-
-
-async def warmed_up(rig: Rig, request: bytes, response: bytes) -> tuple[Wire, Wire]:
-    """Return a client and its backend after one exchange, which may have made a pin."""
-    client, backend = await rig.asked(request)
-    await backend.say(response)
-    await client.message()
-    by_python(rig)
-    return client, backend
-
-
-async def exchange(
-    client: Wire, backend: Wire, request: bytes, response: bytes = ok()
-) -> tuple[Message, Message]:
-    await client.say(request)
-    forwarded = await backend.message()
-    await backend.say(response)
-    return forwarded, await client.message()
 
 
 USUAL = [

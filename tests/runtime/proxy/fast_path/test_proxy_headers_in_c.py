@@ -9,7 +9,7 @@ from meshlb.native import is_compiled
 from meshlb.proxy.http1.connection import ConnectionPhase
 from meshlb.upstream.connections.reuse import ANNOUNCED_MAX
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.listeners.test_proxy_protocol import announced
+from tests.runtime.proxy.listeners.proxy_headers import announced
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Wire

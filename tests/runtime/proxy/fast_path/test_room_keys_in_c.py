@@ -3,9 +3,17 @@
 import pytest
 
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.test_plans import by_python, exchange, route, warmed_up
-from tests.runtime.proxy.fast_path.test_sessions_in_c import questions_asked
-from tests.runtime.proxy.fast_path.test_websockets_in_c import BY_PYTHON, WEBSOCKET, switching, talk
+from tests.runtime.proxy.fast_path.traffic import (
+    BY_PYTHON,
+    WEBSOCKET,
+    by_python,
+    exchange,
+    questions_asked,
+    route,
+    switching,
+    talk,
+    warmed_up,
+)
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import scripted

@@ -1,10 +1,7 @@
 """Each sticky rule keeps its exchanges in C, also those that wait for the cluster."""
 
 import gzip
-import sys
 from array import array
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -12,15 +9,19 @@ import trio
 
 from meshlb.core.affinity.table import MOVES_COUNTERS, place_of_moves
 from meshlb.native import is_compiled
-from meshlb.proxy.fast_path import session_questions
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope
-from tests.runtime.proxy.fast_path.test_plans import by_python, exchange, sticky, warmed_up
+from tests.runtime.proxy.fast_path.traffic import (
+    by_python,
+    exchange,
+    questions_asked,
+    sticky,
+    warmed_up,
+)
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
-from tests.runtime.proxy.listeners.test_reload import RigConfig
-from tests.runtime.proxy.messages import chunked, get, head, ok, post
-from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.stickiness.test_issued_session_ids import ENDPOINT, EVENTS, chunk, issued
+from tests.runtime.proxy.messages import ENDPOINT, EVENTS, chunk, chunked, get, head, ok, post
+from tests.runtime.proxy.rig import RigConfig, eventually, scripted
+from tests.runtime.proxy.sticky import issued
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -33,22 +34,6 @@ OPENED = ok(b'0{"sid":"7"}')
 
 def soap(key: str, message_id: int = 0) -> bytes:
     return envelope(element("{urn:a}Id", str(message_id)), element(CLIENT_ID, key)).encode()
-
-
-@contextmanager
-def questions_asked() -> Iterator[list[str]]:
-    """Collect the names of the questions about sessions that Python answers."""
-    names = []
-
-    def note(frame, event, _):
-        if event == "call" and frame.f_globals is vars(session_questions):
-            names.append(frame.f_code.co_name)
-
-    sys.setprofile(note)
-    try:
-        yield names
-    finally:
-        sys.setprofile(None)
 
 
 @pytest.mark.parametrize("has_cookie", [True, False])

@@ -1,48 +1,19 @@
 """Requests that the fast path sends to a backend over TLS."""
 
-import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from pathlib import Path
-
 import pytest
 
 from meshlb.native import is_compiled
 from meshlb.net.tls.channel import openssl_of_python
 from meshlb.proxy.http1.connection import ConnectionPhase
-from tests.runtime.proxy.known import BY_COOKIE, Known
-from tests.runtime.proxy.messages import get, head, ok, post
-from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upstream.test_backend_tls import (
-    VERSIONS,
-    Farm,
-    backend_context,
-    farm,
-    pool,
-)
+from tests.runtime.proxy.known import Known
+from tests.runtime.proxy.messages import head, ok, post
+from tests.runtime.proxy.tls import VERSIONS
+from tests.runtime.proxy.upstream.tls_backends import known_over_tls
 
 pytestmark = pytest.mark.skipif(
     not is_compiled() or openssl_of_python() is None,
     reason="the native part was not compiled, or this Python hides OpenSSL",
 )
-
-
-@asynccontextmanager
-async def known_over_tls(
-    directory: Path, version: ssl.TLSVersion | None = None, more: str = ""
-) -> AsyncIterator[tuple[Known, Farm]]:
-    site = TlsSite(directory)
-    context = backend_context(site.files, version)
-    settings = {"sticky": BY_COOKIE, "pool": f"{pool(site)}\n{more}"}
-    async with farm(directory, site, context=context, **settings) as (rig, backends):
-        client = await rig.exchange(get())
-        backend = await backends.accept()
-        await backend.message()
-        session = Known(rig, client, backend, (await backend.answer(client)).cookie)
-        await client.say(session.asks())
-        await backend.message()
-        await session.answered()
-        yield session, backends
 
 
 def encrypted(session: Known, *records: bytes) -> bytes:

@@ -3,44 +3,23 @@
 import pytest
 
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.test_plans import by_python, route, sticky, warmed_up
+from tests.runtime.proxy.fast_path.traffic import (
+    BY_KEY,
+    BY_PYTHON,
+    KEY,
+    asked,
+    by_python,
+    route,
+    sticky,
+    switching,
+    talk,
+    warmed_up,
+)
 from tests.runtime.proxy.known import BY_COOKIE
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
-from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.wire import Message, Wire
+from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
-
-KEY = b"X-Key: 1"
-BY_KEY = sticky("header", "X-Key")
-WEBSOCKET = (
-    b"Connection: keep-alive, Upgrade",
-    b"Upgrade: WebSocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: AAECAwQFBgcICQoLDA0ODw==",
-)
-BY_PYTHON = b"Proxy: a"
-"""A field that C does not read, and that is not forwarded."""
-
-
-def switching(*fields: bytes) -> bytes:
-    status = b"HTTP/1.1 101 Switching Protocols"
-    return head(status, b"Upgrade: Websocket", b"Connection: upgrade", *fields)
-
-
-async def asked(rig: Rig, *fields: bytes, target: bytes = b"/") -> tuple[Wire, Wire, Message]:
-    """Return a new client that asks for a WebSocket, its backend, and the request there."""
-    client = await rig.exchange(get(target, *WEBSOCKET, *fields))
-    backend = await rig.accept()
-    return client, backend, await backend.head()
-
-
-async def talk(client: Wire, backend: Wire) -> None:
-    await client.say(b"up")
-    await backend.hear(b"up")
-    await backend.say(b"down")
-    await client.hear(b"down")
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,9 @@ import pytest
 
 from meshlb.config.schema.cors import CorsSettings
 from meshlb.proxy.filters.cors import Cors
-from tests.runtime.proxy.listeners.test_reload import RigConfig
-from tests.runtime.proxy.logins.test_route_logins import ALI, USERS
+from tests.runtime.proxy.logins.login_service import ALI, USERS
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.rig import RigConfig, eventually, scripted
 
 ROUTES = """
 [[listener.routes]]

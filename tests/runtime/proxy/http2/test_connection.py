@@ -21,10 +21,9 @@ from meshlb.proxy.http2.flood_limits import GIVEN_UP_MAX
 from meshlb.proxy.http2.graceful_close import LEAVE_S
 from tests.runtime.proxy.http2_client import Answer, Http2Client, asks, opened_websocket
 from tests.runtime.proxy.http2_end import Http2End, client_of
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import chunked, head, ok, ok_chunked
 from tests.runtime.proxy.patience import NEVER_S
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.wire import SILENCE_S, Wire
 
 HTTP2 = "http2 = true"

@@ -5,7 +5,6 @@ import hashlib
 import ssl
 from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 from urllib.parse import unquote
 
 import pytest
@@ -25,12 +24,13 @@ from meshlb.errors import ConfigError
 from meshlb.model import PoolName
 from meshlb.native import is_compiled
 from meshlb.proxy.logs.failure_log import CERTIFICATE_TEXT_BYTES_MAX
-from tests.fakes.certificates import DAY, Authority, Files
-from tests.runtime.proxy.admission.test_client_guards import goes_on
+from tests.fakes.certificates import DAY, Authority
+from tests.runtime.proxy.listeners.client_certificates import Pki, connect, request, tls_of
 from tests.runtime.proxy.messages import ok
 from tests.runtime.proxy.rig import Rig, running, scripted
-from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, pair
-from tests.runtime.proxy.upgrade.test_handover import SWITCHED, UPGRADE
+from tests.runtime.proxy.tls import NAME
+from tests.runtime.proxy.tunnels.opening import SWITCHED, goes_on
+from tests.runtime.proxy.upgrade.heir import UPGRADE
 from tests.runtime.proxy.wire import Message, Wire
 
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
@@ -41,56 +41,6 @@ FORGED = (
     *("X-Subject", "x-subject", "X_Subject", "X.SUBJECT", "X~Subject", "X_Verify"),
     *("Client-Cert", "client_cert", "Client-Cert-Chain"),
 )
-
-
-class Pki(TlsSite):
-    """A listener's certificate, and two authorities of clients."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self.files = self.authority.sign(NAME, names=(NAME, "a.test", "b.test", "open.test"))
-        self.one, self.other = Authority(folder, "one"), Authority(folder, "other")
-        self.ann, self.bob, self.eve = (
-            self.one.sign("ann"),
-            self.one.sign("bob"),
-            self.other.sign("eve"),
-        )
-
-    def tls(self, more: str = "") -> str:
-        return f'tls = {{ {pair(self.files)}, client_ca = "{self.one.ca}"{more} }}\n'
-
-    @property
-    def optional(self) -> str:
-        return self.tls(', client_verify = "optional"')
-
-    def showing(self, files: Files | None, version: ssl.TLSVersion | None = None) -> ssl.SSLContext:
-        context = self.trust(version=version)
-        if files is not None:
-            context.load_cert_chain(files.cert, files.key)
-        return context
-
-
-@pytest.fixture
-def pki(tmp_path: Path) -> Pki:
-    return Pki(tmp_path)
-
-
-async def connect(
-    rig: Rig, context: ssl.SSLContext, name: str = NAME, resuming: Wire | None = None
-) -> Wire:
-    tls = trio.SSLStream((await rig.client()).stream, context, server_hostname=name)
-    if resuming is not None:
-        tls.session = tls_of(resuming).session
-    return Wire(TlsEnd(tls))
-
-
-def tls_of(client: Wire):
-    assert isinstance(client.stream, TlsEnd)
-    return client.stream.tls
-
-
-def request(path: str = "/", host: str = NAME, *lines: str) -> bytes:
-    return "\r\n".join((f"GET {path} HTTP/1.1", f"Host: {host}", *lines, "\r\n")).encode()
 
 
 async def heard(rig: Rig, client: Wire, asked: bytes = request(), at: str = "s1") -> Message:

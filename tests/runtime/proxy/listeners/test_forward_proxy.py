@@ -2,95 +2,36 @@
 
 import base64
 import json
-import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import bcrypt
 import pytest
-import trio
 
 from meshlb.config.loader import load
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.errors import ConfigError
 from meshlb.upstream import destinations
+from tests.runtime.proxy.listeners.forward_proxy import (
+    ESTABLISHED,
+    Names,
+    basic,
+    connect,
+    forwarding,
+    port_of,
+    refused,
+    tunnel,
+)
 from tests.runtime.proxy.messages import head
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upgrade.test_handover import heir_of, move
-from tests.runtime.proxy.wire import Origin, Wire
-
-ESTABLISHED = b"HTTP/1.1 200 Connection established\r\n\r\n"
-
-
-class Names(trio.abc.HostnameResolver):
-    """The name servers of a test. A name has one answer after the other; the last one stays."""
-
-    def __init__(self) -> None:
-        self.answers: dict[str, list[list[str]]] = {}
-        self.asked: list[str] = []
-
-    async def getaddrinfo(self, host: Any, port: Any, *_: object, **__: object) -> Any:
-        name = host if isinstance(host, str) else host.decode()
-        self.asked.append(name)
-        answers = self.answers.get(name)
-        if not answers:
-            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        answer = answers.pop(0) if len(answers) > 1 else answers[0]
-        return [
-            (
-                socket.AF_INET6 if ":" in ip else socket.AF_INET,
-                socket.SOCK_STREAM,
-                socket.IPPROTO_TCP,
-                "",
-                (ip, port),
-            )
-            for ip in answer
-        ]
-
-    async def getnameinfo(self, *_: object) -> Any:
-        raise AssertionError("nobody asks for names")
+from tests.runtime.proxy.upgrade.heir import heir_of, move
+from tests.runtime.proxy.wire import Origin
 
 
 @pytest.fixture
 def names() -> Names:
     """Answers all look-ups of the test."""
     return Names()
-
-
-@asynccontextmanager
-async def forwarding(folder, names: Names, allow: str, *, options: str = "") -> AsyncIterator[Rig]:
-    """A forward proxy with `allow`, in which `PORT` is that of the destination."""
-    trio.socket.set_custom_hostname_resolver(names)
-    destination = Origin()
-    allow = allow.replace("PORT", str(destination.port))
-    listener = f'allow = {allow}\naccess_log = "access.log"\n{options}'
-    async with scripted(folder, protocol="forward", listener=listener) as rig:
-        rig.origins["there"] = destination
-        yield rig
-
-
-def port_of(rig: Rig) -> int:
-    return rig.origins["there"].port
-
-
-def connect(rig: Rig, host: str, *fields: bytes) -> bytes:
-    return head(b"CONNECT %b:%d HTTP/1.1" % (host.encode(), port_of(rig)), *fields)
-
-
-async def refused(rig: Rig, request: bytes) -> int:
-    """The status with which the proxy refuses `request`; nobody else has heard of it."""
-    client = await rig.exchange(request)
-    answer = await client.message()
-    await rig.origins["there"].nobody()
-    return answer.status
-
-
-async def tunnel(rig: Rig, request: bytes) -> tuple[Wire, Wire]:
-    client = await rig.exchange(request)
-    await client.hear(ESTABLISHED)
-    return client, await rig.accept("there", talks=False)
 
 
 async def lines(rig: Rig, folder, count: int) -> list[dict[str, Any]]:
@@ -252,10 +193,6 @@ async def test_a_client_keeps_its_address_of_a_destination_as_long_as_it_answers
         await come_back()
         (other,) = {line["backend"] for line in (await lines(rig, tmp_path, 10))[6:]}
         assert other != place
-
-
-def basic(credentials: bytes) -> bytes:
-    return b"Proxy-Authorization: Basic " + base64.b64encode(credentials)
 
 
 async def test_only_users_may_ask_and_nobody_else_learns_their_password(tmp_path, names):

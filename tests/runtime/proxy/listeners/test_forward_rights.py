@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshlb.config.loader import load
-from tests.runtime.proxy.listeners.test_forward_proxy import (
+from tests.runtime.proxy.listeners.forward_proxy import (
     Names,
     connect,
     forwarding,

@@ -11,7 +11,7 @@ import trio
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.upstream.test_backend_tls import Farm, farm
+from tests.runtime.proxy.upstream.tls_backends import Farm, farm
 from tests.runtime.proxy.wire import Wire
 
 LARGE = hashlib.shake_256(b"large").digest(3_000_000)

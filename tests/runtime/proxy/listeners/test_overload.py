@@ -1,48 +1,19 @@
 """Real clients of a process that is behind: they wait, leave, and are served."""
 
-import math
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import pytest
 import trio
 
 from meshlb.core.load.adaptive_queue import LONG_S
-from meshlb.net import scheduler
 from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM
 from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF
+from tests.fakes.client_hellos import hello_of
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsSite
-from tests.unit.core.protocols.tls.test_names_and_tickets import hello_of
-
-Busy = Callable[[Rig], AbstractAsyncContextManager[None]]
-
-
-@pytest.fixture
-def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
-    """A block during which more urgent work takes all turns."""
-    monkeypatch.setattr(scheduler, "PASSED_OVER_MAX", math.inf)
-
-    @asynccontextmanager
-    async def block(rig: Rig) -> AsyncIterator[None]:
-        turns, is_over = rig.plane._reactor.scheduler, trio.Event()
-
-        def work() -> None:
-            if not is_over.is_set():
-                turns.enqueue(work, scheduler.Stage.BEGUN)
-
-        work()
-        try:
-            await eventually(lambda: turns.is_behind)
-            yield
-        finally:
-            is_over.set()
-
-    return block
 
 
 async def test_a_client_that_has_left_behind_its_hello_gets_no_handshake(tmp_path):

@@ -14,40 +14,24 @@ from meshlb.core.protocols.proxy_protocol import (
     write_header,
 )
 from meshlb.model import Address, BackendState
+from tests.runtime.proxy.listeners.proxy_headers import (
+    BY_TLS,
+    ENDS,
+    EXPECTED,
+    V1,
+    V2,
+    announced,
+    ends_of,
+)
 from tests.runtime.proxy.messages import get, head, ok, post
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import ACCEPTING, OPENING
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
 
-EXPECTED = "proxy_protocol = true"
-V1, V2 = ProxyVersion
-ENDS = AddressPair(Address("192.0.2.7", 4711), Address("198.51.100.1", 443))
 ENDS_V6 = AddressPair(Address("2001:db8::7", 4711), Address("2001:db8::1", 443))
-BY_TLS = bytes.fromhex(
-    # As a proxy writes it that has ended TLS 1.3, for the client of `ENDS`.
-    "0d0a0d0a000d0a515549540a 21 11 001e c0000207 c6336401 1267 01bb"
-    "20 000f 01 00000000 21 0007 544c5376312e33"
-)
 BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 HASTY = EXPECTED + '\ntimeouts = { idle = "150ms" }'
-
-
-async def announced(rig: Rig, name: str = "s1") -> tuple[Wire, AddressPair]:
-    """The next connection to a backend that is for a client, and the ends it begins with."""
-    while True:
-        backend = await rig.accept(name)
-        begun = b""
-        while (header := read_header(begun)) is None:
-            begun += await backend.exactly(1)
-        if header.ends not in (None, ends_of(backend)):  # A probe's has none, or its own.
-            return backend, header.ends
-
-
-def ends_of(backend: Wire) -> AddressPair:
-    """Those of the connection that a backend has."""
-    own = backend.stream.socket
-    return AddressPair(Address(*own.getpeername()), Address(*own.getsockname()))
 
 
 async def served(client: Wire, backend: Wire) -> None:

@@ -1,7 +1,6 @@
 """Other settings while clients are connected: what stays, what drains, and from when on."""
 
 import re
-from pathlib import Path
 
 import pytest
 import trio
@@ -12,43 +11,16 @@ from meshlb.model import Address, BackendState, PoolName
 from tests.descriptors import descriptors_left
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, ok, post
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Origin
 
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
-KEYED = b"X-Key: k"
 WEBSOCKET = (
     b"Connection: Upgrade",
     b"Upgrade: websocket",
     b"Sec-WebSocket-Version: 13",
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
 )
-
-
-class RigConfig:
-    """A rig, and the file that it was started from."""
-
-    def __init__(self, rig: Rig, directory: Path) -> None:
-        self.rig = rig
-        self.path = directory / "rig.toml"
-
-    async def change(self, *changes: tuple[str, str], more: str = "") -> None:
-        """Replace parts of the file, append to it, and apply it."""
-        text = self.path.read_text()
-        for old, new in changes:
-            assert old in text
-            text = text.replace(old, new)
-        self.path.write_text(text + more)
-        await self.rig.plane.apply(load(self.path))
-
-    def add_backend(self, name: str) -> str:
-        """A backend that the test plays, and its lines in the file."""
-        origin = self.rig.origins[name] = Origin()
-        return f'\n[[pool.app.backend]]\nname = "{name}"\naddress = "127.0.0.1:{origin.port}"\n'
-
-    def lines_of(self, name: str) -> str:
-        port = self.rig.origins[name].port
-        return f'[[pool.app.backend]]\nname = "{name}"\naddress = "127.0.0.1:{port}"'
 
 
 async def refuses(address: Address) -> None:

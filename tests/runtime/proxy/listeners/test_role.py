@@ -9,22 +9,8 @@ from meshlb.model import PoolName
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import PATIENCE_S, eventually, running
+from tests.runtime.proxy.rig import PATIENCE_S, LocalOccupancy, eventually, running
 from tests.runtime.proxy.wire import Origin
-
-
-class LocalOccupancy:
-    """Implements `Occupancy` for one backend in one process."""
-
-    def __init__(self) -> None:
-        self.own = memoryview(bytearray(4)).cast("i")
-        self.others = 0
-
-    def here(self) -> int:
-        return self.own[0]
-
-    def everywhere(self) -> int:
-        return self.own[0] + self.others
 
 
 async def test_clients_wait_at_a_plane_that_does_not_accept_for_one_that_does(

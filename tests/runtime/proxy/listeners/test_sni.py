@@ -7,25 +7,16 @@ import pytest
 import trio
 
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN, TIMED_OUT, SniHandshake
-from tests.runtime.proxy.admission.test_client_guards import change, goes_on
 from tests.runtime.proxy.messages import head
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, TlsSite, exchange
+from tests.runtime.proxy.rig import Rig, change, eventually, scripted
+from tests.runtime.proxy.tls import NAME, OTHER_NAME, TlsSite, client_hello, exchange, sni_routes
+from tests.runtime.proxy.tunnels.opening import goes_on
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Origin, Wire
-
-OTHER_NAME = "x.other.example"
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> TlsSite:
     return TlsSite(tmp_path)
-
-
-def sni_routes(origin: Origin, more: str = "") -> dict[str, str]:
-    """The settings of a rig whose second pool has one backend, `origin`."""
-    sni = '[[listener.sni]]\nnames = ["*.other.example", "y.example"]\npool = "other"'
-    other = f'[[pool.other.backend]]\nname = "o1"\naddress = "127.0.0.1:{origin.port}"'
-    return {"protocol": "tcp", "listener": f"{more}\n{sni}", "sticky": other}
 
 
 async def shake_hands(rig: Rig, site: TlsSite, name: str | None) -> tuple[Wire, trio.SSLStream]:
@@ -81,14 +72,6 @@ async def test_a_hello_in_single_bytes_arrives_whole_and_first(tmp_path, site):
         client.stream.socket.close()
         await backend.gone()
         other.close()
-
-
-def client_hello(site: TlsSite, name: str) -> bytes:
-    outgoing = ssl.MemoryBIO()
-    tls = site.trust().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=name)
-    with pytest.raises(ssl.SSLWantReadError):
-        tls.do_handshake()
-    return outgoing.read()
 
 
 async def test_a_client_without_tls_is_disconnected_and_counted(tmp_path):

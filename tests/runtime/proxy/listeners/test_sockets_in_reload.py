@@ -8,7 +8,7 @@ import trio
 
 from meshlb.config.loader import load
 from meshlb.errors import ConfigError
-from tests.runtime.proxy.listeners.test_udp import Port
+from tests.runtime.proxy.listeners.udp_rig import Port
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, running
 

@@ -3,161 +3,21 @@
 import os
 import socket
 from collections import Counter
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from pathlib import Path
 
 import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.config.loader import parse
-from meshlb.model import Address, BackendName, BackendState, PoolName
+from meshlb.model import Address, BackendState
 from meshlb.net.descriptors import left_to_flows
-from meshlb.net.sockets.udp import DATAGRAM_BYTES_MAX, enlarge_queue
-from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.listeners.udp import DATAGRAMS_PER_EVENT_MAX, WAITING_BYTES_MAX, UdpListener
 from meshlb.proxy.listeners.udp_flow import REPLIES_PER_EVENT_MAX, WAITING_MAX
-from meshlb.upstream.backend import Backend
 from tests.descriptors import descriptors_left, open_descriptors
-from tests.runtime.proxy.patience import NEVER_S, patient_reactor
-from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, TEST_S_MAX, DictTable, eventually
+from tests.runtime.proxy.listeners.udp_rig import BY_ADDRESS, Port, UdpRig, running
+from tests.runtime.proxy.patience import NEVER_S
+from tests.runtime.proxy.rig import eventually
 
-BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
 LARGEST = 65_507
-
-
-class Port:
-    """A UDP socket that the test plays: a client, or a backend."""
-
-    def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        sock = socket.socket(family, socket.SOCK_DGRAM)
-        sock.bind((host, port))
-        enlarge_queue(sock)
-        self.sock = trio.socket.from_stdlib_socket(sock)
-        self.port: int = sock.getsockname()[1]
-        self.peer: object = None
-
-    async def hear(self) -> bytes:
-        """The next datagram that is no probe; whoever sent it is `peer` then."""
-        while True:
-            heard, self.peer = await self.sock.recvfrom(DATAGRAM_BYTES_MAX)
-            if heard:
-                return heard
-
-    async def answer(self, datagram: bytes) -> None:
-        await self.sock.sendto(datagram, self.peer)
-
-    async def nothing(self) -> None:
-        with trio.move_on_after(0.05):
-            heard = await self.hear()
-            raise AssertionError(f"heard {heard!r}")
-
-    def close(self) -> None:
-        self.sock.close()
-
-
-class UdpRig:
-    """A running data plane with one UDP listener."""
-
-    def __init__(self, plane: DataPlane, table: DictTable, ports: dict[str, Port]) -> None:
-        self.plane = plane
-        self.table = table
-        self.backends = ports
-        self.clients: list[Port] = []
-
-    @property
-    def address(self) -> Address:
-        return self.plane.addresses["dns"]
-
-    @property
-    def flows(self) -> int:
-        return self.plane.counters.listeners["dns"].connections
-
-    @property
-    def dropped(self) -> dict[str, int]:
-        return self.plane.counters.datagrams_dropped
-
-    def backend(self, name: str) -> Backend:
-        return self.plane.pools[PoolName("app")].backends[BackendName(name)]
-
-    def client(self, host: str = "127.0.0.1") -> Port:
-        client = Port(host)
-        self.clients.append(client)
-        return client
-
-    async def send(self, client: Port, datagram: bytes, host: str = "") -> None:
-        await client.sock.sendto(datagram, (host or self.address.host, self.address.port))
-
-    def send_at_once(self, client: Port, *datagrams: bytes) -> None:
-        """All of them before the node can read the first one."""
-        with socket.socket(fileno=os.dup(client.sock.fileno())) as sock:
-            for datagram in datagrams:
-                sock.sendto(datagram, (self.address.host, self.address.port))
-
-    async def exchange(self, client: Port, name: str) -> None:
-        """A question that reaches this backend, and an answer that comes back."""
-        await self.send(client, b"question")
-        backend = self.backends[name]
-        assert await backend.hear() == b"question"
-        await backend.answer(b"answer of " + name.encode())
-        assert await client.hear() == b"answer of " + name.encode()
-
-
-@asynccontextmanager
-async def running(
-    *names: str,
-    bind: str = "127.0.0.1:0",
-    listener: str = "",
-    pool: str = "",
-    is_probed: bool = True,
-    last: str = "",
-) -> AsyncIterator[UdpRig]:
-    host = "::1" if bind.startswith("[") else "127.0.0.1"
-    ports = {name: Port(host) for name in names or ("s1",)}
-    shown = f"[{host}]" if ":" in host else host
-    backends = "\n".join(
-        f'[[pool.app.backend]]\nname = "{name}"\naddress = "{shown}:{port.port}"'
-        for name, port in ports.items()
-    )
-    probes = 'interval = "50ms"\nfall = 2' if is_probed else 'interval = "5m"'
-    settings = parse(
-        f'[[listener]]\nname = "dns"\nbind = "{bind}"\nprotocol = "udp"\npool = "app"\n{listener}\n'
-        f"[pool.app]\n{pool}\n"
-        f'[pool.app.health]\ntimeout = "20ms"\nprotocol = "udp"\n{probes}\n'
-        + f"{backends}\n{last}",
-        directory=Path("/nowhere"),
-    )
-    table, reactor = DictTable(), patient_reactor()
-    plane = DataPlane(
-        settings,
-        table,
-        reactor=reactor,
-        table_now=table.now,
-        cookie_secrets=(COOKIE_SECRET,),
-        key_secret=KEY_SECRET,
-    )
-    may_listen = trio.Event()
-    may_listen.set()
-
-    async def run(*, task_status: trio.TaskStatus[None]) -> None:
-        await plane.run(may_listen=may_listen, task_status=task_status)
-
-    rig = UdpRig(plane, table, ports)
-    try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            await nursery.start(run)
-            await plane.accepting.wait()
-            with trio.fail_after(TEST_S_MAX):
-                yield rig
-            nursery.cancel_scope.cancel()
-        reactor.close()
-        assert sum(rig.backend(name).connections for name in ports) == 0
-    finally:
-        for port in [*ports.values(), *rig.clients]:
-            port.close()
 
 
 @pytest.mark.parametrize("bind", ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0", "[::]:0"])

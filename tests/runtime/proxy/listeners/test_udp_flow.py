@@ -13,7 +13,13 @@ from meshlb.proxy.listeners.udp_flow import KEPT_BYTES_MAX
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from meshlb.upstream.backend import ALL_ADDRESSES
 from tests.peers.harness.network import Network
-from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, Port, UdpRig, running
+from tests.runtime.proxy.listeners.udp_rig import (
+    BY_ADDRESS,
+    Port,
+    running,
+    send_while_stopped,
+    start_again,
+)
 from tests.runtime.proxy.rig import eventually
 
 
@@ -21,17 +27,6 @@ from tests.runtime.proxy.rig import eventually
 def _quiet():
     with capture_logs():
         yield
-
-
-async def send_while_stopped(rig: UdpRig, client: Port, *datagrams: bytes) -> None:
-    rig.backends["s1"].close()
-    rig.send_at_once(client, *datagrams)
-    await eventually(lambda: bool(rig.plane.listeners.current[0].closed_ports))
-
-
-def start_again(rig: UdpRig) -> Port:
-    rig.backends["s1"] = Port(port=rig.backends["s1"].port)
-    return rig.backends["s1"]
 
 
 @pytest.mark.parametrize(("names", "pool"), [(("s1", "s2"), BY_ADDRESS), (("s1",), "")])

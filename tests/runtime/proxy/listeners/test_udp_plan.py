@@ -13,8 +13,13 @@ from meshlb.outcomes import SILENT_S
 from meshlb.proxy.listeners.udp_plan import SPARE_SOCKET_S, TURNS_PREPARED_S
 from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
 from tests.descriptors import descriptors_left, open_descriptors
-from tests.runtime.proxy.listeners.test_udp import BY_ADDRESS, UdpRig, running
-from tests.runtime.proxy.listeners.test_udp_flow import send_while_stopped, start_again
+from tests.runtime.proxy.listeners.udp_rig import (
+    BY_ADDRESS,
+    UdpRig,
+    running,
+    send_while_stopped,
+    start_again,
+)
 from tests.runtime.proxy.rig import eventually
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the C part is not in use")

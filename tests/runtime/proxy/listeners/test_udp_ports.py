@@ -8,7 +8,7 @@ import trio
 from meshlb.net.descriptors import allowed
 from meshlb.proxy.listeners import udp_ports
 from tests.descriptors import descriptors_left
-from tests.runtime.proxy.listeners.test_udp import running
+from tests.runtime.proxy.listeners.udp_rig import running
 
 SECOND = '[[listener]]\nname = "ntp"\nbind = "127.0.0.2:0"\nprotocol = "udp"\npool = "app"'
 

@@ -11,8 +11,8 @@ import trio
 from meshlb.model import BackendState
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, running
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
-from tests.runtime.proxy.upgrade.test_handover import heir_of, move
+from tests.runtime.proxy.tunnels.opening import tunnel
+from tests.runtime.proxy.upgrade.heir import heir_of, move
 from tests.runtime.proxy.wire import Origin
 
 BULK = b"0123456789abcdef" * (1 << 17)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.runtime.proxy.listeners.test_client_certificates import Pki, connect, request
+from tests.runtime.proxy.listeners.client_certificates import Pki, connect, request
 from tests.runtime.proxy.rig import scripted
 from tests.runtime.proxy.tls import NAME
 from tests.runtime.proxy.wire import Origin

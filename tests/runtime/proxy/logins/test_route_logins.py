@@ -1,6 +1,5 @@
 """Routes that ask for a login: by users of a file, and by a service that the test plays."""
 
-import base64
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -13,14 +12,12 @@ from meshlb.proxy.logins.login_service import TRIES_MAX, WITHHELD_MAX
 from meshlb.upstream.queueing import Queue
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
-from tests.runtime.proxy.listeners.test_reload import RigConfig
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
+from tests.runtime.proxy.logins.login_service import ALI, ASKS, USERS, asked, asking, basic
 from tests.runtime.proxy.messages import get, head, ok, post, post_chunked
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import ACCEPTING, OPENING
-from tests.runtime.proxy.wire import Message, Origin, Wire
+from tests.runtime.proxy.rig import LOGGED, Rig, RigConfig, eventually, log_lines, scripted
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
+from tests.runtime.proxy.wire import Message
 
-USERS = "ali:$apr1$meshlb$4bntcJsmdYlpfYassdZUb0\n"
 GUARDED = f"""{LOGGED}
 http2 = true
 [[listener.routes]]
@@ -39,13 +36,6 @@ redirect = "/admin/"
 users_file = "users"
 """
 CLOSED = "WWW-Authenticate"
-
-
-def basic(credentials: str) -> bytes:
-    return b"Authorization: Basic " + base64.b64encode(credentials.encode())
-
-
-ALI = basic("ali:open sesame")
 
 
 @asynccontextmanager
@@ -161,49 +151,13 @@ async def test_a_login_by_http2_takes_the_body_that_comes_meanwhile(tmp_path):
 
 # A service ---------------------------------------------------------------------------------
 
-ASKS = """http2 = true
-headers = {{ remove_request = ["X-Secret"] }}
-[[listener.routes]]
-path = "/app"
-pool = "app"
-headers = {{ set_response = {{ "Cache-Control" = "max-age=60" }} }}
-strip_prefix = "/app"
-auth = {{ pool = "login", path = "/verify?a", fields = ["X-User=X-Name", "X-Groups"]{more} }}
-"""
-LOGIN = """interval = "10m"
-timeout = "1m"
-[pool.login]
-{sticky}
-[pool.login.health]
-interval = "10m"
-timeout = "1m"
-[[pool.login.backend]]
-name = "l1"
-address = "127.0.0.1:{port}"
-"""
 LETS_IN = ok(b"welcome", b"X-Name: ali", b"Set-Cookie: login=2; HttpOnly")
-
-
-@asynccontextmanager
-async def asking(folder, more: str = "", sticky: str = "", asks: str = ASKS) -> AsyncIterator[Rig]:
-    service = Origin()
-    health = LOGIN.format(port=service.port, sticky=sticky)
-    async with scripted(folder, listener=asks.format(more=more), health=health) as rig:
-        rig.origins["l1"] = service
-        yield rig
 
 
 @pytest.fixture
 async def rig(tmp_path) -> AsyncIterator[Rig]:
     async with asking(tmp_path) as running:
         yield running
-
-
-async def asked(rig: Rig, request: bytes) -> tuple[Wire, Wire, Message]:
-    """A client that has said `request`, and the service that has heard of it."""
-    client = await rig.exchange(request)
-    service = await rig.accept("l1")
-    return client, service, await service.message()
 
 
 async def test_a_request_goes_on_once_the_service_lets_it_in(rig: Rig):

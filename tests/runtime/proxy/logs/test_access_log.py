@@ -1,24 +1,14 @@
 """One line for each answer: who asked, for what, and who has answered."""
 
-import json
 from datetime import UTC, datetime
-from pathlib import Path
-from typing import Any
 
 import pytest
 
 from meshlb.errors import ConfigError
-from tests.runtime.proxy.listeners.test_reload import BY_HEADER, RigConfig
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
-
-LOGGED = 'access_log = "access.log"'
-
-
-def log_lines(directory: Path) -> list[dict[str, Any]]:
-    text = (directory / "access.log").read_text(encoding="utf-8")
-    return [json.loads(line) for line in text.splitlines()]
+from tests.runtime.proxy.rig import LOGGED, RigConfig, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.tunnels.opening import tunnel
 
 
 async def test_a_line_names_the_client_the_request_and_the_backend(tmp_path):

@@ -8,37 +8,28 @@ import trio
 
 from meshlb.native import is_compiled
 from meshlb.proxy.logs.connection_log import TARGET_BYTES_MAX
-from tests.runtime.proxy.fast_path.test_fast_http2 import browser_of
-from tests.runtime.proxy.fast_path.test_plans import by_python, warmed_up
-from tests.runtime.proxy.fast_path.test_websockets_in_c import (
+from tests.runtime.proxy.fast_path.browser import browser_of
+from tests.runtime.proxy.fast_path.traffic import (
     BY_KEY,
     BY_PYTHON,
     KEY,
     asked,
+    by_python,
     switching,
     talk,
+    warmed_up,
 )
 from tests.runtime.proxy.http2_client import opened_websocket
-from tests.runtime.proxy.listeners.test_reload import RigConfig
-from tests.runtime.proxy.listeners.test_sni import OTHER_NAME, client_hello, sni_routes
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.wire import Origin, Wire
+from tests.runtime.proxy.rig import LOGGED, RigConfig, log_lines, scripted
+from tests.runtime.proxy.tls import OTHER_NAME, TlsSite, client_hello, sni_routes
+from tests.runtime.proxy.tunnels.opening import tcp_tunnel
+from tests.runtime.proxy.wire import Origin
 
 
 def assert_last(folder: Path, **expected: Any) -> None:
     line = log_lines(folder)[-1]
     assert {key: line.get(key) for key in expected} == expected
-
-
-async def tcp_tunnel(rig: Rig) -> tuple[Wire, Wire]:
-    """Return both sides of a TCP tunnel that has carried two bytes."""
-    client = await rig.exchange(b"hi")
-    backend = await rig.accept()
-    await backend.hear(b"hi")
-    return client, backend
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from meshlb.outcomes import SILENT_S, Blame, ClientSample, Reason
 from meshlb.proxy.logs.reasons import cause_of
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.test_route_matching import asks, routed, served
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import OPENING, tunnel
+from tests.runtime.proxy.routing.rigs import asks, routed, served
+from tests.runtime.proxy.tunnels.opening import OPENING, tunnel
 
 
 async def counted(rig: Rig, **expected: int) -> None:

@@ -6,12 +6,11 @@ import pytest
 
 from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
 from meshlb.proxy.logs.request_counts import ENDED_MAX, RequestCounts
-from tests.runtime.proxy.listeners.test_forward_proxy import Names, forwarding, port_of
-from tests.runtime.proxy.listeners.test_reload import RigConfig
+from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding, port_of
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.test_route_matching import asks, routed, served
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
+from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.routing.rigs import asks, routed, served
+from tests.runtime.proxy.tunnels.opening import tunnel
 
 
 def statuses(rig: Rig) -> dict[str, dict[int, int]]:

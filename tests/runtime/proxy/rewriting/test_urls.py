@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.runtime.proxy.fast_path.test_plans import exchange, warmed_up
+from tests.runtime.proxy.fast_path.traffic import exchange, warmed_up
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import scripted
 

@@ -1,91 +1,21 @@
 """Several pools behind one listener: by host and path, with what each route changes on the way."""
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
 from meshlb.config import load
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import head, ok, post, post_chunked
-from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.upstream.test_http2_backends import SWITCHED, WEBSOCKET
-from tests.runtime.proxy.wire import Message, Origin
-
-ROUTES = """
-headers = { set_response = { "Strict-Transport-Security" = "max-age=31536000" } }
-trusted_proxies = ["127.0.0.1"]
-[[listener.routes]]
-host = "api.example"
-pool = "api"
-[[listener.routes]]
-host = "old.example"
-redirect = "https://new.example:8443"
-[[listener.routes]]
-host = "plain.example"
-redirect = "https://{host}"
-redirect_status = 301
-[[listener.routes]]
-path = "/closed"
-refuse = 403
-[[listener.routes]]
-host = "later.example"
-refuse = 503
-[[listener.routes]]
-path = "/api"
-pool = "api"
-strip_prefix = "/api"
-[listener.routes.headers]
-remove_response = ["server"]
-set_response = { "X-Request-ID" = "{request_id}" }
-[listener.routes.headers.set_request]
-X-Request-ID = "{request_id}"
-X-Real-IP = "{client}"
-Authorization = "Basic YQ=="
-"""
-HEALTH = """interval = "10m"
-timeout = "1m"
-[pool.api]
-sticky = [{{ by = "cookie" }}]
-[pool.api.health]
-interval = "10m"
-timeout = "1m"
-[[pool.api.backend]]
-name = "a1"
-address = "127.0.0.1:{port}"
-"""
-
-
-@asynccontextmanager
-async def routed(folder) -> AsyncIterator[Rig]:
-    api = Origin()
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    health = HEALTH.format(port=api.port)
-    async with scripted(folder, listener=ROUTES, sticky=sticky, health=health) as running:
-        running.origins["a1"] = api
-        yield running
+from tests.runtime.proxy.rig import LOGGED, Rig, log_lines, scripted
+from tests.runtime.proxy.routing.rigs import asks, routed, served
+from tests.runtime.proxy.tunnels.opening import SWITCHED, WEBSOCKET
 
 
 @pytest.fixture
 async def rig(tmp_path) -> AsyncIterator[Rig]:
     async with routed(tmp_path) as running:
         yield running
-
-
-def asks(target: bytes, host: bytes, *fields: bytes) -> bytes:
-    return head(b"GET %b HTTP/1.1" % target, b"Host: " + host, *fields)
-
-
-async def served(
-    rig: Rig, backend: str, target: bytes = b"/", *fields: bytes, host: bytes = b"a", says=()
-) -> tuple[Message, Message]:
-    """What `backend` has heard, and what the client has got."""
-    client = await rig.exchange(asks(target, host, *fields))
-    origin = await rig.accept(backend)
-    request = await origin.message()
-    await origin.say(ok(b"", b"Connection: close", *says))
-    return request, await client.message()
 
 
 async def test_hosts_and_paths_lead_to_their_pools(rig: Rig):

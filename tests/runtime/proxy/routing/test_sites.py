@@ -1,57 +1,16 @@
 """A data plane whose sites change: what applies at once, and what stays as it is."""
 
 import pickle
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from meshlb.config.changes import SitesChange
-from meshlb.config.schema import RouteSettings, Settings
+from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.pool import StickySettings
 from meshlb.config.schema.sites import Site, Sites, site_key
 from tests.runtime.proxy.messages import head
-from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.wire import Message
-
-
-class IngressHosts:
-    """Sites in front of the rig's backends: `s1` in the pool `one`, and `s2` in `two`."""
-
-    def __init__(self, rig: Rig) -> None:
-        self.rig, self.sites = rig, dict[str, Site]()
-        app, cookie = rig.plane.settings.pools["app"], (StickySettings(by="cookie"),)
-        self.pools = {"app": app} | {
-            name: app.model_copy(update={"backends": (backend,), "sticky": cookie})
-            for name, backend in zip(("one", "two"), app.backends, strict=True)
-        }
-
-    async def put(self, host: str, **route: Any) -> Settings:
-        self.sites[host] = Site(plain=(RouteSettings(host=host, **route),))
-        sites = Sites(dict(self.sites), frozenset(("one", "two")))
-        settings = self.rig.plane.settings.with_sites(sites, dict(self.pools))
-        await self.rig.plane.apply(settings)
-        return settings
-
-    async def ask(
-        self, host: bytes, backend: str = "", *fields: bytes, path: bytes = b"/"
-    ) -> Message:
-        client = await self.rig.exchange(head(b"GET %b HTTP/1.1" % path, b"Host: " + host, *fields))
-        if not backend:
-            return await client.message()
-        origin = await self.rig.accept_request(backend)
-        return await origin.answer(client, b"", b"Connection: close")
-
-
-@asynccontextmanager
-async def ingress_hosts(folder: Path) -> AsyncIterator[IngressHosts]:
-    async with scripted(folder, "s1", "s2") as rig:
-        (own,) = rig.plane.settings.listeners
-        listener = own.model_copy(update={"ingress": True, "first_route_wins": True})
-        await rig.plane.apply(rig.plane.settings.model_copy(update={"listeners": (listener,)}))
-        yield IngressHosts(rig)
+from tests.runtime.proxy.routing.rigs import ingress_hosts
 
 
 async def test_a_session_stays_remembered_until_its_own_pool_is_replaced(tmp_path: Path) -> None:

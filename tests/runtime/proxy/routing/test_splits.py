@@ -1,61 +1,18 @@
 """A route that splits, in a running data plane: what the choice of a pool has to wait for."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from pathlib import Path
-
 import pytest
 import trio
 
-from meshlb.core.affinity.split import SplitOverride
 from meshlb.native import is_compiled
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import Rig, eventually, running
-from tests.runtime.proxy.wire import Origin, Wire
-
-COOKIE, HEADER = '{ by = "cookie" }', '{ by = "header", name = "X-Key" }'
-ANN = get(b"/", b"X-Key: ann")
-
-
-@asynccontextmanager
-async def split(folder: Path, rule: str, route: str = "") -> AsyncIterator[Rig]:
-    """Run a route whose new sessions go to the pool canary, and none to app."""
-    origins = {"app": Origin(), "canary": Origin()}
-    tables = f"""
-        [[listener.routes]]
-        path = "/*"
-        split = {{ app = 0, canary = 1 }}
-        {route}
-        [pool.canary]
-        sticky = [{rule}]
-        health = {{ interval = "10m", timeout = "1m" }}
-        backend = [{{ name = "s1", address = "127.0.0.1:{origins["canary"].port}" }}]
-    """
-    backends = {"s1": origins["app"].port}
-    async with running(folder, backends, listener=tables, pool=f"sticky = [{rule}]") as rig:
-        rig.origins = origins
-        for name in origins:
-            rig.record(name)
-        yield rig
-        for wire in rig.clients:
-            wire.close_now()
-    for origin in origins.values():
-        origin.close()
-
-
-def weigh(rig: Rig, *, moves_sessions: bool = False, **weights: int) -> None:
-    rig.plane.override_splits({"app+canary": SplitOverride(weights, moves_sessions)})
+from tests.runtime.proxy.rig import Rig, eventually
+from tests.runtime.proxy.routing.rigs import ANN, COOKIE, HEADER, split, status, weigh
 
 
 def answered(rig: Rig) -> dict[str, int]:
     """Return the number of responses with status 200 by pool, as the metrics have it."""
     counted = rig.tally.requests.items()
     return {name.partition("/")[0]: each.answered[2] for name, each in counted if each.answered[2]}
-
-
-async def status(client: Wire, request: bytes) -> int:
-    await client.say(request)
-    return (await client.message()).status
 
 
 @pytest.mark.parametrize("rule", [COOKIE, ""], ids=["first visits", "without sessions"])

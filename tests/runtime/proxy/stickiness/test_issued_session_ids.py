@@ -7,22 +7,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.model import BackendName, KeySource, SessionKey
+from meshlb.model import BackendName, KeySource
 from meshlb.native import is_compiled
 from tests.runtime.proxy.known import BY_COOKIE, Known, known
-from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import Rig, eventually, scripted
-
-EVENTS = head(b"HTTP/1.1 200 OK", b"Content-Type: Text/Event-Stream", b"Transfer-Encoding: chunked")
-ENDPOINT = b"event: endpoint\ndata: /messages?sessionId=7\n\n"
-
-
-def chunk(piece: bytes) -> bytes:
-    return b"%x\r\n%b\r\n" % (len(piece), piece)
-
-
-def issued(rig: Rig) -> list[SessionKey]:
-    return [key for key, pin in rig.table.pins.items() if pin.by is not KeySource.COOKIE]
+from tests.runtime.proxy.messages import ENDPOINT, EVENTS, chunk, get, ok
+from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.sticky import issued
 
 
 @pytest.fixture

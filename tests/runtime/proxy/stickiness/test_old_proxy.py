@@ -6,13 +6,7 @@ import pytest
 
 from meshlb.model import BackendState
 from tests.runtime.proxy.rig import scripted
-from tests.runtime.proxy.stickiness.test_stickiness import (
-    BY_ADDRESS,
-    BY_COOKIE_20M,
-    sealed,
-    served,
-    with_cookie,
-)
+from tests.runtime.proxy.sticky import BY_ADDRESS, BY_COOKIE_20M, sealed, served, with_cookie
 
 OLD = "\n[pool.app.old_proxy]\n"
 WHOLE = f'{BY_COOKIE_20M}{OLD}cookie = "SRV"\n'

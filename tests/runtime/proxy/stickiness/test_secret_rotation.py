@@ -6,14 +6,7 @@ from pathlib import Path
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.model import PoolName, SessionKey
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, scripted
-from tests.runtime.proxy.stickiness.test_stickiness import (
-    BY_COOKIE_20M,
-    BY_HEADER,
-    KEY,
-    sealed,
-    served,
-    with_cookie,
-)
+from tests.runtime.proxy.sticky import BY_COOKIE_20M, BY_HEADER, KEY, sealed, served, with_cookie
 
 NEW = b"n" * 32
 

@@ -7,7 +7,7 @@ import pytest
 from meshlb.admin.commands.pins import PinCommands
 from meshlb.core.pins.pin import Proposal
 from tests.runtime.proxy.rig import scripted
-from tests.runtime.proxy.stickiness.test_stickiness import BY_HEADER, served
+from tests.runtime.proxy.sticky import BY_HEADER, served
 from tests.runtime.proxy.wire import Origin
 
 NAMES = ("s1", "s2", "s3")

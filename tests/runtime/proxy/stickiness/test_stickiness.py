@@ -6,54 +6,18 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
-from meshlb.model import BackendName, BackendState, PoolName, SessionKey
+from meshlb.model import BackendName, BackendState, PoolName
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import COOKIE_SECRET, Rig, scripted
-from tests.runtime.proxy.wire import Message
-
-BY_COOKIE_20M = '[[pool.app.sticky]]\nby = "cookie"\nttl = "20m"'
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
-BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
-KEY = SessionKey(b"0123456789abcdef")
-
-
-async def served(rig: Rig, name: str, *fields: bytes) -> tuple[Message, Message]:
-    """A client's request goes to the backend `name`; what that one heard, and the response."""
-    client = await rig.exchange(get(b"/", *fields, b"Connection: close"))
-    backend = await rig.accept(name)
-    request = await backend.message()
-    await backend.say(ok(name.encode(), b"Connection: close"))
-    response = await client.message()
-    assert response.body == name.encode()
-    await client.ended()
-    return request, response
-
-
-def with_cookie(cookie: bytes) -> bytes:
-    return b"Cookie: " + cookie
-
-
-def sealed(
-    *,
-    backend: str = "s2",
-    secret: bytes = COOKIE_SECRET,
-    key: SessionKey = KEY,
-    epoch: int = 0,
-    made_s_ago: float = 0,
-    used_s_ago: float = 0,
-    pool: str = "app",
-) -> bytes:
-    """`MESHLB=` and what a node that knows `secret` would have sealed."""
-    sealer = CookieSealer([secret], pool=PoolName(pool), name="MESHLB")
-    now = time.time()
-    cookie = LbCookie(
-        key=key,
-        backend=BackendName(backend),
-        epoch=epoch,
-        made_at=now - made_s_ago,
-        refreshed_at=now - used_s_ago,
-    )
-    return b"MESHLB=" + sealer.seal(cookie, bytes(12))
+from tests.runtime.proxy.rig import COOKIE_SECRET, scripted
+from tests.runtime.proxy.sticky import (
+    BY_ADDRESS,
+    BY_COOKIE_20M,
+    BY_HEADER,
+    KEY,
+    sealed,
+    served,
+    with_cookie,
+)
 
 
 def opened(cookie: bytes) -> LbCookie:

@@ -7,10 +7,9 @@ import pytest
 import trio
 
 from tests.peers.harness.collector import Collector
-from tests.runtime.proxy.listeners.test_reload import BY_HEADER
-from tests.runtime.proxy.logs.test_access_log import LOGGED, log_lines
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 
 pytestmark = pytest.mark.usefixtures("either_way")
 

@@ -6,7 +6,7 @@ from structlog.testing import capture_logs
 from meshlb.proxy.traces.attributes import TEXT_BYTES_MAX
 from tests.fakes.certificates import Authority
 from tests.fakes.webhook_receiver import receiving
-from tests.runtime.proxy.fast_path.test_plans import exchange, warmed_up
+from tests.runtime.proxy.fast_path.traffic import exchange, warmed_up
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
 

@@ -12,12 +12,11 @@ from meshlb.core.protocols.http.trace_context import TraceParent
 from meshlb.errors import ConfigError
 from meshlb.native import is_compiled
 from meshlb.proxy.traces.variables import ignored_variables
-from tests.runtime.proxy.fast_path.test_plans import TRUSTED, by_python, exchange, warmed_up
+from tests.runtime.proxy.fast_path.traffic import TRUSTED, by_python, exchange, warmed_up
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.listeners.test_reload import RigConfig
-from tests.runtime.proxy.logins.test_route_logins import ASKS, asked, asking
+from tests.runtime.proxy.logins.login_service import ASKS, asked, asking
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import scripted
+from tests.runtime.proxy.rig import RigConfig, scripted
 
 TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 SAMPLED = f"00-{TRACE}-{CALLER}-01"

@@ -9,10 +9,10 @@ from meshlb.model import POSITIONS, SessionKey
 from meshlb.tunnel.backend_closing import ORDER_S, BackendClosing
 from meshlb.tunnel.surplus_closing import LOOKS_MAX
 from meshlb.tunnel.websocket_closing import QUIET_S
-from tests.runtime.proxy.messages import get, post
+from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get, post
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.test_surplus_closing import COME_BACK, chat
-from tests.runtime.proxy.upgrade.test_handover import tunnel
+from tests.runtime.proxy.tunnels.opening import COME_BACK, chat
+from tests.runtime.proxy.upgrade.heir import tunnel
 
 
 async def test_tunnels_close_in_the_order_of_their_keys(tmp_path, unhurried):
@@ -66,10 +66,6 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
         seen.add(len(closed))
     assert seen & {LOOKS_MAX, 2 * LOOKS_MAX}, "no other task had a turn meanwhile"
     assert len(closed) == 3 * LOOKS_MAX
-
-
-EVENTS_START = b"HTTP/1.1 200 OK\r\nContent-Type: Text/Event-Stream\r\n"
-CHUNKS = b"Transfer-Encoding: chunked\r\n\r\n9\r\n"
 
 
 @pytest.mark.parametrize(

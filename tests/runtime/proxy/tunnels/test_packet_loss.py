@@ -1,32 +1,14 @@
 """Tunnels deliver each byte once, also if TCP resends known bytes together with new ones."""
 
-import ctypes
 import os
 import socket
-import struct
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import tunnel
-
-SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
-DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
-"""A socket filter of one instruction: return 0."""
-
-
-@contextmanager
-def losing_packets(sock: socket.socket) -> Iterator[None]:
-    """Drop all packets that arrive at `sock`."""
-    program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
-    try:
-        sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
-    except PermissionError:
-        pytest.skip("this kernel allows filters at TCP sockets only with CAP_NET_ADMIN")
-    yield
-    sock.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.wire import losing_packets
 
 
 def far_end(sock: socket.socket) -> socket.socket:

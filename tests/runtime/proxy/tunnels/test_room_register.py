@@ -6,11 +6,10 @@ import trio
 from meshlb.model import POSITIONS
 from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
-from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.test_backend_closing import CHUNKS, EVENTS_START
-from tests.runtime.proxy.tunnels.test_surplus_closing import COME_BACK
-from tests.runtime.proxy.upgrade.test_handover import tunnel
+from tests.runtime.proxy.tunnels.opening import COME_BACK
+from tests.runtime.proxy.upgrade.heir import tunnel
 
 BY_HOST = 'sticky = [{ by = "header", name = "Host", shared = true }]'
 MESSAGE = b"\x81\x03abc"

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import trio
 
 from meshlb.net.reactor import Reactor
-from tests.runtime.proxy.tunnels.test_tunnel import TunnelRig, running
+from tests.runtime.proxy.tunnels.rig import TunnelRig, running
 
 TUNNELS = int(os.environ.get("MESHLB_TUNNELS", "120"))
 SEED = int(os.environ.get("MESHLB_SEED", "1"))

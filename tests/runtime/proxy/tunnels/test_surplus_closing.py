@@ -6,17 +6,8 @@ from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.model import BackendState
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import tunnel
-
-COME_BACK = b"\x88\x02\x03\xf4"
-
-
-async def chat(client, backend) -> None:
-    for number in range(20):  # With these it gets into the kernel, where it can.
-        await backend.say(b"fro %d" % number)
-        await client.hear(b"fro %d" % number)
-        await client.say(b"to %d" % number)
-        await backend.hear(b"to %d" % number)
+from tests.runtime.proxy.tunnels.opening import COME_BACK, chat
+from tests.runtime.proxy.upgrade.heir import tunnel
 
 
 async def keep_ordering(rig) -> None:

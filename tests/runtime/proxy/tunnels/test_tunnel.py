@@ -3,116 +3,18 @@
 import hashlib
 import random
 import socket
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 import trio
 import trio.testing
 
-from meshlb.config.schema import BackendSettings
-from meshlb.counters import ProxyCounters
 from meshlb.net.pipe import Pipe
-from meshlb.net.reactor import Reactor
 from meshlb.net.sockets.tcp import RESET_ON_CLOSE, unacked_bytes
-from meshlb.net.stream import ReactorStream, SocketChannel
-from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX, Tunnel, TunnelEnd, TunnelTerms
-from meshlb.upstream.backend import Backend
-from tests.runtime.proxy.patience import NEVER_S
+from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX
 from tests.runtime.proxy.rig import eventually, scripted
-
-TEST_S_MAX = 300
-
-
-def before_its_tunnel(reactor: Reactor, sock: SocketChannel) -> ReactorStream:
-    """Any stream that nothing is watched of yet will do; this one is native where others are."""
-    return TunnelEnd(reactor, sock)
-
-
-class TunnelRig:
-    """Tunnels between outer sockets, and what they reported."""
-
-    def __init__(self, reactor: Reactor) -> None:
-        self.counters = ProxyCounters()
-        self.reactor = reactor
-        self.renewals = 0
-        self.released = 0
-        self.outer: list[trio.SocketStream] = []
-        self.tunnels: list[Tunnel] = []
-
-    def note(self, tunnel: Tunnel, seen: int) -> None:
-        pass
-
-    def judge(self, tunnel: Tunnel) -> None:
-        pass
-
-    def count_bytes(self, backend: Backend, up_bytes: int, down_bytes: int) -> None:
-        pass
-
-    def count_use(self, backend: Backend, figure: str, count: int) -> None:
-        pass
-
-    def tunnel_ended(self) -> None:
-        pass
-
-    def tunnel(self, *, idle_s: float = NEVER_S, renew_every_s: float = 60.0):
-        client, inner_client = tcp_pair()
-        backend, inner_backend = tcp_pair()
-        streams = [before_its_tunnel(self.reactor, s) for s in (inner_client, inner_backend)]
-        for stream in streams:
-            stream.open(0)
-
-        terms = TunnelTerms(
-            Backend(BackendSettings(name="s1", address="127.0.0.1:1")),
-            ttl_s=60.0,
-            renew_every_s=renew_every_s,
-            idle_s=idle_s,
-            is_websocket=False,
-            host=self,
-        )
-        down, up = [TunnelEnd.of(self.reactor, stream) for stream in streams]
-        tunnel = Tunnel(self, terms, key=None, downstream=down, upstream=up, reactor=self.reactor)
-        self.tunnels.append(tunnel)
-        tunnel.start()
-        ends = trio.SocketStream(client), trio.SocketStream(backend)
-        self.outer += ends
-        return ends
-
-    @property
-    def watched(self) -> int:
-        """Descriptors of tunnels in the reactor."""
-        return len(self.reactor)
-
-    def renew(self, tunnel: Tunnel) -> None:
-        self.renewals += 1
-
-    def release(self, tunnel: Tunnel) -> None:
-        self.released += 1
-
-
-def tcp_pair() -> tuple["trio.socket.SocketType", socket.socket]:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        outer = socket.create_connection(server.getsockname())
-        inner, _ = server.accept()
-    inner.setblocking(False)
-    return trio.socket.from_stdlib_socket(outer), inner
-
-
-@asynccontextmanager
-async def running(make_reactor: Callable[[], Reactor] = Reactor) -> AsyncIterator[TunnelRig]:
-    rig = TunnelRig(make_reactor())
-    try:
-        with trio.fail_after(TEST_S_MAX):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(rig.reactor.run)
-                yield rig
-                nursery.cancel_scope.cancel()
-    finally:
-        for tunnel in rig.tunnels:
-            tunnel.close()
-        for stream in rig.outer:
-            stream.socket.close()
-        rig.reactor.close()
+from tests.runtime.proxy.tunnels.rig import TunnelRig, running
 
 
 @pytest.fixture

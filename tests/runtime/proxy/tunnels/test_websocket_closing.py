@@ -8,10 +8,9 @@ import trio
 
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY
+from tests.runtime.proxy.upgrade.heir import tunnel
 
-GOING_AWAY = b"\x88\x02\x03\xe9"
-CLOSE_REPLY = b"\x88\x82\x00\x00\x00\x00\x03\xe9"
 PATIENCE_S = 120.0
 
 

@@ -9,32 +9,10 @@ from structlog.testing import capture_logs
 from meshlb.model import BackendState
 from tests.runtime.proxy.messages import get, head, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.stickiness.test_stickiness import BY_COOKIE_20M
-from tests.runtime.proxy.wire import Wire
+from tests.runtime.proxy.sticky import BY_COOKIE_20M
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
 
-OPENING = get(
-    b"/chat",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
-ACCEPTING = head(
-    b"HTTP/1.1 101 Switching Protocols",
-    b"Upgrade: websocket",
-    b"Connection: Upgrade",
-    b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
-)
 BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
-
-
-async def tunnel(rig: Rig) -> tuple[Wire, Wire]:
-    client = await rig.exchange(OPENING)
-    backend = await rig.accept()
-    await backend.head()
-    await backend.say(ACCEPTING)
-    await client.head()
-    return client, backend
 
 
 async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path):

@@ -2,96 +2,23 @@
 
 import hashlib
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from functools import partial
-from pathlib import Path
 
 import pytest
 import trio
 
-from meshlb.config.loader import load
 from meshlb.net.fd_passing import ParcelService
-from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
 from meshlb.proxy.upgrade import handover as migration
 from meshlb.proxy.upgrade.staying_connections import ARRIVING_S, StayingConnections
-from tests.runtime.proxy.listeners.test_proxy_protocol import BY_TLS, ENDS, EXPECTED
-from tests.runtime.proxy.messages import get, head, ok, post
-from tests.runtime.proxy.patience import NEVER_S, patient_reactor
-from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, DictTable, Rig, eventually, scripted
+from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTED
+from tests.runtime.proxy.messages import get, ok, post
+from tests.runtime.proxy.patience import NEVER_S
+from tests.runtime.proxy.rig import DictTable, Rig, eventually, scripted
 from tests.runtime.proxy.tls import TlsSite
+from tests.runtime.proxy.tunnels.opening import SWITCHED
+from tests.runtime.proxy.upgrade.heir import BY_HEADER, UPGRADE, heir_of, move, tunnel
 from tests.runtime.proxy.wire import Wire
-
-UPGRADE = get(
-    b"/chat",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
-SWITCHED = head(
-    b"HTTP/1.1 101 Switching Protocols",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
-)
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\nttl = "4s"'
-
-
-@asynccontextmanager
-async def heir_of(rig: Rig, directory: Path, old: str = "", new: str = "") -> AsyncIterator[Rig]:
-    """Another plane at the same sockets, with the same table; the file may be changed first."""
-    path = directory / "rig.toml"
-    path.write_text(path.read_text().replace(old, new))
-    sockets = {name: sock.dup() for name, sock in rig.plane.sockets.items()}
-    reactor = patient_reactor()
-    plane = DataPlane(
-        load(path),
-        rig.table,
-        reactor=reactor,
-        table_now=rig.table.now,
-        cookie_secrets=(COOKIE_SECRET,),
-        key_secret=KEY_SECRET,
-        sockets=sockets,
-    )
-    gate = trio.Event()
-    gate.set()
-
-    async def run(*, task_status: trio.TaskStatus[None]) -> None:
-        await plane.run(may_listen=gate, task_status=task_status)
-
-    handover.pause(rig.plane)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        await nursery.start(run)
-        await plane.accepting.wait()
-        heir = Rig(plane, rig.table, nursery, gate)
-        heir.origins = rig.origins
-        yield heir
-        nursery.cancel_scope.cancel()
-    reactor.close()
-
-
-def move(rig: Rig, heir: Rig) -> int:
-    """Everything that can move, moves; how much that was."""
-    moved = 0
-    while taken := handover.next_load(rig.plane):
-        sockets = [sock.dup() for sock in taken.sockets]
-        for sock in sockets:
-            sock.setblocking(False)
-        handover.unpack(heir.plane, taken.facts, sockets)
-        taken.left()
-        moved += len(taken.facts)
-    return moved
-
-
-async def tunnel(rig: Rig, *fields: bytes) -> tuple[Wire, Wire]:
-    client = await rig.exchange(UPGRADE[:-2] + b"".join(f + b"\r\n" for f in fields) + b"\r\n")
-    backend = await rig.accept_request()
-    await backend.say(SWITCHED)
-    await client.head()
-    return client, backend
 
 
 async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig, tmp_path):

@@ -15,7 +15,7 @@ from meshlb.proxy.upgrade import handover as migration
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.upgrade.test_handover import heir_of
+from tests.runtime.proxy.upgrade.heir import heir_of
 from tests.runtime.proxy.wire import Wire
 
 

@@ -11,7 +11,7 @@ from meshlb.upstream.connections.connector import ATTEMPTS_MAX, ENDPOINT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, running, scripted
 from tests.runtime.proxy.wire import Message, Origin, Wire
-from tests.unit.upstream.discovery.test_host_names import FakeResolver
+from tests.unit.upstream.discovery.resolvers import FakeResolver
 
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 

@@ -19,8 +19,7 @@ from tests.runtime.proxy.messages import head, ok
 from tests.runtime.proxy.patience import patient_reactor
 from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, Rig, eventually, running, scripted
 from tests.runtime.proxy.wire import Origin
-from tests.unit.upstream.discovery.test_host_names import FakeResolver
-from tests.unit.upstream.discovery.test_service_discovery import DiscoveredPool
+from tests.unit.upstream.discovery.resolvers import DiscoveredPool, FakeResolver
 
 BY_PAGE = 'path = "/healthz"\ninterval = "50ms"\ntimeout = "1m"\nfall = 3'
 FAILS = head(b"HTTP/1.1 500 Oops", b"Content-Length: 0")

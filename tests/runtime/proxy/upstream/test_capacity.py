@@ -8,7 +8,7 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.http2_end import accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import tunnel
+from tests.runtime.proxy.tunnels.opening import tunnel
 
 ONE = "max_connections = 1\nqueue_timeout = "
 

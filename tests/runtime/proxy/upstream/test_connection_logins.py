@@ -5,7 +5,7 @@ import trio
 
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tunnels.test_websocket_upgrade import ACCEPTING, OPENING
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
 
 SCHEMES = [b"NTLM", b"Negotiate", b"negotiate", b"Kerberos", b"CredSSP"]

@@ -12,7 +12,7 @@ from meshlb.upstream.backend import EndpointState, endpoint_states, set_addresse
 from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upstream.test_expectations import pool_of
+from tests.unit.upstream.discovery.resolvers import pool_of
 
 CHECK = {"interval": "50ms", "timeout": "1m", "path": "/", "drain_status": "404", "expect": "200"}
 

@@ -10,15 +10,14 @@ from typing import Any
 import pytest
 import trio
 
-from meshlb.config.schema import HealthSettings, PoolSettings
+from meshlb.config.schema import HealthSettings
 from meshlb.model import Address, UnixAddress
 from meshlb.upstream.backend import set_addresses
 from meshlb.upstream.health.expectations import EXAMINED_BYTES_MAX, check_for_standbys
 from meshlb.upstream.health.panic import kept_by_panic, panic_reason
 from meshlb.upstream.health.prober import Prober, probe
-from meshlb.upstream.pool import Pool
 from tests.runtime.proxy.rig import eventually
-from tests.unit.upstream.discovery.test_service_discovery import DiscoveredPool
+from tests.unit.upstream.discovery.resolvers import pool_of
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKS = [OK + b"Transfer-Encoding: chunked\r\n\r\n", b"2\r\nfi\r\n", b"2\r\nne\r\n0\r\n\r\n"]
@@ -147,13 +146,6 @@ async def test_a_standby_is_told_from_a_server_that_has_stopped(option: dict[str
         role = b"primary"
         await eventually(lambda: backend.takes_new)
         nursery.cancel_scope.cancel()
-
-
-def pool_of(addresses: list[str], **health: str) -> Pool:
-    listed = [{"name": f"s{at}", "address": each} for at, each in enumerate(addresses)]
-    return DiscoveredPool().make(
-        **dict(PoolSettings.model_validate({"health": health, "backend": listed}))
-    )
 
 
 @pytest.mark.parametrize("count", [3, 300])

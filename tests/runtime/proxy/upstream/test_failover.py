@@ -11,14 +11,13 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import wait_all_tasks_blocked
 
-from meshlb.config.loader import load
 from meshlb.model import BackendState
 from meshlb.upstream.backend import set_addresses
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import eventually, running, scripted
-from tests.runtime.proxy.tunnels.test_surplus_closing import chat
-from tests.runtime.proxy.upgrade.test_handover import tunnel
+from tests.runtime.proxy.rig import eventually, reload, running, scripted
+from tests.runtime.proxy.tunnels.opening import chat
+from tests.runtime.proxy.upgrade.heir import tunnel
 from tests.runtime.proxy.wire import Origin
 
 DOWN = "close_when_down = true"
@@ -30,12 +29,6 @@ async def connected(rig, name="s1"):
     client, backend = await rig.exchange(b"x"), await rig.accept(name)
     await backend.hear(b"x")
     return client, backend
-
-
-async def reload(rig, folder, old="", new=""):
-    path = folder / "rig.toml"
-    path.write_text(path.read_text().replace(old, new, 1))
-    await rig.plane.apply(load(path))
 
 
 async def fill_buffers(client) -> None:

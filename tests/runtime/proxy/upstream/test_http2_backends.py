@@ -20,25 +20,13 @@ from meshlb.upstream.connections.http2 import (
     SharedConnection,
 )
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of
-from tests.runtime.proxy.messages import get, head, post, post_chunked
+from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.test_packet_loss import losing_packets
-from tests.runtime.proxy.wire import SILENCE_S
+from tests.runtime.proxy.tunnels.opening import SWITCHED, WEBSOCKET
+from tests.runtime.proxy.wire import SILENCE_S, losing_packets
 
 LARGE = bytes(range(256)) * 80_000
 WHOLE_BYTES = 200_000
-WEBSOCKET = (
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
-SWITCHED = head(
-    b"HTTP/1.1 101 Switching Protocols",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
-)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import trio
 
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.test_splits import ANN, HEADER, split, status, weigh
+from tests.runtime.proxy.routing.rigs import ANN, HEADER, split, status, weigh
 
 ROOM = '{ by = "header", name = "X-Key", shared = true }'
 

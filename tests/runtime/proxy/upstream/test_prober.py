@@ -22,7 +22,7 @@ from tests.fakes.certificates import Authority
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Origin
-from tests.unit.upstream.discovery.test_service_discovery import DiscoveredPool
+from tests.unit.upstream.discovery.resolvers import DiscoveredPool
 
 HTTP = HealthSettings.model_validate({"path": "/healthz", "timeout": "1m"})
 HURRIED = HTTP.model_validate({"path": "/healthz", "timeout": "300ms"})

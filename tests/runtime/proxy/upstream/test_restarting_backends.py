@@ -10,10 +10,10 @@ import trio.testing
 from meshlb.model import PoolName
 from tests.runtime.proxy.http2_end import accepted, before_http2
 from tests.runtime.proxy.messages import get, ok, post
-from tests.runtime.proxy.rig import Rig, eventually, running, scripted
+from tests.runtime.proxy.rig import eventually, running, scripted
+from tests.runtime.proxy.sticky import BY_HEADER, request_waits, stranded_client
 from tests.runtime.proxy.wire import Origin, Wire
 
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 WEBSOCKET = (
     b"Connection: Upgrade",
@@ -21,21 +21,6 @@ WEBSOCKET = (
     b"Sec-WebSocket-Version: 13",
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
 )
-
-
-async def stranded_client(rig: Rig, key: bytes = b"k") -> Wire:
-    """A client whose session has begun at s1, which has stopped since."""
-    client = await rig.exchange(get(b"/", b"X-Key: " + key))
-    await (await rig.accept_request("s1")).answer(client)
-    rig.origins["s1"].close()
-    await rig.settled(clients=1, descriptors=1)
-    return client
-
-
-async def request_waits(rig: Rig, name: str = "s1") -> None:
-    """Return once a request waits for a backend that refuses connections."""
-    await eventually(lambda: rig.backend(name).outage.since < float("inf"))
-    await eventually(lambda: rig.plane.counters.connect_failures > 3)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 from tests.runtime.proxy.rig import eventually
-from tests.runtime.proxy.tunnels.test_tunnel import TunnelRig, running
+from tests.runtime.proxy.tunnels.rig import TunnelRig, running
 
 
 def is_at_rest(tunnel: Tunnel) -> bool:

@@ -9,11 +9,7 @@ from trio.testing import MockClock
 from tests.runtime.proxy.http2_end import accepted, before_http2
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upstream.test_restarting_backends import (
-    BY_HEADER,
-    request_waits,
-    stranded_client,
-)
+from tests.runtime.proxy.sticky import BY_HEADER, request_waits, stranded_client
 
 
 async def test_sessions_stay_at_a_backend_that_came_back_while_the_node_stood_still(

@@ -10,8 +10,8 @@ from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.connections.connector import IDENTIFIED_S_MAX
 from tests.fakes.name_server import NameServer
-from tests.runtime.proxy.listeners.test_udp import Port
-from tests.runtime.proxy.listeners.test_udp import running as running_udp
+from tests.runtime.proxy.listeners.udp_rig import Port
+from tests.runtime.proxy.listeners.udp_rig import running as running_udp
 from tests.runtime.proxy.rig import ASKED, DictTable, running, scripted
 from tests.runtime.proxy.wire import Origin
 

@@ -19,7 +19,7 @@ from meshlb.redis.clients.liveness import GAVE_UP_S, StallDetector, TlsClientLiv
 from meshlb.redis.clients.tls import HANDSHAKE_S, RedisTls
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.kit import connected, request, serving
-from tests.unit.cli.setup.test_authority import NODE, made_files
+from tests.unit.cli.setup.first_steps import NODE, made_files
 
 
 async def test_stalled_handshakes_make_room_and_time_out(

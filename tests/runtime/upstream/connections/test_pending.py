@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.proxy.listeners.forward_proxy import ESTABLISHED
-from tests.runtime.proxy.listeners.test_forward_proxy import Names, connect, forwarding
+from tests.runtime.proxy.listeners.forward_proxy import Names, connect, forwarding
 from tests.runtime.proxy.rig import eventually
 
 ALLOW = '["127.0.0.1:PORT"]'

@@ -19,8 +19,8 @@ from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.test_websocket_closing import GOING_AWAY
-from tests.runtime.proxy.upgrade.test_handover import BY_HEADER, SWITCHED, UPGRADE
+from tests.runtime.proxy.tunnels.opening import GOING_AWAY, SWITCHED
+from tests.runtime.proxy.upgrade.heir import BY_HEADER, UPGRADE
 from tests.runtime.proxy.wire import Wire
 
 BY_APP_COOKIE = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "SID"\nttl = "4s"'

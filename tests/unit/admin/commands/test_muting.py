@@ -10,7 +10,7 @@ from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.finding import ERROR, WARNING
 from meshlb.monitoring.findings.mutes import with_mutes
 from meshlb.monitoring.rules.backends import DOWN, PANIC, STARTING
-from tests.unit.monitoring.findings.test_finding_reports import Echo, verdict_with
+from tests.unit.monitoring.findings.echoed_verdict import Echo, verdict_with
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from meshlb.config.values.pool_weights import read_weights
 from meshlb.errors import AdminError
 from meshlb.model import BackendState
 from meshlb.monitoring.split_views import covered_pools
-from tests.runtime.proxy.routing.test_sites import ingress_hosts
+from tests.runtime.proxy.routing.rigs import ingress_hosts
 
 SPLITS = {"a+b": read_weights({"b": 95, "a": 5})}
 

@@ -11,7 +11,7 @@ from meshlb.cli.backup.configuration import file_frames
 from meshlb.cli.backup.tally import Tally
 from meshlb.config import load
 from tests.fuzz.backups import KEY, frames
-from tests.unit.cli.setup.test_joining import INIT
+from tests.unit.cli.setup.first_steps import INIT
 
 
 def test_the_restored_node_has_the_old_secrets_and_waits_for_no_other(invoke, tmp_path: Path):

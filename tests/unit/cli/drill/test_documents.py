@@ -12,9 +12,7 @@ from meshlb.cli.drill.page import ROWS_MAX, VIOLATIONS_MAX, page
 from meshlb.cli.drill.report import DrilledCluster, DrilledMember, Report, concluded
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.testbed.judgement import Outages, SessionRecord
-from tests.unit.cli.drill.test_report import report
-from tests.unit.cli.drill.test_timeline import in_a_fault, states
-from tests.unit.testbed.test_judgement import lost, stayed
+from tests.unit.testbed.drill_records import in_a_fault, lost, report, states, stayed
 
 MARKUP = '</title><script>alert("&")</script>]]>'
 

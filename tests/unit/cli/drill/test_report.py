@@ -1,25 +1,11 @@
 from dataclasses import asdict, replace
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from meshlb.cli.drill.report import SHOWN_MAX, Report, build, lines, percentile, progress
-from meshlb.testbed.judgement import Limits, Outages, SessionRecord
-from tests.unit.testbed.test_judgement import lost, moved, out_of_service, returned, stayed
-
-FACTS: dict[str, Any] = {
-    "scenario": "maintenance s1",
-    "pool": "app",
-    "nodes": 3,
-    "seconds": 24.3,
-    "requests": 1_234,
-    "errors": {"http://10.0.0.2: no answer in time": 2, "http://10.0.0.2: status 503": 5},
-}
-
-
-def report(*records: SessionRecord, outages: Outages, **limits: Any) -> Report:
-    return build(records, outages, Limits(**limits), **FACTS)
+from meshlb.cli.drill.report import SHOWN_MAX, lines, percentile, progress
+from meshlb.testbed.judgement import Outages
+from tests.unit.testbed.drill_records import lost, moved, out_of_service, report, returned, stayed
 
 
 @pytest.mark.parametrize(("max_errors", "violations"), [(0, 2), (1, 2), (2, 0)])

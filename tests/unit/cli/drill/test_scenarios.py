@@ -26,8 +26,7 @@ from tests.fakes.backends import backends
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
 from tests.unit.cli.drill.conftest import Door
-from tests.unit.cli.drill.test_report import report
-from tests.unit.testbed.test_judgement import stayed
+from tests.unit.testbed.drill_records import report, stayed
 
 
 class Mortal(AdminClient):

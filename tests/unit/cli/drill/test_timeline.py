@@ -2,42 +2,8 @@ from typing import Any
 
 import pytest
 
-from meshlb.cli.drill.timeline import (
-    EVENTS_MAX,
-    INTERVALS_MAX,
-    Subject,
-    TimelineRecorder,
-    states_reported,
-)
-from meshlb.monitoring.decoded_views import decode
-from meshlb.views import BackendView, MemberView, StatusView
-
-
-def states(
-    node: str = "lb-1",
-    *,
-    member: str = "alive",
-    boot_id: str = "a",
-    backend: tuple[str, str] | None = ("up", ""),
-    **status: Any,
-) -> dict[Subject, str]:
-    """What a node reports about itself, the member lb-3 and the backend s1."""
-    usual = {"pid": 1, "ready": True, "quorate": True, "workers": [], "config": {"loaded_at": "1"}}
-    return states_reported(
-        decode(StatusView, {"node": node, **usual, **status}),
-        [decode(MemberView, {"name": "lb-3", "state": member, "boot_id": boot_id})],
-        {"s1": decode(BackendView, {"state": backend[0], "reason": backend[1]})} if backend else {},
-    )
-
-
-def in_a_fault() -> TimelineRecorder:
-    """A drill that started at 100 with two healthy nodes, and began its fault at 105."""
-    recorder = TimelineRecorder(100.0)
-    for node in ("lb-1", "lb-2"):
-        recorder.reported(node, states(node), 100.0)
-    recorder.served(101.0, 101.01)
-    recorder.begin_fault(105.0)
-    return recorder
+from meshlb.cli.drill.timeline import EVENTS_MAX, INTERVALS_MAX, TimelineRecorder
+from tests.unit.testbed.drill_records import in_a_fault, states
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import json
 import tarfile
 
 from meshlb.cli.inspect.doctor import _redactor
-from tests.unit.cli.test_run import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 FIELDS = """
 [[listener]]

@@ -1,25 +1,13 @@
 """`meshlb make-ca`, and the tables that use its files."""
 
-from pathlib import Path
-
 import pytest
 
 from meshlb.cli.exit_codes import NodeRefusedError
-from meshlb.cli.setup.authority import make_ca
 from meshlb.config import load
 from meshlb.config.certificates.register import files_of
 from meshlb.errors import ConfigError
 from tests.fakes.certificates import Authority
-
-NODE = """\
-listener = [{ name = "web", bind = "127.0.0.1:8080", pool = "app" }]
-pool.app.backend = [{ name = "a", address = "127.0.0.1:9001" }]
-"""
-
-
-def made_files(folder: Path) -> dict[str, bytes]:
-    make_ca.main(["--folder", str(folder)], standalone_mode=False)
-    return {each.name: each.read_bytes() for each in folder.iterdir()}
+from tests.unit.cli.setup.first_steps import NODE, made_files
 
 
 def test_the_key_is_private_and_is_never_replaced(tmp_path):

@@ -16,8 +16,7 @@ from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.environment_file import follow_admin
 from meshlb.config.own_file import keep_common_seeds
-
-INIT = ("--address", "10.0.0.1", "--backend", "10.0.1.1:9001", "--backend", "10.0.1.2:9001")
+from tests.unit.cli.setup.first_steps import INIT
 
 
 def test_init_writes_a_valid_configuration_from_its_options(invoke, tmp_path: Path):

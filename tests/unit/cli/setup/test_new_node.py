@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.setup.new_node import new_node, next_step, refuse_second
-from tests.unit.cli.test_run import MINIMAL
+from tests.unit.config.samples import MINIMAL
 
 GOOD = {"node.toml": (0o640, MINIMAL.encode()), "secret": (0o600, b"hush")}
 

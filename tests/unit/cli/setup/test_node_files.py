@@ -8,7 +8,7 @@ import pytest
 
 from meshlb.cli.setup import node_files
 from meshlb.cli.setup.node_files import letting_node_read
-from tests.unit.cli.setup.test_joining import INIT
+from tests.unit.cli.setup.first_steps import INIT
 
 NODE = 54321
 

@@ -8,7 +8,7 @@ import pytest
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.own_lines import renumbered
 from meshlb.config import load
-from tests.unit.cli.setup.test_joining import INIT
+from tests.unit.cli.setup.first_steps import INIT
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from meshlb.core.membership.members import Member
 from meshlb.core.pins.events import SuspectsChanged
 from meshlb.model import BootId, NodeName
 from tests.fakes.swim import ALIVE, DEAD, SUSPECT, address_of, member
-from tests.unit.cluster.pins.test_replicated_pins import SteppedNode
+from tests.unit.cluster.pins.stepped_node import SteppedNode
 
 A, B, C = (NodeName(name) for name in "abc")
 

@@ -1,41 +1,12 @@
 """Turns wake whoever takes them: what they have queued must not wait for something else."""
 
-from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.pin import TOMBSTONE_GRACE_S, claim_from_proposal
-from meshlb.counters import MeshCounters
-from meshlb.model import BootId, NodeName
-from meshlb.wire.messages import Claim, Delta, DeltaAck, Message, PullChunk, Replicate, ViewMarker
+from meshlb.model import BootId
+from meshlb.wire.messages import Claim, Delta, PullChunk, Replicate, ViewMarker
 from tests.fakes.claims import ME, B, key_held_by
-from tests.fakes.loop import ManualPins
-from tests.fakes.pins import NOW, DictStore, a_key, a_pin, a_proposal
-
-
-class SteppedNode:
-    """Store and streams of one node that stands between turns."""
-
-    def __init__(self) -> None:
-        self.pins = DictStore()
-        self.sent: list[Message] = []
-        self.turns = ManualPins(LocalTable(ME, self.pins, self, MeshCounters()), 1, lambda: NOW)
-        self.turns.opened(B, BootId(2))
-        self.turns.receive_frame(B, [DeltaAck(BootId(0), 0)])
-        self.turns.receive(ViewChanged((ME, B), view_id=7, quorate=True))
-        self.turns.receive_frame(B, [ViewMarker(7)])
-        self.turns.run_once()
-        self.pins.commits = 0
-
-    def send(self, peer: NodeName, message: Message) -> None:
-        self.sent.append(message)
-
-    def takes_more(self, peer: NodeName) -> bool:
-        return True
-
-    def peers(self) -> list[NodeName]:
-        return [B]
-
-    def flush(self) -> None:
-        """Nothing waits here."""
+from tests.fakes.pins import NOW, a_key, a_pin, a_proposal
+from tests.unit.cluster.pins.stepped_node import SteppedNode
 
 
 def a_claim(nth: int) -> Claim:

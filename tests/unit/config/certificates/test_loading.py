@@ -24,26 +24,12 @@ from meshlb.errors import ConfigError
 from meshlb.net.tls.resumption_trial import connect
 from tests.fakes.certificates import BOTH_ROLES, DAY, Authority, Files
 from tests.memory import sparse_file
-from tests.unit.config.test_loader import SECRET
+from tests.unit.config.samples import tls_cluster_file
 
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Authority:
     return Authority(tmp_path)
-
-
-def tls_cluster_file(files: Files, ca: Path, /, **options: Any) -> str:
-    shown = {"cert": files.cert.name, "key": files.key.name, "ca": ca.name}
-    table = ", ".join(f'{name} = "{value}"' for name, value in {**shown, **options}.items())
-    return f"""
-[node]
-name = "lb-1"
-[cluster]
-name = "shop"
-bind = "127.0.0.1:7946"
-secrets = ["{SECRET}"]
-tls = {{ {table} }}
-""".replace('"false"', "false")
 
 
 def faults(authority: Authority, files: Files, /, **options: Any) -> list[str]:

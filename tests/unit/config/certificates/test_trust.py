@@ -9,7 +9,7 @@ from meshlb.config.certificates.dates import utc_now
 from meshlb.config.certificates.trust_reading import read_trust
 from meshlb.node.config.warnings import CertificateDates
 from tests.fakes.certificates import DAY, Authority
-from tests.unit.net.tls.test_verification import Device, listener
+from tests.unit.net.tls.devices import Device, listener
 
 DELTA = x509.DeltaCRLIndicator(1)
 

@@ -16,16 +16,7 @@ from meshlb.core.access.password_hashes import (
     match_in_steps,
     matches,
 )
-
-PASSWORD = b"open sesame"
-HASH_BY_TOOL = {
-    "htpasswd -m": "$apr1$meshlb$4bntcJsmdYlpfYassdZUb0",
-    "htpasswd -s": "{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=",
-    "openssl passwd -1": "$1$meshlb$frUyXg.D3lRZBNIBYPUzW1",
-    "openssl passwd -5": "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19",
-    "mkpasswd -m sha-512": "$6$meshlb$2wMVBAs3WyCYLA/5TFgm/j5h42eVQo.hEAqCR2JBFSt.CSUgp8C4cvJf"
-    "jcmX8VjcRWmHEszKZu8gkEOzAzt4D/",
-}
+from tests.fakes.passwords import HASH_BY_TOOL, PASSWORD
 
 
 @pytest.mark.parametrize("tool", HASH_BY_TOOL)

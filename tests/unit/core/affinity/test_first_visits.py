@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.core.affinity.backend_chooser import UNRECORDED_S_MAX, pinned_at
 from meshlb.core.protocols.http.request import RequestParser
-from tests.unit.core.affinity.test_backend_chooser import (
+from tests.unit.core.affinity.chooser import (
     ADDRESS,
     COOKIE,
     HEADER,

@@ -7,8 +7,7 @@ import pytest
 from meshlb.core.affinity.key_form import SEARCHED_BYTES_MAX
 from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.model import KeySource
-from tests.unit.core.affinity.test_backend_chooser import COOKIE, NOW, World, pin_of
-from tests.unit.core.affinity.test_session_key import request
+from tests.unit.core.affinity.chooser import COOKIE, NOW, World, pin_of, request
 
 PATH = KeyRule(KeySource.PATH, "", 60, is_shared=True)
 SEGMENT = replace(PATH, regex="^/rooms/([^/]+)")

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.core.affinity.session_key import KeyRule
-from tests.unit.core.affinity.test_backend_chooser import (
+from tests.unit.core.affinity.chooser import (
     ADDRESS,
     COOKIE,
     HEADER,

@@ -11,14 +11,7 @@ from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import PoolName
-from tests.unit.core.affinity.test_backend_chooser import (
-    COOKIE,
-    HEADER,
-    NOW,
-    SECRET,
-    Backend,
-    World,
-)
+from tests.unit.core.affinity.chooser import COOKIE, HEADER, NOW, SECRET, Backend, World
 
 RELATED = ((PoolName("a"), "LB"), (PoolName("b"), "LB"))
 SHARED = replace(COOKIE, name="LB", shares_name=True, related=RELATED)

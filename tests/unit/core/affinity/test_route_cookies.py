@@ -4,15 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.core.affinity.test_backend_chooser import (
-    COOKIE,
-    NOW,
-    SECRET,
-    World,
-    cookie_field,
-    name,
-    pin_of,
-)
+from tests.unit.core.affinity.chooser import COOKIE, NOW, SECRET, World, cookie_field, name, pin_of
 
 
 def test_a_cookie_brings_back_a_pin_that_the_table_has_lost():

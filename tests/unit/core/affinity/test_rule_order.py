@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.core.affinity.rule_order import rule_without_keys
-from tests.unit.core.affinity.test_backend_chooser import ADDRESS, COOKIE, HEADER
+from tests.unit.core.affinity.chooser import ADDRESS, COOKIE, HEADER
 
 
 @pytest.mark.parametrize(

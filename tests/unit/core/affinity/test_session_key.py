@@ -9,17 +9,13 @@ from meshlb.core.affinity.session_key import (
     extract_given,
     hash_key,
 )
-from meshlb.core.protocols.http.request import RequestHead, RequestParser
+from meshlb.core.protocols.http.request import RequestHead
 from meshlb.model import KeySource, PoolName
+from tests.unit.core.affinity.chooser import request
 
 SECRET = bytes(range(32))
 
 NOW = 1_800_000_000
-
-
-def request(target: str = "/", *lines: str) -> RequestHead:
-    every = (f"GET {target} HTTP/1.1", "Host: a", *lines, "", "")
-    return RequestParser(drop_cookies=[b"LB"]).parse("\r\n".join(every).encode())
 
 
 def value(by: KeySource, name: str, head: RequestHead | None) -> bytes | None:

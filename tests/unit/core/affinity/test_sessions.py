@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
-from tests.unit.core.affinity.test_backend_chooser import (
+from tests.unit.core.affinity.chooser import (
     APP_COOKIE,
     COOKIE,
     NOW,

@@ -16,15 +16,7 @@ from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, NodeName, PoolName
 from meshlb.wire.messages import Rank
-from tests.unit.core.affinity.test_backend_chooser import (
-    ADDRESS,
-    COOKIE,
-    HEADER,
-    NOW,
-    SECRET,
-    Backend,
-    Table,
-)
+from tests.unit.core.affinity.chooser import ADDRESS, COOKIE, HEADER, NOW, SECRET, Backend, Table
 
 NAME = "canary+stable"
 JSESSIONID = KeyRule(by=KeySource.APP_COOKIE, name="JSESSIONID", ttl_s=1_200)

@@ -2,7 +2,7 @@ from meshlb.core.consensus.copying import Listing
 from meshlb.core.consensus.events import ChangeDone, RangeAsked
 from meshlb.core.consensus.state import Quorum
 from meshlb.wire.limits import KEY_BALLOTS_PER_MESSAGE_MAX
-from tests.unit.core.consensus.test_copying import A, B, CopyingVoter
+from tests.unit.core.consensus.copying_voter import A, B, CopyingVoter
 
 
 def listed(member: CopyingVoter, limit: int, **voters: CopyingVoter) -> list[bytes | None]:

@@ -6,26 +6,8 @@ from typing import Any
 import pytest
 
 from meshlb.core.expressions import expression_of
+from tests.unit.foreign_config.haproxy.samples import WITH_CHECKS, health
 from tests.unit.migration.importing import imported
-
-WITH_CHECKS = """
-defaults
-    mode %s
-frontend www
-    bind :80
-    default_backend app
-backend app
-    %s
-    server s1 10.0.0.1:80 check %s
-"""
-
-
-def health(lines: str, server: str = "", mode: str = "http") -> tuple[dict[str, Any], int]:
-    """The `health` of the pool without HAProxy's default time-out, and the number of notes."""
-    text = WITH_CHECKS % (mode, lines.replace("; ", "\n    "), server)
-    found = imported(text)
-    options = tomllib.loads(found.text)["pool"]["app"].get("health", {})
-    return dict(each for each in options.items() if each != ("timeout", "2s")), len(found.notes)
 
 
 @pytest.mark.parametrize(

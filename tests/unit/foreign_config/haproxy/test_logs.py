@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.foreign_config.nginx.test_logs import SYSLOG, carried_over
-from tests.unit.migration.importing import HAPROXY
+from tests.unit.foreign_config.samples import SYSLOG
+from tests.unit.migration.importing import HAPROXY, carried_over
 
 
 @pytest.mark.parametrize(

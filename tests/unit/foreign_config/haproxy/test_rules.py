@@ -20,8 +20,8 @@ from meshlb.foreign_config.routing.criteria import (
 )
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from tests.unit.foreign_config.haproxy.test_users import doors, listener_of, with_users
-from tests.unit.migration.importing import imported
+from tests.unit.foreign_config.haproxy.samples import doors, with_users
+from tests.unit.migration.importing import imported, listener_of
 
 
 class Asked(NamedTuple):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.unit.foreign_config.test_session_keys import key_in, pool_and_notes
-from tests.unit.migration.test_shared_sessions import haproxy
+from tests.unit.foreign_config.samples import haproxy
+from tests.unit.migration.importing import key_in, pool_and_notes
 
 TARGET = "/docs/Plan.v2/ws?token=1&room=Team%3A7-b"
 SET = "http-request set-"

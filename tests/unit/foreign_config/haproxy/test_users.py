@@ -1,66 +1,9 @@
 """The users of HAProxy in files for routes."""
 
-from typing import Any
-
 from meshlb.core.access.password_hashes import BCRYPT_BYTES_MAX, matches
-from meshlb.migration.convert import Conversion
-from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL, PASSWORD
+from tests.fakes.passwords import PASSWORD
+from tests.unit.foreign_config.haproxy.samples import SHA, WITH_USERS, doors, with_users
 from tests.unit.migration.importing import imported, listener_of
-
-SHA = HASH_BY_TOOL["mkpasswd -m sha-512"]
-WITH_USERS = f"""
-userlist staff
-    group admins users ali
-    group readers
-    user ali password {SHA}
-    user bo insecure-password "pa$word" groups readers
-    user old password JlKBx groups readers
-    user env insecure-password "${{NOT_THERE}}"
-userlist others
-    user kim insecure-password x
-defaults
-    mode http
-frontend www
-    bind :80
-    acl staff http_auth(staff)
-    acl admin http_auth_group(staff) admins
-    acl office src 10.0.0.0/8
-    %s
-    default_backend app
-backend app
-    server s1 10.0.0.1:80
-backend wiki
-    http-request auth unless {{ http_auth_group(staff) readers }}
-    http-request del-header Authorization
-    server s1 10.0.0.2:80
-"""
-
-
-def with_users(rule: str, *, has_files: bool = True) -> Conversion:
-    return imported(WITH_USERS % rule, has_files=has_files)
-
-
-def doors(found: Conversion) -> dict[str, str]:
-    """Who may come to each path of the new file, or the error that everybody gets there."""
-    listener = listener_of(found)
-    routes = listener.get("routes", [])
-    if "pool" in listener:
-        routes.append({"pool": listener["pool"]})
-    return {
-        _place_of(route): names_in(found, route["users_file"])
-        if "users_file" in route
-        else str(route.get("refuse", "all"))
-        for route in routes
-    }
-
-
-def _place_of(route: dict[str, Any]) -> str:
-    others = [f" but {each['path']}" for each in route.get("unless", ())]
-    return route.get("path", "/") + "".join(others)
-
-
-def names_in(found: Conversion, file: str) -> str:
-    return " ".join(line.partition(":")[0] for line in found.files[file].splitlines())
 
 
 def test_a_file_has_the_hashes_and_those_of_plain_passwords() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.foreign_config.test_session_keys import key_in, pool_and_notes
+from tests.unit.migration.importing import key_in, pool_and_notes
 
 
 def site(key: str = "$k", http: str = "", server: str = "", at: str = "/", here: str = "") -> str:

@@ -8,7 +8,7 @@ from meshlb.config import parse
 from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.foreign_config.nginx.logins import sign_in_of
 from meshlb.migration.convert import Conversion, convert_text
-from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL
+from tests.fakes.passwords import HASH_BY_TOOL
 from tests.unit.migration.importing import imported, listener_of
 
 LOCATIONS = """

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.migration.importing import imported, listener_of
+from tests.unit.foreign_config.samples import SYSLOG
+from tests.unit.migration.importing import carried_over, imported, listener_of
 
 NGINX = "http { %s server { listen 80; location / { proxy_pass http://10.0.0.1; } %s } }"
 ERRORS = "map $status $bad { %s } access_log /dev/stdout combined if=$bad;"
@@ -19,13 +20,6 @@ spec:
       paths:
       - {path: /a, pathType: Prefix, backend: {service: {name: app, port: {number: 80}}}}
 """
-SYSLOG = "syslog:server=192.0.2.1:514,facility=local0"
-
-
-def carried_over(text: str) -> tuple[dict[str, Any], str]:
-    found = imported(text)
-    options = {k: v for k, v in listener_of(found).items() if k.startswith(("access_log", "trac"))}
-    return options, "\n".join(found.notes.lines())
 
 
 @pytest.mark.parametrize("listen", ["53", "53 udp"])

@@ -1,6 +1,6 @@
 """The access lists of a `squid.conf`."""
 
-from tests.unit.foreign_config.squid.test_ports import ALLOW, OPEN, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, OPEN, PORT
 from tests.unit.migration.importing import imported, listener_of
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.foreign_config.squid.test_ports import ALLOW, CLOSED, OPEN, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, CLOSED, OPEN, PORT
 from tests.unit.migration.importing import imported, listener_of
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.foreign_config.squid.test_ports import ALLOW, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, PORT
 from tests.unit.migration.importing import imported, listener_of
 
 

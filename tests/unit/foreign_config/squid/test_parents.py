@@ -1,6 +1,6 @@
 """The parents in a `squid.conf`."""
 
-from tests.unit.foreign_config.squid.test_ports import ALLOW, CLOSED, OFFICE, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, CLOSED, OFFICE, PORT
 from tests.unit.migration.importing import imported, listener_of
 
 

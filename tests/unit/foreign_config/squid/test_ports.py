@@ -1,13 +1,7 @@
 """What a `squid.conf` becomes; `tests/peers/test_squid_import.py` asks Squid itself."""
 
-from pathlib import Path
-
+from tests.unit.foreign_config.squid.samples import ALLOW, PORT
 from tests.unit.migration.importing import imported, listener_of
-
-OFFICE = Path(__file__).with_name("office.conf")
-PORT = "http_port 3128\n"
-ALLOW = "\nhttp_access allow all\n"
-OPEN, CLOSED = {"allow": ["*:*"], "private": True}, {"deny": ["*:*"]}
 
 
 def test_only_a_port_of_a_forward_proxy_that_allows_something_becomes_a_listener():

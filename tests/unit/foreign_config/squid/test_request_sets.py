@@ -1,6 +1,6 @@
 """The limit on the rules that one line becomes."""
 
-from tests.unit.foreign_config.squid.test_ports import ALLOW, CLOSED, OPEN, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, CLOSED, OPEN, PORT
 from tests.unit.migration.importing import imported, listener_of
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.migration.convert import convert
-from tests.unit.foreign_config.squid.test_ports import ALLOW, OPEN, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, OPEN, PORT
 from tests.unit.migration.importing import listener_of
 
 

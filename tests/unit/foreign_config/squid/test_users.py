@@ -1,6 +1,6 @@
 """The users of a `squid.conf`."""
 
-from tests.unit.foreign_config.squid.test_ports import ALLOW, CLOSED, OPEN, PORT
+from tests.unit.foreign_config.squid.samples import ALLOW, CLOSED, OPEN, PORT
 from tests.unit.migration.importing import imported, listener_of
 
 

@@ -2,17 +2,32 @@
 
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import re2
 
+from meshlb.config import parse
 from meshlb.config.schema import KubernetesSettings, RouteSettings
+from meshlb.core.protocols.http.request import RequestParser
 from meshlb.kubernetes.api import Object
+from meshlb.kubernetes.gateway import status
 from meshlb.kubernetes.gateway.objects import ObjectId, RouteFindings
 from meshlb.kubernetes.kinds import GATEWAY_KINDS, Name
+from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.peers.harness import gateways
-from tests.peers.harness.gateways import gateway, gateway_class, listener, prefix, route, to
-from tests.unit.kubernetes.test_ingresses import PORT_80, Cluster, named
+from tests.peers.harness.gateways import (
+    exact,
+    gateway,
+    gateway_class,
+    listener,
+    prefix,
+    ref,
+    route,
+    to,
+)
+from tests.unit.kubernetes.cluster import NODE, PORT_80, Cluster, named
+from tests.unit.kubernetes.translation.cluster import CHALLENGE
 
 SHARED = "meshlb/meshlb"
 """The Gateway that stands for the file's listeners."""
@@ -23,6 +38,8 @@ SETTINGS = KubernetesSettings(
     gateway=SHARED,
     gateway_service=SHARED,
 )
+CLOSED = {"auth-type": "basic", "auth-secret": "missing"}
+TO_HTTPS = {"filters": [{"type": "RequestRedirect", "requestRedirect": {"scheme": "https"}}]}
 
 
 def for_all(name: str = "http", **more: object) -> Object:
@@ -98,3 +115,57 @@ class GatewayCluster(Cluster):
         """Return what each parent says about a route."""
         parents = self.found(name, kind).parents
         return [each.refused.reason if each.refused else "Accepted" for each in parents]
+
+
+def cas(*names: str, kind: str = "ConfigMap") -> dict:
+    return {"caCertificateRefs": [{"group": "", "kind": kind, "name": each} for each in names]}
+
+
+def policy(created: str, section: str = "", **validation: object) -> dict:
+    target = {"group": "", "kind": "Service", "name": "app", "sectionName": section}
+    validation = {"hostname": f"of-{created}.test", **cas("good"), **validation}
+    return {"created": created, "spec": {"targetRefs": [target], "validation": validation}}
+
+
+def for_tls(secret: str, **more: object) -> Object:
+    tls = {"certificateRefs": [ref(secret)]}
+    return for_all("https", protocol="HTTPS", port=443, tls=tls, **more)
+
+
+class MixedCluster(GatewayCluster):
+    def rule(self, name: str, *matches: Any, kind: str = "HTTPRoute", **more: Any) -> None:
+        self.service(name)
+        rule = to(named(name).name, *matches, **more)
+        self.put(route(str(named(name)), SHARED, rule, kind=kind, hostnames=["a.test"]))
+
+    def solver(self, kind: str, name: str) -> None:
+        if kind == "route":
+            self.rule(name, exact(CHALLENGE))
+        else:
+            says = {"whitelist-source-range": "0.0.0.0/0,::/0"}
+            self.ingress(name, f"a.test{CHALLENGE}=solver", says)
+
+    def add_https(self, host: str = "a.test") -> None:
+        self.certificate("meshlb/tls", host)
+        self.translator.changed.secrets.add(named("meshlb/tls"))
+        self.put(gateway(SHARED, for_all(), for_tls("tls")))
+
+    def ask(
+        self, path: str, field: str = "A: b", *, host: str = "a.test", tls: bool = False
+    ) -> object:
+        """Return the Service or the status that answers."""
+        self.translator.translate()
+        whole = self.translator.routes.add_to(parse(NODE.format(more=""), directory=self.folder))
+        pools: Any = {
+            name: SimpleNamespace(name=name, connector=name, cookie_name=None, settings=each)
+            for name, each in whole.pools.items()
+        }
+        head = f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{field}\r\n\r\n"
+        request = RequestParser().parse(head.encode())
+        assert request is not None
+        table = ListenerPools(whole.listeners[tls], pools, sites=whole.sites).routes
+        found = table.answering(request, client=b"192.0.2.1", secure=tls)
+        return found.pool.name.split("_")[1] if found.pool else found.action.status
+
+    def said(self, name: str) -> str:
+        return str(status.of_route(self.found(name))["parents"][0]["conditions"][0]["message"])

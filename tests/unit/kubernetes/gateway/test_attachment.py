@@ -4,13 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.peers.harness.gateways import (
-    gateway,
-    listener,
-    ref,
-)
+from tests.peers.harness.gateways import gateway, listener, ref
+from tests.unit.kubernetes.cluster import named
 from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster, for_all
-from tests.unit.kubernetes.test_ingresses import named
 
 
 @pytest.fixture

@@ -10,17 +10,7 @@ from meshlb.kubernetes.gateway.policies import services_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import BACKEND_CA_BYTES_MAX, SecretFiles
 from tests.fakes.certificates import Authority
-from tests.unit.kubernetes.gateway.cluster import GatewayCluster
-
-
-def cas(*names: str, kind: str = "ConfigMap") -> dict:
-    return {"caCertificateRefs": [{"group": "", "kind": kind, "name": each} for each in names]}
-
-
-def policy(created: str, section: str = "", **validation: object) -> dict:
-    target = {"group": "", "kind": "Service", "name": "app", "sectionName": section}
-    validation = {"hostname": f"of-{created}.test", **cas("good"), **validation}
-    return {"created": created, "spec": {"targetRefs": [target], "validation": validation}}
+from tests.unit.kubernetes.gateway.cluster import GatewayCluster, cas, policy
 
 
 def translate(folder: Path, port: int = 443, **policies: dict) -> BackendTls:

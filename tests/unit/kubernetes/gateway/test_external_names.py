@@ -6,8 +6,8 @@ import pytest
 
 from meshlb.kubernetes.kinds import SERVICES
 from tests.peers.harness.gateways import grant
-from tests.unit.kubernetes.gateway.test_table import MixedCluster
-from tests.unit.kubernetes.test_ingresses import named
+from tests.unit.kubernetes.cluster import named
+from tests.unit.kubernetes.gateway.cluster import MixedCluster
 
 
 @pytest.fixture

@@ -6,17 +6,9 @@ from pathlib import Path
 import pytest
 
 from meshlb.kubernetes.ingresses import NAMESPACE_PATHS_MAX, IngressTranslator
-from tests.peers.harness.gateways import (
-    exact,
-    gateway,
-    grant,
-    ref,
-    route,
-    tls_listener,
-    to,
-)
+from tests.peers.harness.gateways import exact, gateway, grant, ref, route, tls_listener, to
+from tests.unit.kubernetes.cluster import named
 from tests.unit.kubernetes.gateway.cluster import SETTINGS, SHARED, GatewayCluster, for_all
-from tests.unit.kubernetes.test_ingresses import named
 
 
 @pytest.fixture

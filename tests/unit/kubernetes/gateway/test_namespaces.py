@@ -9,11 +9,10 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import SERVICES
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.peers.harness.gateways import gateway, pairs, prefix, ref, route, to
-from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster, for_all
-from tests.unit.kubernetes.test_ingresses import OFFICE, named
+from tests.unit.kubernetes.cluster import OFFICE, named
+from tests.unit.kubernetes.gateway.cluster import CLOSED, SHARED, GatewayCluster, for_all, for_tls
 
 Way = Callable[[GatewayCluster], None]
-CLOSED = {"auth-type": "basic", "auth-secret": "missing"}
 
 
 @pytest.fixture
@@ -36,11 +35,6 @@ def by_filter(kind: str, **settings: object) -> Way:
 
 def by_ingress(says: dict[str, str], places: str = "a.test/", **spec: object) -> Way:
     return lambda cluster: cluster.ingress("other/i", places, says, **spec)
-
-
-def for_tls(secret: str, **more: object) -> Object:
-    tls = {"certificateRefs": [ref(secret)]}
-    return for_all("https", protocol="HTTPS", port=443, tls=tls, **more)
 
 
 BY_GATEWAY_API: dict[str, Way] = {

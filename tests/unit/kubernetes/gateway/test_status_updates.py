@@ -1,12 +1,7 @@
 """Reading and writing objects of the Gateway API at a server that changes; the time is virtual."""
 
-import json
-import math
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
-import httpx
 import pytest
 import trio
 
@@ -20,85 +15,13 @@ from meshlb.kubernetes.gateway.objects import (
 )
 from meshlb.kubernetes.gateway.status import ENTRIES_MAX, MESSAGE_CHARACTERS_MAX
 from meshlb.kubernetes.ingresses import IngressFindings
-from meshlb.kubernetes.kinds import CA_CONFIG_MAPS, HTTP_ROUTES, INGRESSES, Name, gateway_places
-from meshlb.kubernetes.mirror import LOOK_EVERY_S, UNDEFINED_S_MIN, Mirror
-from meshlb.kubernetes.reports import IngressReports
-from tests.unit.kubernetes.test_refusals import FakeApiServer, is_ready, refusal
+from meshlb.kubernetes.kinds import CA_CONFIG_MAPS, HTTP_ROUTES, Name
+from meshlb.kubernetes.mirror import LOOK_EVERY_S, UNDEFINED_S_MIN
+from tests.unit.kubernetes.api_server import NAME, OWN, PLACES, GatewayServer, is_ready
 
 pytestmark = pytest.mark.usefixtures("no_threads")
 
-OWN, NAME = "meshlb.io/gateway", Name("shop", "app")
-PLACES = [(INGRESSES, ""), *gateway_places(())]
 FOREIGN = {"controllerName": "other.test/x", "parentRef": {"name": "theirs"}, "conditions": []}
-
-
-class GatewayServer(FakeApiServer):
-    """Has at most one object of each kind, and refuses the URLs that contain a key of `refused`."""
-
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self.settings = self.settings.model_copy(update={"gateway_controller": OWN})
-        self.folder, self.answer = folder, self._answer
-        self.objects, self.refused, self.watches = {}, {}, {}
-        self.admit = lambda status: status
-        self.findings = IngressFindings()
-        self.put("httproutes")
-
-    def put(self, plural: str, generation: int = 1, **parts: dict) -> dict:
-        old = self.objects.get(plural, {"metadata": {"resourceVersion": "0"}, "status": {}})
-        version = str(int(old["metadata"]["resourceVersion"]) + 1)
-        metadata = {"uid": "1", "creationTimestamp": "2026", "generation": generation}
-        metadata |= {**NAME._asdict(), "resourceVersion": version}
-        new = self.objects[plural] = {**old, "metadata": metadata, **parts}
-        if plural in self.watches:
-            line = json.dumps({"type": "MODIFIED", "object": new}) + "\n"
-            self.watches[plural].send_nowait(line.encode())
-        return new
-
-    async def _answer(self, request: httpx.Request) -> httpx.Response | None:
-        for part, code in self.refused.items():
-            if part in str(request.url):
-                return refusal(code)
-        plural = request.url.path.removesuffix("/app/status").rpartition("/")[2]
-        if request.method == "PATCH":
-            patch = json.loads(request.content)
-            if (status := self.admit(patch["status"])) is None:
-                return refusal(422)
-            old = self.objects[plural]
-            if not patch.get("metadata", {}).items() <= old["metadata"].items():
-                return refusal(409)
-            new = self.put(plural, old["metadata"]["generation"], status=old["status"] | status)
-            return httpx.Response(200, json=new)
-        if "watch" in request.url.params:
-            self.watches[plural], lines = trio.open_memory_channel(math.inf)
-            return httpx.Response(200, content=lines)
-        items = [self.objects[plural]] if plural in self.objects else []
-        return httpx.Response(200, json={"metadata": {"resourceVersion": "1"}, "items": items})
-
-    @property
-    def parents(self) -> list[dict]:
-        return self.objects["httproutes"]["status"].get("parents", [])
-
-    async def translate(self, mirror: Mirror, **faults: Fault) -> None:
-        """Report the route as accepted, and wait for the writes."""
-        await trio.sleep(1)
-        parent = RouteParent({"name": "ours"}, Name("shop", "ours"))
-        route = RouteFindings(mirror.get(HTTP_ROUTES, NAME), (parent, parent), **faults)
-        found = GatewayFindings(routes={ObjectId("HTTPRoute", NAME): route})
-        self.findings, self.reports.in_force = IngressFindings(gateway=found), found
-        await trio.sleep(40)
-
-    @asynccontextmanager
-    async def node(self, *, saves: bool = False) -> AsyncIterator[Mirror]:
-        mirror = Mirror(self, self.folder / "copy" if saves else None)
-        reports = self.reports = IngressReports(mirror, self.settings, "node")
-        mirror.follow(PLACES)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(mirror.run)
-            nursery.start_soon(reports.run, lambda: self.findings)
-            yield mirror
-            assert reports.fault == ""
-            nursery.cancel_scope.cancel()
 
 
 @pytest.fixture

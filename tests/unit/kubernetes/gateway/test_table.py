@@ -1,62 +1,15 @@
 """One table for the Ingress objects and the routes of a host, as a listener searches it."""
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from meshlb.config import parse
-from meshlb.core.protocols.http.request import RequestParser
-from meshlb.kubernetes.gateway import status
 from meshlb.kubernetes.gateway.summary import GatewaySummary
-from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from tests.peers.harness.gateways import exact, gateway, prefix, ref, route, to
-from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster, for_all
-from tests.unit.kubernetes.gateway.test_namespaces import CLOSED, for_tls
-from tests.unit.kubernetes.test_ingresses import NODE, OFFICE, SERVICE, named
+from tests.peers.harness.gateways import exact, gateway, prefix, ref, route
+from tests.unit.kubernetes.cluster import OFFICE, SERVICE, named
+from tests.unit.kubernetes.gateway.cluster import CLOSED, SHARED, TO_HTTPS, MixedCluster, for_all
 from tests.unit.kubernetes.translation.cluster import CHALLENGE, PATTERN, TLS
-
-TO_HTTPS = {"filters": [{"type": "RequestRedirect", "requestRedirect": {"scheme": "https"}}]}
-
-
-class MixedCluster(GatewayCluster):
-    def rule(self, name: str, *matches: Any, kind: str = "HTTPRoute", **more: Any) -> None:
-        self.service(name)
-        rule = to(named(name).name, *matches, **more)
-        self.put(route(str(named(name)), SHARED, rule, kind=kind, hostnames=["a.test"]))
-
-    def solver(self, kind: str, name: str) -> None:
-        if kind == "route":
-            self.rule(name, exact(CHALLENGE))
-        else:
-            says = {"whitelist-source-range": "0.0.0.0/0,::/0"}
-            self.ingress(name, f"a.test{CHALLENGE}=solver", says)
-
-    def add_https(self, host: str = "a.test") -> None:
-        self.certificate("meshlb/tls", host)
-        self.translator.changed.secrets.add(named("meshlb/tls"))
-        self.put(gateway(SHARED, for_all(), for_tls("tls")))
-
-    def ask(
-        self, path: str, field: str = "A: b", *, host: str = "a.test", tls: bool = False
-    ) -> object:
-        """Return the Service or the status that answers."""
-        self.translator.translate()
-        whole = self.translator.routes.add_to(parse(NODE.format(more=""), directory=self.folder))
-        pools: Any = {
-            name: SimpleNamespace(name=name, connector=name, cookie_name=None, settings=each)
-            for name, each in whole.pools.items()
-        }
-        head = f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{field}\r\n\r\n"
-        request = RequestParser().parse(head.encode())
-        assert request is not None
-        table = ListenerPools(whole.listeners[tls], pools, sites=whole.sites).routes
-        found = table.answering(request, client=b"192.0.2.1", secure=tls)
-        return found.pool.name.split("_")[1] if found.pool else found.action.status
-
-    def said(self, name: str) -> str:
-        return str(status.of_route(self.found(name))["parents"][0]["conditions"][0]["message"])
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from meshlb.config.schema import KubernetesSettings
 from meshlb.kubernetes.controller import IngressController
 from meshlb.kubernetes.mirror import LOOK_EVERY_S, Mirror
 from tests.peers.harness.gateways import listener, route, to
-from tests.unit.kubernetes.gateway.test_backend_tls import cas, policy
-from tests.unit.kubernetes.gateway.test_status_updates import NAME, OWN, GatewayServer
+from tests.unit.kubernetes.api_server import NAME, OWN, GatewayServer
+from tests.unit.kubernetes.gateway.cluster import cas, policy
 
 POLICIES = "backendtlspolicies"
 

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from meshlb.config.schema import ListenerSettings
+from meshlb.config.schema import ListenerSettings, RouteSettings
 from meshlb.kubernetes.hosts import HostRoutes, HostTranslator, parts_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
@@ -17,6 +17,7 @@ PATTERN = {"use-regex": "true"}
 TLS = [{"hosts": ["a.test"]}]
 CHALLENGE = "/.well-known/acme-challenge/token"
 Ingress = tuple[Name, dict[str, Any]]
+COOKIE = {"affinity": "cookie"}
 
 
 class Named:
@@ -62,3 +63,28 @@ def answers(made: HostRoutes, *paths: str, **request: Any) -> list[str]:
 def told(made: HostRoutes) -> dict[str, str]:
     notes = {name.name: " ".join(each) for name, each in made.notes.items()}
     return notes | {name.name: f"rejected: {why}" for name, why in made.rejected.items()}
+
+
+def canary(name: str = "new", paths: str = "/", **says: str) -> Ingress:
+    annotations = {f"canary-{key.replace('_', '-')}": value for key, value in says.items()}
+    return ingress(name, paths, {"canary": "true", **annotations})
+
+
+def shown(route: RouteSettings) -> str:
+    """A route such as `X-Beta ^always$: new`, with the Services in place of their pools."""
+    conditions = [pair for each in route.also for pair in (*each.header_regex, *each.cookie_regex)]
+    target = str(route.split or route.pool or route.refuse or route.redirect)
+    target = target.replace("shop_", "").replace("_80", "").replace("_MESHLB", "")
+    return "".join(f"{name} {expression}: " for name, expression in conditions) + target
+
+
+def table(made: HostRoutes) -> list[str]:
+    return [shown(route) for route in made.secure]
+
+
+def note(made: HostRoutes, name: str) -> str:
+    return " ".join(made.notes[Name(*name.split("/"))])
+
+
+def numbered_paths(count: int) -> str:
+    return " ".join(f"/new/{number}" for number in range(count))

@@ -2,33 +2,16 @@
 
 import pytest
 
-from meshlb.config.schema import RouteSettings
-from meshlb.kubernetes.hosts import HostRoutes
 from meshlb.kubernetes.kinds import Name
-from tests.unit.kubernetes.translation.cluster import LOGIN, OFFICE, Ingress, ingress, translated
-
-COOKIE = {"affinity": "cookie"}
-
-
-def canary(name: str = "new", paths: str = "/", **says: str) -> Ingress:
-    annotations = {f"canary-{key.replace('_', '-')}": value for key, value in says.items()}
-    return ingress(name, paths, {"canary": "true", **annotations})
-
-
-def shown(route: RouteSettings) -> str:
-    """A route such as `X-Beta ^always$: new`, with the Services in place of their pools."""
-    conditions = [pair for each in route.also for pair in (*each.header_regex, *each.cookie_regex)]
-    target = str(route.split or route.pool or route.refuse or route.redirect)
-    target = target.replace("shop_", "").replace("_80", "").replace("_MESHLB", "")
-    return "".join(f"{name} {expression}: " for name, expression in conditions) + target
-
-
-def table(made: HostRoutes) -> list[str]:
-    return [shown(route) for route in made.secure]
-
-
-def note(made: HostRoutes, name: str) -> str:
-    return " ".join(made.notes[Name(*name.split("/"))])
+from tests.unit.kubernetes.translation.cluster import (
+    COOKIE,
+    LOGIN,
+    OFFICE,
+    canary,
+    ingress,
+    table,
+    translated,
+)
 
 
 @pytest.mark.parametrize(

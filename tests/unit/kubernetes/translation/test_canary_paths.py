@@ -4,11 +4,14 @@ import pytest
 
 from meshlb.kubernetes.kinds import Name
 from tests.unit.kubernetes.translation.cluster import (
+    COOKIE,
     OFFICE,
+    canary,
     ingress,
+    note,
+    table,
     translated,
 )
-from tests.unit.kubernetes.translation.test_canaries import COOKIE, canary, note, table
 
 
 def test_only_annotations_that_differ_from_those_of_the_primary_get_a_note() -> None:

@@ -7,7 +7,7 @@ import pytest
 from meshlb.config import parse
 from meshlb.config.schema.client_checks import ChecksByHost
 from tests.fakes.certificates import Authority
-from tests.unit.kubernetes.test_ingresses import NODE, Cluster
+from tests.unit.kubernetes.cluster import NODE, Cluster
 
 SECRET = {"auth-tls-secret": "shop/ca"}
 

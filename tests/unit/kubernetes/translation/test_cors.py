@@ -1,8 +1,7 @@
 """What `enable-cors` becomes."""
 
 from meshlb.kubernetes.translation.cors import WORDS_MAX
-from tests.unit.kubernetes.translation.cluster import OFFICE, ingress, translated
-from tests.unit.kubernetes.translation.test_canaries import note
+from tests.unit.kubernetes.translation.cluster import OFFICE, ingress, note, translated
 
 
 def test_cors_applies_to_refusals_too_and_leaves_out_an_invalid_origin() -> None:

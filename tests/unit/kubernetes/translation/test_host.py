@@ -30,6 +30,7 @@ from tests.unit.kubernetes.translation.cluster import (
     answers,
     backend,
     ingress,
+    numbered_paths,
     told,
     translated,
 )
@@ -45,10 +46,6 @@ def test_only_an_object_without_rules_gets_unknown_hosts() -> None:
 
 def networks(count: int) -> dict[str, str]:
     return {"denylist-source-range": ",".join(f"10.0.{n >> 8}.{n & 255}" for n in range(count))}
-
-
-def numbered_paths(count: int) -> str:
-    return " ".join(f"/new/{number}" for number in range(count))
 
 
 NEWER = {

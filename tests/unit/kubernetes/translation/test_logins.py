@@ -7,7 +7,7 @@ import pytest
 from meshlb.config.loader import read_users
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.logins import FIELDS_MAX, URL_CHARACTERS_MAX
-from tests.unit.kubernetes.test_ingresses import USER, Cluster, named
+from tests.unit.kubernetes.cluster import USER, Cluster, named
 from tests.unit.kubernetes.translation.cluster import (
     CHALLENGE,
     LOGIN,

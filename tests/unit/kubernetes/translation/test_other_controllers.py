@@ -3,22 +3,8 @@
 import pytest
 
 from meshlb.kubernetes.translation.other_controllers import why_open
-from meshlb.migration.convert import Conversion
+from tests.unit.foreign_config.samples import INGRESS, annotated
 from tests.unit.migration.importing import imported
-
-INGRESS = """
-kind: Ingress
-metadata:
-  name: shop
-  annotations:
-    %s: '%s'
-spec:
-  rules:
-  - host: shop.example
-    http:
-      paths:
-      - {path: /*, backend: {service: {name: %s, port: {%s}}}}
-"""
 
 CLOSED = """
 alb.ingress.kubernetes.io/auth-type cognito
@@ -84,11 +70,6 @@ nginx.ingress.kubernetes.io/whitelist-source-range 0.0.0.0/0
 nginx.ingress.kubernetes.io/whitelist-source-range 10.0.0.0/8
 ingress.kubernetes.io/whitelist-source-range 10.0.0.0/8
 """
-
-
-def annotated(key: str, value: str, service: str = "shop", port: str = "number: 80") -> Conversion:
-    text = INGRESS % (key, value, service, port)
-    return imported(text)
 
 
 @pytest.mark.parametrize("kind", ["closed", "noted", "silent"])

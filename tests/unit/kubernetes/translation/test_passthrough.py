@@ -3,8 +3,15 @@
 import pytest
 
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from tests.unit.kubernetes.translation.cluster import LOGIN, OFFICE, ingress, translated
-from tests.unit.kubernetes.translation.test_canaries import COOKIE, note, table
+from tests.unit.kubernetes.translation.cluster import (
+    COOKIE,
+    LOGIN,
+    OFFICE,
+    ingress,
+    note,
+    table,
+    translated,
+)
 
 PASSTHROUGH = {"ssl-passthrough": "true"}
 

@@ -2,8 +2,13 @@
 
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import PATHS_MAX
-from tests.unit.kubernetes.translation.cluster import OFFICE, answers, ingress, translated
-from tests.unit.kubernetes.translation.test_host import numbered_paths
+from tests.unit.kubernetes.translation.cluster import (
+    OFFICE,
+    answers,
+    ingress,
+    numbered_paths,
+    translated,
+)
 
 
 def test_an_object_with_too_many_guarded_paths_closes_its_own_namespace() -> None:

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.kubernetes.translation.test_other_controllers import INGRESS, annotated
+from tests.unit.foreign_config.samples import INGRESS, annotated
 from tests.unit.migration.importing import imported, listener_of
 
 

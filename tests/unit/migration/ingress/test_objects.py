@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.schema import RouteSettings
-from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL
+from tests.fakes.passwords import HASH_BY_TOOL
 from tests.unit.migration.importing import http_answer, imported, served
 
 INGRESS = """

@@ -2,7 +2,6 @@
 
 import time
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,43 +10,13 @@ from trio.testing import MockClock
 
 from meshlb.model import Address, MemberState
 from meshlb.monitoring.findings.finding import ERROR, Finding
-from meshlb.monitoring.findings.finding_reports import (
-    DETAILS_EVERY_S,
-    FINDINGS,
-    PAGES_MAX,
-    STALE_S,
-    FindingReports,
-)
-from meshlb.monitoring.findings.verdict import (
-    KEPT_OF_A_KIND_MAX,
-    SHARED_OF_A_KIND_MAX,
-    ClusterVerdict,
-)
+from meshlb.monitoring.findings.finding_reports import DETAILS_EVERY_S, FINDINGS, PAGES_MAX, STALE_S
+from meshlb.monitoring.findings.verdict import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX
 from meshlb.views import iso_time
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 from meshlb.wire.topics import pack
 from tests.fakes.mesh import a_member
-
-FULL = Finding(ERROR, "disk", "The disk is full")
-
-
-class Echo:
-    """Returns each posting to its sender, as if it came from the member `b`."""
-
-    def __init__(self) -> None:
-        self.payloads: list[bytes] = []
-        self.reports = FindingReports(SimpleNamespace(broadcasts=self, best_effort=self))
-
-    def handle(self, topic: object, handler: Any, gone: object) -> None:
-        self.receive = handler
-
-    def watch(self, opened: Any, closed: Any) -> None:
-        self.opened, self.closed = opened, closed
-
-    def post(self, topic: Any, *pages: object, to: object) -> None:
-        for page in pages:
-            self.payloads.append(topic.pack(page))
-            self.receive("b", topic.unpack(self.payloads[-1]))
+from tests.unit.monitoring.findings.echoed_verdict import FULL, Echo, verdict_with
 
 
 async def test_a_report_outlasts_an_upgrade_but_not_a_death(autojump_clock: MockClock) -> None:
@@ -97,19 +66,6 @@ def test_a_finding_may_lack_its_grade_or_have_further_fields() -> None:
     row = ["disk-1", "disk", True, "Full", "", 0, 1, {}, [], [], []]
     page = FINDINGS.unpack(pack([0, True, [row, [*row, 2], [*row, 2, "later"]]]))
     assert [each.grade for each in page.findings] == [0, 2, 2]
-
-
-def verdict_with(echo: Echo, members: Any = ()) -> ClusterVerdict:
-    overrides = SimpleNamespace(settings=lambda _: [])
-    return ClusterVerdict(
-        SimpleNamespace(
-            name="a",
-            broadcasts=echo,
-            best_effort=echo,
-            overrides=overrides,
-            members=lambda: members,
-        )
-    )
 
 
 async def test_members_do_not_hear_of_a_node_that_is_not_ready_for_a_moment() -> None:

@@ -16,6 +16,7 @@ from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
 from meshlb.monitoring.findings.earlier_releases import as_muted, former_ids
 from meshlb.monitoring.findings.finding import ERROR, Finding, id_of
+from meshlb.monitoring.findings.finding_reports import STALE_S
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
 from meshlb.monitoring.findings.mutes import with_mutes
@@ -25,7 +26,7 @@ from meshlb.monitoring.rules.all_rules import findings_of
 from meshlb.monitoring.rules.evidence import BackendFacts
 from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
-from tests.unit.monitoring.findings.test_finding_reports import FULL, STALE_S, Echo, verdict_with
+from tests.unit.monitoring.findings.echoed_verdict import FULL, Echo, verdict_with
 
 WELL = asdict(FakeNode().status()) | {"voters": ()}
 TODAY, DAY = datetime(2026, 1, 1, tzinfo=UTC), timedelta(days=1)

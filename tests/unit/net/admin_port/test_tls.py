@@ -24,7 +24,7 @@ from meshlb.net.admin_port.tls import AdminTls
 from meshlb.net.descriptors import left_to_strangers
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
-from tests.unit.cli.setup.test_authority import NODE, made_files
+from tests.unit.cli.setup.first_steps import NODE, made_files
 
 
 async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_path: Path) -> None:

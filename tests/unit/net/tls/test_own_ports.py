@@ -7,7 +7,7 @@ from meshlb.config import load
 from meshlb.config.certificates.loading import served_names
 from meshlb.net.tls.own_ports import port_tls
 from meshlb.net.tls.to_clients import TicketContext
-from tests.unit.cli.setup.test_authority import NODE, made_files
+from tests.unit.cli.setup.first_steps import NODE, made_files
 
 OWN = """\
 node.name = "LB-1"

@@ -1,9 +1,7 @@
 """Who passes a listener's handshake, and for how long a session is resumed."""
 
-import socket
 import ssl
 import time
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import product
@@ -15,61 +13,13 @@ import pytest
 from cryptography import x509
 
 from meshlb.config.certificates.loading import Authorities
-from meshlb.config.schema.tls import TlsHostSettings, TlsSettings
 from meshlb.core.protocols.tls.client_identity import read_identity
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
-from meshlb.net.tls.to_clients import ServerTls, late_refusal
-from tests.fakes.certificates import DAY, Authority, Files
+from meshlb.net.tls.to_clients import ServerTls
+from tests.fakes.certificates import DAY, Authority
+from tests.unit.net.tls.devices import VERSIONS, Device, listener
 
 pytestmark = pytest.mark.skipif(openssl_of_python() is None, reason="OpenSSL 3 is not installed")
-
-VERSIONS = (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3)
-
-
-def listener(*trusted: Authority, lists: bytes = b"", by_host: bool = False, **more) -> ServerTls:
-    folder, own = trusted[0].directory, trusted[0].sign("a.test")
-    ca, crl = folder / "trusted", folder / "lists"
-    ca.write_bytes(b"".join(each.ca.read_bytes() for each in trusted))
-    crl.write_bytes(lists)
-    demands: dict = {"client_ca": ca, "client_crl": crl if lists else None}
-    if by_host:
-        demands = {"hosts": (TlsHostSettings.model_construct(names=("a.test",), **demands),)}
-    settings = TlsSettings.model_construct(cert=own.cert, key=own.key, **demands, **more)
-    return ServerTls(settings, listener="web", protocols=(), secrets=(b"s" * 32,), now=time.time)
-
-
-class Device:
-    """A client that offers its latest session."""
-
-    def __init__(self, own: Files, *issuers: Authority, version=VERSIONS[1]) -> None:
-        chain = own.cert.with_suffix(".chain")
-        chain.write_bytes(own.cert.read_bytes() + b"".join(i.ca.read_bytes() for i in issuers))
-        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.context.check_hostname, self.context.verify_mode = False, ssl.CERT_NONE
-        self.context.maximum_version = version
-        self.context.load_cert_chain(chain, own.key)
-        self.session: ssl.SSLSession | None = None
-
-    def visit(self, tls: ServerTls) -> str:
-        """Return "full", "resumed", or the reason of the refusal."""
-        near, far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        near.setblocking(False)
-        client = self.context.wrap_socket(
-            near, server_hostname="a.test", session=self.session, do_handshake_on_connect=False
-        )
-        with client, tls.wrap(far) as server:
-            try:
-                for step in (*(client.do_handshake, server.shake_hands) * 3, client.recv):
-                    with suppress(ssl.SSLWantReadError):
-                        step()
-            except ssl.SSLCertVerificationError as error:
-                return error.verify_message
-            self.session = client.session
-            refusal = None if server.host else late_refusal(server.tls)
-            self.late_refusal = refusal[1] if refusal else ""
-            with suppress(ssl.SSLWantReadError):
-                client.unwrap()
-            return "resumed" if server.tls.session_reused else "full"
 
 
 def _with_sessions(folder: Path, brief: str, lasts: timedelta) -> list[tuple[Device, ServerTls]]:

@@ -12,8 +12,7 @@ from meshlb.config import parse
 from meshlb.core.addresses.dns_answers import NodeStanding
 from meshlb.model import MemberState, NodeName
 from meshlb.node.addresses.delegated_names import DelegatedNames
-from tests.unit.config.test_dns import DNS
-from tests.unit.config.test_loader import CONTRACT
+from tests.unit.config.samples import CONTRACT, DNS
 
 OWN, OTHER = "10.0.0.1", "10.0.0.2"
 

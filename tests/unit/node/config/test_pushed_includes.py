@@ -10,11 +10,10 @@ from trio.testing import MockClock
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import AdminError, ConfigError
 from meshlb.node.config.pushed_includes import changes_for
-from tests.unit.config.test_includes import MAIN, team, write_files
-from tests.unit.config.test_loader import MINIMAL
-from tests.unit.node.config.test_pushing import NAMES, Cluster, Member
-from tests.unit.node.config.test_pushing import clock as clock
-from tests.unit.node.config.test_pushing import cluster as cluster
+from tests.unit.config.samples import MAIN, MINIMAL, team, write_files
+from tests.unit.node.config.pushing_cluster import NAMES, Cluster, Member
+from tests.unit.node.config.pushing_cluster import clock as clock
+from tests.unit.node.config.pushing_cluster import cluster as cluster
 
 
 async def push(cluster: Cluster, teams: str, main: str = MAIN, **options: bool) -> str:

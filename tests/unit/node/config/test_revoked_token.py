@@ -16,7 +16,7 @@ from meshlb.node.credentials import NodeSecrets
 from meshlb.node.upgrade.handoff import NodeState
 from meshlb.proxy.actions.status_page import with_status_pages
 from meshlb.store.disk_queue import DiskQueue
-from tests.unit.node.config.test_rotations import node_in, replace_all
+from tests.unit.node.config.credential_files import node_in, replace_all
 
 
 @pytest.fixture

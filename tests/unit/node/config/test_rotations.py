@@ -14,9 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
-from meshlb.config.credential_changes import after_theft
-from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
-from meshlb.config.drafts import drafts
+from meshlb.config.credential_files import HISTORY_MAX
 from meshlb.config.kept_files import kept_if_needed
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
@@ -40,47 +38,20 @@ from meshlb.node.credentials import NodeSecrets
 from meshlb.wire.topics import pack
 from tests.fakes.evidence import evidence_from
 from tests.peers.harness.mesh import new_secret
-from tests.unit.node.test_credentials import WITH_CREDENTIALS
-
-TLS = '[admin.tls]\nissuer_file = "issuer.pem"\n'
+from tests.unit.config.samples import WITH_CREDENTIALS
+from tests.unit.node.config.credential_files import (
+    TLS,
+    contents,
+    follow,
+    in_force,
+    node_in,
+    replace_all,
+)
 
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
     return node_in(tmp_path)
-
-
-def node_in(tmp_path: Path) -> Path:
-    folder, made = tmp_path / "lb-1", new_authority()
-    folder.mkdir()
-    for name, content in {
-        "node.toml": (WITH_CREDENTIALS + TLS).encode(),
-        "token": b"first\n",
-        "password": b"hush\n",
-        "issuer.pem": made.chain + made.key,
-        "ca.pem": made.chain,
-    }.items():
-        (folder / name).write_bytes(content)
-    return folder / "node.toml"
-
-
-def in_force(config: Path, label: str) -> CredentialFile:
-    return next(each for each in NodeSecrets.read(load(config)).files if each.label == label)
-
-
-def follow(config: Path, label: str, *rotations: Rotation, is_trial: bool = False) -> None:
-    write_rotated(config, load(config), in_force(config, label), rotations, is_trial=is_trial)
-
-
-def contents(config: Path) -> dict[str, bytes]:
-    return {each.name: each.read_bytes() for each in config.parent.iterdir()}
-
-
-def replace_all(config: Path, seed: bytes = b"s" * 32, **how: bool) -> list[str]:
-    files, lines = after_theft(config, load(config), seed, **how)
-    with drafts(config, files) as made:
-        made.commit()
-    return lines
 
 
 def test_a_node_follows_all_rotations_that_it_has_missed(config: Path) -> None:

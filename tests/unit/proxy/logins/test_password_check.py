@@ -10,8 +10,8 @@ from meshlb.net.reactor import Reactor
 from meshlb.net.scheduler import Scheduler
 from meshlb.proxy.logins import password_check
 from meshlb.proxy.logins.password_check import ANONYMOUS, CHECKS_MAX, Users
-from tests.runtime.net.test_reactor import reactor
-from tests.unit.core.access.test_password_hashes import HASH_BY_TOOL
+from tests.fakes.passwords import HASH_BY_TOOL
+from tests.runtime.net.reactors import reactor
 
 __all__ = ["reactor"]
 

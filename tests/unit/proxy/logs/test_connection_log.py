@@ -24,7 +24,7 @@ from meshlb.proxy.logs.connection_log import (
     as_json,
     line_after,
 )
-from tests.unit.proxy.logs.test_access_line import LINE
+from tests.unit.proxy.logs.sample_line import LINE
 
 TCP = ConnectionLine("TCP", "192.0.2.7", sent_bytes=700, backend="s1", duration_s=600)
 END = line_after(LINE, is_websocket=True, received_bytes=3)

@@ -12,7 +12,7 @@ from meshlb.errors import ConfigError
 from meshlb.proxy.filters.response_headers import ResponseHeaders
 from meshlb.proxy.routing.regex_budget import WORK_MAX
 from meshlb.proxy.routing.route import Route
-from tests.unit.proxy.routing.test_routes_from_settings import routes_of
+from tests.unit.proxy.routing.tables import routes_of
 
 TOO_LONG = "a" * (WORK_MAX // 1_000)
 """Too long for an expression with a thousand instructions."""

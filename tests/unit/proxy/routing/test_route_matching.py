@@ -30,6 +30,7 @@ from meshlb.proxy.routing.route_matching import (
     is_for,
 )
 from tests.memory import expire_caches
+from tests.unit.proxy.routing.tables import OFFICE, ask
 
 
 def place(host: str, path: str = "", *, exact: bool = False) -> Route:
@@ -52,11 +53,6 @@ SHOP = [
     place("*.shop.example", "/api"),
     place("", "/health", exact=True),
 ]
-
-
-def ask(target: str, host: str = "shop.example", method: str = "GET"):
-    head = f"{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
-    return RequestParser().parse(head)
 
 
 def asking(file: str) -> PasswordLogin:
@@ -352,9 +348,6 @@ def test_a_skipped_redirect_falls_through_to_the_routes_behind_it():
 
 def test_a_redirect_loop_without_a_fallback_gets_no_route():
     assert redirecting().answering(ask("/"), secure=True) is NOWHERE
-
-
-OFFICE = "10.1.2.3"
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,9 @@
 """What becomes of the routes in a configuration."""
 
 from hashlib import sha256
-from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from meshlb.config.loader import parse
-from meshlb.config.schema import PoolSettings
 from meshlb.core.configuration.acme_schedule import ChallengeResponse
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.proxy.actions.acme_challenge import AcmeChallenge
@@ -17,23 +12,7 @@ from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import RouteTable
-from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from tests.unit.proxy.routing.test_route_matching import OFFICE, ask
-
-
-def routes_of(routes: str, known: dict[str, list[ChallengeResponse]] | None = None) -> RouteTable:
-    """Those of a listener, beside a pool `app`."""
-    text = f"""
-[[listener]]
-name = "web"
-bind = "127.0.0.1:80"
-{routes}
-[pool.app]
-backend = [{{ name = "a", address = "127.0.0.1:1" }}]
-"""
-    listener = parse(text, directory=Path("/")).listeners[0]
-    pools: Any = {"app": SimpleNamespace(cookie_name=None, settings=PoolSettings())}
-    return ListenerPools(listener, pools, challenges=known or {}).routes
+from tests.unit.proxy.routing.tables import OFFICE, ask, routes_of
 
 
 @pytest.mark.parametrize(

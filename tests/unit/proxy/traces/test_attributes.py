@@ -11,7 +11,7 @@ from meshlb.proxy.traces.attributes import (
     error_type,
     span_name,
 )
-from tests.unit.proxy.logs.test_access_line import LINE
+from tests.unit.proxy.logs.sample_line import LINE
 
 
 def test_an_unknown_method_is_not_in_the_name() -> None:

@@ -1,5 +1,3 @@
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +8,7 @@ from meshlb.store import LmdbPins
 from meshlb.store.pins.reading import PinReader
 from tests.fakes.pin_journal import begin_journal
 from tests.fakes.pins import NOW, a_key, a_pin
+from tests.unit.store.pins.other_process import OtherProcess
 
 
 @pytest.fixture
@@ -24,30 +23,6 @@ def other_process(store: LmdbPins, tmp_path: Path) -> Iterator["OtherProcess"]:
     reader = OtherProcess(tmp_path)
     yield reader
     reader.end()
-
-
-class OtherProcess:
-    """A reader in a process of its own: LMDB opens an environment once a process."""
-
-    def __init__(self, directory: Path, *arguments: str) -> None:
-        program = [sys.executable, "-m", "tests.fakes.pin_reader", str(directory), *arguments]
-        self.child = subprocess.Popen(
-            program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
-        )
-
-    def get(self, key: bytes) -> str:
-        """The backend and epoch of the record; `none` where there is none."""
-        assert self.child.stdin is not None
-        assert self.child.stdout is not None
-        self.child.stdin.write(key.hex() + "\n")
-        return self.child.stdout.readline().strip()
-
-    def end(self) -> None:
-        assert self.child.stdin is not None
-        assert self.child.stdout is not None
-        self.child.stdin.close()
-        self.child.stdout.close()
-        self.child.wait()
 
 
 def test_a_reader_sees_a_pin_as_soon_as_it_is_committed_and_not_before(

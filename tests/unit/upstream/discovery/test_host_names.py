@@ -13,37 +13,12 @@ from meshlb.config.schema.pool import RemotePoolSettings
 from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.discovery import host_names as resolving
 from meshlb.upstream.discovery.host_names import BackendResolver
+from tests.unit.upstream.discovery.resolvers import FakeResolver
 
 AWAY = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 GONE = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 A, B, C = "192.0.2.1", "192.0.2.2", "192.0.2.3"
 SIX = "2001:db8::1"
-
-
-class FakeResolver(trio.abc.HostnameResolver):
-    """Gives `places`, or fails with `error`, after `takes_s`; `parts`: so many of them, in turn."""
-
-    def __init__(self, *places: str) -> None:
-        self.places = list(places)
-        self.error: Exception | None = None
-        self.takes_s = 0.0
-        self.parts = 0
-        trio.socket.set_custom_hostname_resolver(self)
-
-    async def getaddrinfo(  # type: ignore[override] # what it is asked besides does not matter
-        self, host: bytes, port: int, *rest: int
-    ) -> list[object]:
-        await trio.sleep(self.takes_s)
-        if self.error is not None:
-            raise self.error
-        self.places.append(self.places.pop(0))
-        return [
-            (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, 80))
-            for ip in self.places[: self.parts or None]
-        ]
-
-    async def getnameinfo(self, sockaddr: object, flags: int) -> tuple[str, str]:
-        raise AssertionError("nobody asks for names of addresses")
 
 
 class NamedBackend:

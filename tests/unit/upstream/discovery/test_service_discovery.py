@@ -1,121 +1,24 @@
 """Which backends a pool has while the answers for its name change, fail, or are old."""
 
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from meshlb.config.schema import BackendSettings, PoolSettings
+from meshlb.config.schema import BackendSettings
 from meshlb.config.schema.pool import RemotePoolSettings
 from meshlb.config.values.kinds import BackendSource, ServicePort
-from meshlb.core.affinity.table import ClosedTable
-from meshlb.counters import ProxyCounters
-from meshlb.errors import NameServerError
 from meshlb.model import WEIGHT_MAX, Address, BackendName, BackendState, PoolName
-from meshlb.net.dns.service_records import DnsAnswer, ServiceAddress
-from meshlb.net.reactor import Reactor
+from meshlb.net.dns.service_records import ServiceAddress
 from meshlb.upstream.backend import Backend, DnsPresence
-from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery import service_discovery
 from meshlb.upstream.discovery.pod_source import Pod
-from meshlb.upstream.discovery.service_discovery import FOUND_MAX, Discoverer, backend_name
+from meshlb.upstream.discovery.service_discovery import FOUND_MAX, backend_name
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.pool import Pool
+from tests.unit.upstream.discovery.resolvers import APP, PODS, DiscoveredPool, pod
 
-APP = PoolName("app")
-PODS = BackendSource("_http._tcp.app.test")
 ADDRESSES = BackendSource("app.test", 80)
-
-
-def pod(number: int, *, ip: str = "", port: int = 80) -> ServiceAddress:
-    return ServiceAddress(f"app-{number}.app.test", port, ip or f"10.0.0.{number}")
-
-
-class DiscoveredPool:
-    """A pool, and a name server that the test plays."""
-
-    def __init__(self, source: BackendSource = PODS, **settings: Any) -> None:
-        self.services: list[ServiceAddress] = [pod(0), pod(1)]
-        self.hosts: dict[str, str] = {}
-        self.error = ""
-        self.ttl_s = 5.0
-        self.asked = 0
-        self.new: list[list[str]] = []
-        self.discoverer = Discoverer(
-            lambda: {APP: self.pool},
-            lambda pools: None,
-            trio.current_time,
-            look_up=self.look_up,
-            find_host=self.find_host,
-        )
-        self.discoverer.on_found = lambda pool, new: self.new.append([b.name for b in new])
-        self.reactor = Reactor()
-        self.pool = self.make(discover=source, **settings)
-        self.pool.replace(None)
-
-    def make(
-        self, before: Pool | None = None, kind: type[PoolSettings] = PoolSettings, **settings: Any
-    ) -> Pool:
-        return Pool(
-            APP,
-            kind.model_construct(**settings),
-            PoolContext(
-                reactor=self.reactor,
-                counters=ProxyCounters(),
-                table=ClosedTable(),
-                table_now=trio.current_time,
-                cookie_secrets=(b"c" * 32,),
-                key_secret=b"k" * 32,
-            ),
-            on_failure=lambda backend: None,
-            identify=self.discoverer.identify,
-            before=before,
-        )
-
-    async def look_up(self, source: BackendSource, servers: Sequence[Address]) -> DnsAnswer:
-        self.asked += 1
-        await trio.lowlevel.checkpoint()
-        if self.error:
-            raise NameServerError(self.error)
-        return DnsAnswer("app.test", tuple(self.services), self.ttl_s)
-
-    async def find_host(self, host: str, servers: Sequence[Address]) -> str:
-        await trio.lowlevel.checkpoint()
-        if self.error:
-            raise NameServerError(self.error)
-        return self.hosts.get(host, "")
-
-    async def begin(self, nursery: trio.Nursery) -> None:
-        await nursery.start(self.discoverer.run)
-        await self.discoverer.look_up_new([self.pool])
-        self.discoverer.follow([self.pool])
-        await trio.sleep(0.1)
-        self.probe()
-
-    def probe(self, *, healthy: bool = True) -> None:
-        for backend in self.pool.backends.values():
-            backend.reason = ""
-            backend.set_healthy(healthy)
-
-    def backend(self, name: str) -> Backend:
-        return self.pool.backends[BackendName(name)]
-
-    @property
-    def open(self) -> list[str]:
-        """Those that take new sessions."""
-        return [b.name for b in self.pool.backends.values() if b.takes_new]
-
-    @property
-    def first(self) -> list[str]:
-        """Those where new sessions begin."""
-        return [name for name in self.open if name not in self.pool.reserve()]
-
-    @property
-    def held(self) -> list[str]:
-        """Those that keep the sessions that they have."""
-        return [b.name for b in self.pool.backends.values() if b.takes_pinned]
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ Vectors are made by OpenSSL here and now; what it never sends is built by hand.
 import contextlib
 import re
 import ssl
-import struct
 
 import pytest
 from hypothesis import given
@@ -29,20 +28,7 @@ from meshlb.core.protocols.tls.names_and_tickets import (
     offers_ticket,
 )
 from tests.fakes.certificates import Authority
-
-
-def hello_of(name: str | None, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> bytes:
-    """What OpenSSL says first to a server of that name."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.maximum_version = version
-    outgoing = ssl.MemoryBIO()
-    client = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=name)
-    with pytest.raises(ssl.SSLWantReadError):
-        client.do_handshake()
-    return outgoing.read()
-
+from tests.fakes.client_hellos import hello, hello_of, record, vector
 
 HELLO = hello_of("www.example.com")
 
@@ -53,22 +39,6 @@ def name_in(*chunks: bytes) -> str | None:
     assert complete == [False] * (len(chunks) - 1) + [True]
     assert reader.received == b"".join(chunks)
     return reader.name
-
-
-def record(content: bytes) -> bytes:
-    return struct.pack("!BHH", 22, 0x0301, len(content)) + content
-
-
-def vector(size: int, content: bytes) -> bytes:
-    return len(content).to_bytes(size, "big") + content
-
-
-def hello(*, extensions: bytes | None = b"", tail: bytes = b"") -> bytes:
-    """The record of a small ClientHello, by hand."""
-    body = b"\x03\x03" + bytes(32) + vector(1, b"") + vector(2, b"\x13\x01") + vector(1, b"\0")
-    if extensions is not None:
-        body += vector(2, extensions)
-    return record(b"\x01" + vector(3, body + tail))
 
 
 def server_names(*names: tuple[int, bytes]) -> bytes:

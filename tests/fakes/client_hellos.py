@@ -1,0 +1,35 @@
+"""ClientHello messages, from OpenSSL or built by hand."""
+
+import ssl
+import struct
+
+import pytest
+
+
+def hello_of(name: str | None, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> bytes:
+    """What OpenSSL says first to a server of that name."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.maximum_version = version
+    outgoing = ssl.MemoryBIO()
+    client = context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=name)
+    with pytest.raises(ssl.SSLWantReadError):
+        client.do_handshake()
+    return outgoing.read()
+
+
+def record(content: bytes) -> bytes:
+    return struct.pack("!BHH", 22, 0x0301, len(content)) + content
+
+
+def vector(size: int, content: bytes) -> bytes:
+    return len(content).to_bytes(size, "big") + content
+
+
+def hello(*, extensions: bytes | None = b"", tail: bytes = b"") -> bytes:
+    """The record of a small ClientHello, by hand."""
+    body = b"\x03\x03" + bytes(32) + vector(1, b"") + vector(2, b"\x13\x01") + vector(1, b"\0")
+    if extensions is not None:
+        body += vector(2, extensions)
+    return record(b"\x01" + vector(3, body + tail))

@@ -1,0 +1,84 @@
+"""Machines for `meshlb init` and `meshlb join`, and requests to their admin API."""
+
+import json
+import re
+import subprocess
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+from tests.peers.harness.child import PYTHON, Child, wait_until
+from tests.peers.harness.commands import command
+from tests.peers.harness.network import Host
+
+INIT = ("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
+STATUS_PAGE = """
+[[listener]]
+name = "status"
+bind = "0.0.0.0:8404"
+routes = [{ status_page = true, from = ["10.0.0.0/8"] }]
+"""
+
+
+class EmptyMachine:
+    """An empty machine."""
+
+    def __init__(self, host: Host, folder: Path) -> None:
+        self.host, self.folder = host, folder / "meshlb"
+        argv = [PYTHON, "-m", "meshlb", "run", str(self.folder / "node.toml")]
+        folder.mkdir()
+        self.node = Child(folder.name, argv, folder / "log", place=host)
+
+    def says(self, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a command of meshlb there."""
+        return command(*words, place=self.host)
+
+    def begins(self, *words: str) -> str:
+        """Make the node with a command, and start it; returns what that printed."""
+        done = self.says(*words, "--folder", str(self.folder), "--address", self.host.address)
+        assert done.returncode == 0, done.stderr
+        # All machines of the test have one name.
+        own = self.folder / ("node.toml" if "--witness" in words else "own.toml")
+        before, _, after = own.read_text().partition("[node]\n")
+        named = re.sub(r'name = ".*"\n', "", after.partition("\n[")[0])
+        rest = after.partition("\n[")[1] + after.partition("\n[")[2]
+        own.write_text(f'{before}\n[node]\nname = "{self.node.name}"\n{named}{rest}')
+        self.node.start()
+        wait_until(self.status, f"{self.node.name} can be asked")
+        return done.stdout
+
+    def members(self) -> int:
+        """How many are alive, as this one sees it."""
+        return sum(each["state"] == "alive" for each in self.tells("members").get("members", ()))
+
+    def status(self) -> dict[str, Any]:
+        """What it says of itself."""
+        return self.tells("status")
+
+    def tells(self, what: str) -> dict[str, Any]:
+        """An answer of its admin API; a witness has that for its own machine alone."""
+        token = self.folder / "token"
+        where = ("--admin", f"http://{self.host.address}:7900", "--token-file", str(token))
+        done = self.says(what, *(where if token.exists() else ()), "--json")
+        return dict(json.loads(done.stdout)) if done.returncode == 0 else {}
+
+
+def flags(node: EmptyMachine, scheme: str = "https") -> tuple[str, ...]:
+    return (
+        f"--admin={scheme}://{node.host.address}:7900",
+        f"--token-file={node.folder / 'token'}",
+        f"--admin-ca={node.folder / 'ca.pem'}",
+    )
+
+
+def run(machine: EmptyMachine, *words: str) -> str:
+    done = machine.says(*words)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def get(host: Host, connection: HTTPConnection, path: str, token: str = "") -> tuple[int, bytes]:
+    with host.entered():
+        connection.request("GET", path, headers={"Authorization": f"Bearer {token}"})
+    response = connection.getresponse()
+    return response.status, response.read()

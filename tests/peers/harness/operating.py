@@ -1,0 +1,66 @@
+"""Steps that an operator takes at real nodes, and what the nodes report."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.commands import meshlb
+from tests.peers.harness.mesh import Mesh, Node
+
+HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
+
+
+def refused_start(node: Node) -> str:
+    """Start a node that must end with status 1 and one line; returns that line."""
+    before = len(node.output())
+    node.start()
+    assert node.wait() == 1
+    said = node.output()[before:].strip()
+    assert len(said.splitlines()) == 1, said
+    assert "Traceback" not in said
+    return said
+
+
+def recent_events(node: Node, match: str = "") -> list[dict[str, Any]]:
+    return list(node.ask(f"/v1/events?match={match}")[1]["events"])
+
+
+def workers(node: Node) -> list[dict[str, Any]]:
+    return list(node.status()["workers"])
+
+
+def listed(node: Node) -> dict[str, dict[str, str]]:
+    """What each member does with each secret, as this node knows it."""
+    keys: list[dict[str, Any]] = node.ask("/v1/keys")[1]["keys"]
+    return {key["id"]: key["members"] for key in keys}
+
+
+def rotate(mesh: Mesh, secret: str) -> tuple[str, str]:
+    """Each step at another node; returns the ids of the old secret and of the new one."""
+    one, two = mesh.nodes[:2]
+    (old,) = listed(one)
+    installed = meshlb(one, "keys", "install", "-", given=secret)
+    assert installed.returncode == 0, installed.stderr
+    (new,) = set(listed(two)) - {old}
+    assert all(f"{node.name} holds {new}" in installed.stdout for node in mesh.nodes)
+    early = meshlb(two, "keys", "remove", old)
+    assert early.returncode == 1
+    assert f"still encrypts with the secret {old}" in early.stderr
+    assert meshlb(two, "keys", "use", new).returncode == 0
+    return old, new
+
+
+def rename_onto(path: Path, content: bytes) -> None:
+    path.with_name("next").write_bytes(content)
+    path.with_name("next").rename(path)
+
+
+async def at_backend(node: Node) -> None:
+    """Wait until a request is under way at the backend."""
+
+    def is_there() -> bool:
+        (pool,) = node.ask("/v1/pools")[1]["pools"]
+        return any(backend["connections"] for backend in pool["backends"])
+
+    await asyncio.to_thread(wait_until, is_there, "the request is at the backend")

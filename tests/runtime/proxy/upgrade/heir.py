@@ -1,0 +1,80 @@
+"""A second data plane that takes over the sockets and connections of a rig."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import trio
+
+from meshlb.config.loader import load
+from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.proxy.upgrade import handover
+from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.patience import patient_reactor
+from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, Rig
+from tests.runtime.proxy.tunnels.opening import SWITCHED
+from tests.runtime.proxy.wire import Wire
+
+UPGRADE = get(
+    b"/chat",
+    b"Connection: Upgrade",
+    b"Upgrade: websocket",
+    b"Sec-WebSocket-Version: 13",
+    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
+)
+BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\nttl = "4s"'
+
+
+@asynccontextmanager
+async def heir_of(rig: Rig, directory: Path, old: str = "", new: str = "") -> AsyncIterator[Rig]:
+    """Another plane at the same sockets, with the same table; the file may be changed first."""
+    path = directory / "rig.toml"
+    path.write_text(path.read_text().replace(old, new))
+    sockets = {name: sock.dup() for name, sock in rig.plane.sockets.items()}
+    reactor = patient_reactor()
+    plane = DataPlane(
+        load(path),
+        rig.table,
+        reactor=reactor,
+        table_now=rig.table.now,
+        cookie_secrets=(COOKIE_SECRET,),
+        key_secret=KEY_SECRET,
+        sockets=sockets,
+    )
+    gate = trio.Event()
+    gate.set()
+
+    async def run(*, task_status: trio.TaskStatus[None]) -> None:
+        await plane.run(may_listen=gate, task_status=task_status)
+
+    handover.pause(rig.plane)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(reactor.run)
+        await nursery.start(run)
+        await plane.accepting.wait()
+        heir = Rig(plane, rig.table, nursery, gate)
+        heir.origins = rig.origins
+        yield heir
+        nursery.cancel_scope.cancel()
+    reactor.close()
+
+
+def move(rig: Rig, heir: Rig) -> int:
+    """Everything that can move, moves; how much that was."""
+    moved = 0
+    while taken := handover.next_load(rig.plane):
+        sockets = [sock.dup() for sock in taken.sockets]
+        for sock in sockets:
+            sock.setblocking(False)
+        handover.unpack(heir.plane, taken.facts, sockets)
+        taken.left()
+        moved += len(taken.facts)
+    return moved
+
+
+async def tunnel(rig: Rig, *fields: bytes) -> tuple[Wire, Wire]:
+    client = await rig.exchange(UPGRADE[:-2] + b"".join(f + b"\r\n" for f in fields) + b"\r\n")
+    backend = await rig.accept_request()
+    await backend.say(SWITCHED)
+    await client.head()
+    return client, backend

@@ -1,0 +1,69 @@
+"""The replication of one node, with a dict as its table and lists as its streams."""
+
+from typing import Any
+
+from meshlb.cluster.pins.interfaces import LocalTable
+from meshlb.cluster.pins.replication import Replication
+from meshlb.core.pins.log import ReplicationLog
+from meshlb.core.pins.pin import Pin, StampClock
+from meshlb.counters import MeshCounters
+from meshlb.model import BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
+from meshlb.wire.messages import Message, Rank
+
+A, B = NodeName("a"), NodeName("b")
+OURS, THEIRS = BootId(1), BootId(2)
+
+
+def key(number: int) -> SessionKey:
+    return SessionKey(number.to_bytes(16, "big"))
+
+
+def pin(backend: str = "s1", *, stamp_ms: int = 1) -> Pin:
+    return Pin(
+        PoolName("app"),
+        BackendName(backend),
+        KeySource.HEADER,
+        0,
+        Rank.QUORATE,
+        stamp_ms,
+        A,
+        1_000.0,
+    )
+
+
+class Replicator:
+    """Replication with a table in a dict and streams in lists."""
+
+    has_replaced = False
+
+    def __init__(self, store: Any = None) -> None:
+        self.table: dict[SessionKey, Pin] = {}
+        self.sent: list[tuple[NodeName, Message]] = []
+        self.full: set[NodeName] = set()
+        self.counters = MeshCounters()
+        table = LocalTable(NodeName("me"), self if store is None else store, self, self.counters)
+        self.replication = Replication(table, ReplicationLog(OURS), StampClock())
+
+    def get(self, key: SessionKey) -> Pin | None:
+        return self.table.get(key)
+
+    def scan(self, after: SessionKey | None, limit: int) -> list[tuple[SessionKey, Pin]]:
+        keys = sorted(k for k in self.table if after is None or k > after)
+        return [(k, self.table[k]) for k in keys[:limit]]
+
+    def send(self, peer: NodeName, message: Message) -> None:
+        self.sent.append((peer, message))
+
+    def takes_more(self, peer: NodeName) -> bool:
+        return peer not in self.full
+
+    def said(self, peer: NodeName) -> list[Message]:
+        """What went to `peer` since the last time."""
+        said = [message for to, message in self.sent if to == peer]
+        self.sent = [(to, message) for to, message in self.sent if to != peer]
+        return said
+
+    def flush(self, *peers: NodeName) -> list[NodeName]:
+        placed = self.replication.newly_placed
+        self.replication.flush(peers, table_now=0.0)
+        return placed

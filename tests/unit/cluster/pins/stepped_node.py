@@ -1,0 +1,37 @@
+"""The replicated pins of one node, whose turns the test runs."""
+
+from meshlb.cluster.pins.interfaces import LocalTable
+from meshlb.core.membership.events import ViewChanged
+from meshlb.counters import MeshCounters
+from meshlb.model import BootId, NodeName
+from meshlb.wire.messages import DeltaAck, Message, ViewMarker
+from tests.fakes.claims import ME, B
+from tests.fakes.loop import ManualPins
+from tests.fakes.pins import NOW, DictStore
+
+
+class SteppedNode:
+    """Store and streams of one node that stands between turns."""
+
+    def __init__(self) -> None:
+        self.pins = DictStore()
+        self.sent: list[Message] = []
+        self.turns = ManualPins(LocalTable(ME, self.pins, self, MeshCounters()), 1, lambda: NOW)
+        self.turns.opened(B, BootId(2))
+        self.turns.receive_frame(B, [DeltaAck(BootId(0), 0)])
+        self.turns.receive(ViewChanged((ME, B), view_id=7, quorate=True))
+        self.turns.receive_frame(B, [ViewMarker(7)])
+        self.turns.run_once()
+        self.pins.commits = 0
+
+    def send(self, peer: NodeName, message: Message) -> None:
+        self.sent.append(message)
+
+    def takes_more(self, peer: NodeName) -> bool:
+        return True
+
+    def peers(self) -> list[NodeName]:
+        return [B]
+
+    def flush(self) -> None:
+        """Nothing waits here."""

@@ -1,0 +1,47 @@
+"""Overrides and cluster secrets for a member to save."""
+
+from collections.abc import Iterable
+
+from meshlb.cluster.backends.override_gossip import BACKEND_STATE, OverrideGossip
+from meshlb.cluster.backends.overrides import Overrides
+from meshlb.cluster.transport.broadcasts import Broadcasts
+from meshlb.model import BackendName, BackendState, BootId, ClusterSecret, NodeName, PoolName
+from meshlb.store.files import ClusterFile
+from meshlb.wire.messages import BackendOverride, Broadcast, Message, Payload
+from meshlb.wire.seal import key_id_of
+
+ME, B, C = NodeName("me"), NodeName("b"), NodeName("c")
+OVERRIDE = BackendOverride(PoolName("app"), BackendName("s1"), BackendState.DRAINING, 7, B)
+OLD, NEW = ClusterSecret(b"o" * 32), ClusterSecret(b"n" * 32)
+OLD_ID, NEW_ID = key_id_of(OLD), key_id_of(NEW)
+
+
+class GossipingMember(ClusterFile[Iterable[BackendOverride]]):
+    """A member whose overrides go nowhere, and whose disk is watched."""
+
+    def __init__(self) -> None:
+        self.saved: list[tuple[BackendOverride, ...]] = []
+        self.news: list[BackendOverride] = []
+        self.told: list[tuple[Message, NodeName | None]] = []
+        self.answered: list[tuple[NodeName, Message]] = []
+        self.overrides = Overrides(ME, self)
+        self.broadcasts = Broadcasts(
+            lambda peer, message: self.answered.append((peer, message)),
+            lambda: (),
+        )
+        self.gossip = OverrideGossip(
+            self.overrides,
+            broadcasts=self.broadcasts,
+            on_news=self.news.append,
+            send_to_all=lambda message, but: self.told.append((message, but)),
+        )
+
+    def load(self) -> tuple[BackendOverride, ...]:
+        return ()
+
+    def save(self, overrides: Iterable[BackendOverride]) -> None:
+        self.saved.append(tuple(overrides))
+
+    def broadcast(self, payload: bytes) -> None:
+        message = Broadcast(1, BACKEND_STATE.name, Payload(payload))
+        self.broadcasts.receive(B, BootId(1), message)

@@ -1,0 +1,188 @@
+"""Three members in one process that push files to each other."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshlb.config import Settings
+from meshlb.config.changes import differences
+from meshlb.config.file import ConfigFile
+from meshlb.core.configuration.common_file import AgreedFile, digest_of, unpack
+from meshlb.core.consensus.value import Change, Value
+from meshlb.core.membership.members import Member as ClusterMember
+from meshlb.errors import ConfigError
+from meshlb.model import MemberState, NodeName
+from meshlb.node.config import common_file
+from meshlb.node.config.common_file import CommonFile, taken_file
+from meshlb.node.config.pushing import ConfigPusher
+from meshlb.store.disk_queue import DiskQueue
+from meshlb.views import PushView
+from meshlb.wire.seal import cluster_label
+from meshlb.wire.topics import Topic
+from meshlb.wire.versions import NO_FEATURES, OURS, Feature, Versions
+from tests.fakes.mesh import a_member
+from tests.unit.config.samples import MINIMAL
+
+NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
+OLD = Versions(2, 2, NO_FEATURES)
+OTHER = MINIMAL.replace("s1", "s2").encode()
+LABEL = cluster_label("shop")
+
+
+class Member:
+    """One node: its file, what it goes by, and its part in pushes."""
+
+    def __init__(self, name: NodeName, cluster: "Cluster", folder: Path, keys: Any = None) -> None:
+        folder.mkdir(exist_ok=True)
+        (folder / "node.toml").write_text(MINIMAL)
+        self.name, self.cluster = name, cluster
+        self.file = ConfigFile(folder / "node.toml")
+        self.settings = self.file.load()
+        self.file.came_into_force()
+        self.is_cut_off = self.is_deaf = False
+        self.credentials = SimpleNamespace(admin_token="first")
+        self.keys, self.disk = keys, DiskQueue()
+        self.changes_to = lambda new: differences(self.settings, new)
+        self.refusal: list[str] = []
+        self.best_effort = self.broadcasts = self
+        self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
+        self.handle = lambda topic, handler, gone=None, refuse=None: self.handlers.update(
+            {topic: handler}
+        )
+        self.common = CommonFile(
+            self,  # type: ignore[arg-type]  # all that it asks
+            self.file,
+            values=self,  # type: ignore[arg-type]  # likewise
+            reloader=self,
+            kept=taken_file(folder, LABEL),
+            folder=folder,
+        )
+        programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
+        self.pushing = ConfigPusher(self.common, self, programs)  # type: ignore[arg-type]  # likewise
+
+    # What the rest of a node does for it
+
+    def clock_ms(self) -> int:
+        return round(trio.current_time() * 1_000)
+
+    @property
+    def is_alone(self) -> bool:
+        return self.is_cut_off
+
+    async def change(self, key: bytes, change: Change[Any]) -> Any:
+        await trio.lowlevel.checkpoint()
+        self.cluster.value, answer = change(self.cluster.value)
+        return answer
+
+    async def try_out(
+        self,
+        load: Callable[[], Settings],
+        may_begin: Callable[[], Awaitable[bool]],
+        *,
+        is_for_upgrade: bool,
+    ) -> None:
+        if self.refusal:
+            raise ConfigError(self.refusal)
+        load()
+        if await may_begin():
+            self.common.file_changed()
+
+    def proxies(self) -> list[ClusterMember]:
+        states = dict.fromkeys(NAMES, MemberState.DEAD)
+        states |= dict.fromkeys(self.cluster.live, MemberState.ALIVE)
+        return [
+            replace(a_member(name, state), versions=OLD if name in self.cluster.old else OURS)
+            for name, state in states.items()
+        ]
+
+    members = proxies
+
+    def lacking(self, feature: Feature) -> list[NodeName]:
+        return [each.name for each in self.proxies() if feature not in each.versions.features]
+
+    def others(self) -> list[NodeName]:
+        return self.cluster.live
+
+    @property
+    def membership(self) -> SimpleNamespace:
+        ownership = SimpleNamespace(quorate=not self.is_cut_off)
+        return SimpleNamespace(
+            ownership=ownership, me=SimpleNamespace(synced=False, is_witness=False)
+        )
+
+    def watch(
+        self, *, opened: Callable[[NodeName], None], closed: Callable[[NodeName], None]
+    ) -> None:
+        self.opened, self.closed = opened, closed
+
+    def post(self, topic: Topic[Any], said: Any, *, to: NodeName | None = None) -> None:
+        for member in self.cluster.members.values():
+            if member is not self and to in (None, member.name) and not member.is_deaf:
+                member.hear(self.name, topic, said)
+
+    def hear(self, sender: NodeName, topic: Topic[Any], said: Any) -> None:
+        self.handlers[topic](sender, said)
+
+    async def push(self, content: bytes = OTHER, **options: object) -> PushView:
+        return await self.pushing.push(
+            content, by="me", **{"is_forced": False, "is_for_upgrade": False, **options}
+        )
+
+
+class Cluster:
+    def __init__(self, folder: Path) -> None:
+        self.live = [*NAMES]
+        self.value: Value | None = None
+        self.old: set[NodeName] = set()
+        """Those whose program takes no files."""
+        self.members: dict[NodeName, Member] = {}
+        for name in NAMES:
+            self.members[name] = Member(name, self, folder / name)
+        for member in self.members.values():
+            for peer in self.members.keys() - {member.name}:
+                member.opened(peer)
+
+    @property
+    def agreed(self) -> AgreedFile:
+        return AgreedFile() if self.value is None else unpack(self.value.data)
+
+    def greet(self, new: Member) -> None:
+        """Tell a node what the other members run, as they do when a stream opens."""
+        for member in self.members.values():
+            if member is not new:
+                new.hear(member.name, common_file.RUNNING, member.common.running)
+
+    def all_run_by(self, content: bytes, *but: NodeName) -> bool:
+        members = [each for name, each in self.members.items() if name not in but]
+        return all(
+            each.file.digest == each.file.digest_now() == digest_of(content) for each in members
+        )
+
+
+@pytest.fixture
+def clock() -> MockClock:
+    return MockClock()
+
+
+async def go_on(clock: MockClock) -> None:
+    """Let time pass while no task and no thread has anything to do."""
+    while True:
+        await trio.testing.wait_all_tasks_blocked(0.002)
+        if not trio.testing.active_thread_count():
+            clock.jump(0.5)
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, clock: MockClock, nursery: trio.Nursery) -> Cluster:
+    made = Cluster(tmp_path)
+    nursery.start_soon(go_on, clock)
+    for member in made.members.values():
+        nursery.start_soon(member.common.run)
+    await trio.sleep(1)
+    return made
