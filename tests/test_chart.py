@@ -1,4 +1,4 @@
-"""What the Helm chart renders; tests/peers/test_ingress_controller.py installs it."""
+"""What the Helm chart renders; tests/peers/kubernetes/test_ingress_controller.py installs it."""
 
 import json
 import os

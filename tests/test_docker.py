@@ -1,6 +1,6 @@
 """The container files, read as text: no Docker engine runs where the tests do.
 
-What the image runs is tested in `tests/peers/test_container.py`, through the same entry point.
+What the image runs is tested in `tests/peers/packaging/test_entry_point.py`.
 """
 
 import re

@@ -16,6 +16,13 @@ from meshlb.counters import MeshCounters
 ROOT = Path(__file__).parents[1]
 MODULES = sorted((ROOT / "meshlb").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
+MIRRORING = [
+    path
+    for path in (each.relative_to(ROOT / "tests") for each in TESTS)
+    if path.parts[0] in ("unit", "runtime") or path.name.startswith("test_")
+    if path.parts[0] != "peers"
+]
+"""The tests and their scaffolding, except those of whole nodes."""
 
 FUNCTION_LINES_MAX = 60
 
@@ -58,32 +65,32 @@ UNMIRRORED = {
     "meshlb/views.py": "only declares the answers of the admin API",
     "meshlb/cluster/backends/mute_overrides.py": "tests/unit/admin/commands/test_muting.py",
     "meshlb/text/name_lists.py": "tests/unit/monitoring/rules/test_findings.py",
-    "meshlb/cli/fips_mode.py": "tests/peers/test_machine_policy.py",
-    "meshlb/monitoring/facts/room_survey.py": "tests/peers/test_following_pins.py",
-    "meshlb/core/affinity/room_gate.py": "tests/peers/test_planned_moves.py",
-    "meshlb/proxy/data_plane/room_changes.py": "tests/peers/test_planned_moves.py",
-    "meshlb/node/rooms.py": "tests/peers/test_following_pins.py",
-    "meshlb/tunnel/room_census.py": "tests/peers/test_following_pins.py",
+    "meshlb/cli/fips_mode.py": "tests/peers/tls/test_machine_policy.py",
+    "meshlb/monitoring/facts/room_survey.py": "tests/peers/rooms/test_following_pins.py",
+    "meshlb/core/affinity/room_gate.py": "tests/peers/rooms/test_planned_moves.py",
+    "meshlb/proxy/data_plane/room_changes.py": "tests/peers/rooms/test_planned_moves.py",
+    "meshlb/node/rooms.py": "tests/peers/rooms/test_following_pins.py",
+    "meshlb/tunnel/room_census.py": "tests/peers/rooms/test_following_pins.py",
     "meshlb/tunnel/room_register.py": "tests/runtime/proxy/tunnels/test_room_register.py",
-    "meshlb/cli/setup/theft.py": "tests/peers/test_rotation.py",
+    "meshlb/cli/setup/theft.py": "tests/peers/cluster/test_cluster_secret_rotation.py",
     "meshlb/config/secrets_file.py": "tests/runtime/cluster/test_replacing_secrets.py",
-    "meshlb/cluster/membership/retirements.py": "tests/peers/test_joining.py",
+    "meshlb/cluster/membership/retirements.py": "tests/peers/cluster/test_joining.py",
     "meshlb/config/environment_file.py": "tests/unit/cli/setup/test_joining.py",
-    "meshlb/admin/commands/backup.py": "tests/peers/test_backup.py",
-    "meshlb/admin/routes/backup.py": "tests/peers/test_backup.py",
-    "meshlb/cli/backup/cluster_store.py": "tests/peers/test_backup.py",
-    "meshlb/cli/backup/redis_store.py": "tests/peers/test_backup.py",
-    "meshlb/redis/keys/saved_values.py": "tests/peers/test_backup.py",
-    "meshlb/admin/routes/upgrades.py": "tests/peers/test_rolling_upgrade.py",
-    "meshlb/node/upgrade/obstacles.py": "tests/peers/test_rolling_upgrade.py",
-    "meshlb/node/upgrade/on_request.py": "tests/peers/test_rolling_upgrade.py",
-    "meshlb/wire/upgrades.py": "tests/peers/test_rolling_upgrade.py",
+    "meshlb/admin/commands/backup.py": "tests/peers/cli/test_backup.py",
+    "meshlb/admin/routes/backup.py": "tests/peers/cli/test_backup.py",
+    "meshlb/cli/backup/cluster_store.py": "tests/peers/cli/test_backup.py",
+    "meshlb/cli/backup/redis_store.py": "tests/peers/cli/test_backup.py",
+    "meshlb/redis/keys/saved_values.py": "tests/peers/cli/test_backup.py",
+    "meshlb/admin/routes/upgrades.py": "tests/peers/upgrade/test_rolling_upgrade.py",
+    "meshlb/node/upgrade/obstacles.py": "tests/peers/upgrade/test_rolling_upgrade.py",
+    "meshlb/node/upgrade/on_request.py": "tests/peers/upgrade/test_rolling_upgrade.py",
+    "meshlb/wire/upgrades.py": "tests/peers/upgrade/test_rolling_upgrade.py",
     "meshlb/node/config/push_effects.py": "tests/unit/node/config/test_pushing.py",
-    "meshlb/cli/steer/credential_rotation.py": "tests/peers/test_credential_rotation.py",
-    "meshlb/node/second_opinions.py": "tests/peers/test_unfit.py",
-    "meshlb/node/session_balancing.py": "tests/peers/test_shared_key_choice.py",
-    "meshlb/node/shared_keys.py": "tests/peers/test_shared_key_choice.py",
-    "meshlb/node/sensors/parents.py": "tests/peers/test_unfit.py",
+    "meshlb/cli/steer/credential_rotation.py": "tests/peers/config/test_token_and_ca_rotation.py",
+    "meshlb/node/second_opinions.py": "tests/peers/sick/test_lost_backend_or_descriptors.py",
+    "meshlb/node/session_balancing.py": "tests/peers/rooms/test_shared_key_choice.py",
+    "meshlb/node/shared_keys.py": "tests/peers/rooms/test_shared_key_choice.py",
+    "meshlb/node/sensors/parents.py": "tests/peers/sick/test_lost_backend_or_descriptors.py",
     "meshlb/config/schema/probes.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/upstream/health/conversation.py": "tests/runtime/proxy/upstream/test_expectations.py",
     "meshlb/upstream/health/expectations.py": "tests/runtime/proxy/upstream/test_expectations.py",
@@ -101,36 +108,37 @@ UNMIRRORED = {
     "meshlb/proxy/decision_cache/invalidation.py": "tests/runtime/proxy/routing/test_sites.py",
     "meshlb/monitoring/facts/client_outcomes.py": "tests/peers/outages/table.py",
     "meshlb/monitoring/rules/reloads.py": "tests/unit/monitoring/rules/test_findings.py",
-    "meshlb/node/config/acquired_dates.py": "tests/peers/test_outlook.py",
-    "meshlb/proxy/exchange/event_stream_draining.py": "tests/peers/test_outlook.py",
+    "meshlb/node/config/acquired_dates.py": "tests/peers/monitoring/test_early_warnings.py",
+    "meshlb/proxy/exchange/event_stream_draining.py": (
+        "tests/peers/monitoring/test_early_warnings.py"
+    ),
     "meshlb/monitoring/rules/storage.py": "tests/unit/monitoring/rules/test_findings.py",
-    "meshlb/admin/callers.py": "tests/peers/test_notifications.py",
-    "meshlb/cli/inspect/nagios.py": "tests/peers/test_notifications.py",
-    "meshlb/cli/steer/webhook.py": "tests/peers/test_notifications.py",
-    "meshlb/config/schema/webhook.py": "tests/peers/test_notifications.py",
-    "meshlb/monitoring/findings/finding_events.py": "tests/peers/test_notifications.py",
-    "meshlb/monitoring/messages/webhook.py": "tests/peers/test_notifications.py",
+    "meshlb/admin/callers.py": "tests/peers/monitoring/test_notifications.py",
+    "meshlb/cli/inspect/nagios.py": "tests/peers/monitoring/test_notifications.py",
+    "meshlb/cli/steer/webhook.py": "tests/peers/monitoring/test_notifications.py",
+    "meshlb/config/schema/webhook.py": "tests/peers/monitoring/test_notifications.py",
+    "meshlb/monitoring/findings/finding_events.py": "tests/peers/monitoring/test_notifications.py",
+    "meshlb/monitoring/messages/webhook.py": "tests/peers/monitoring/test_notifications.py",
     "meshlb/net/requests_trust.py": "tests/unit/test_webhook_and_history.py",
     "meshlb/monitoring/history_files.py": "tests/unit/test_webhook_and_history.py",
-    "meshlb/cli/steer/muting.py": "tests/peers/test_verdict.py",
-    "meshlb/monitoring/facts/member_parts.py": "tests/peers/test_verdict.py",
-    "meshlb/net/tls/ssl_internals.py": "tests/peers/test_private_names.py",
+    "meshlb/cli/steer/muting.py": "tests/peers/monitoring/test_shared_verdict.py",
+    "meshlb/monitoring/facts/member_parts.py": "tests/peers/monitoring/test_shared_verdict.py",
+    "meshlb/net/tls/ssl_internals.py": "tests/peers/node/test_changed_library_internals.py",
     "meshlb/monitoring/rules/tracing.py": "tests/runtime/proxy/traces/test_tracers.py",
-    "meshlb/monitoring/rules/fallbacks.py": "tests/peers/test_private_names.py",
+    "meshlb/monitoring/rules/fallbacks.py": "tests/peers/node/test_changed_library_internals.py",
     "meshlb/_revision.py": "tests/unit/test_version.py",
-    "meshlb/node/backend_usage.py": "tests/peers/test_deploying.py",
+    "meshlb/node/backend_usage.py": "tests/peers/cli/test_deploying.py",
     "meshlb/tunnel/backend_closing.py": "tests/runtime/proxy/tunnels/test_backend_closing.py",
-    "meshlb/cli/steer/weights.py": "tests/peers/test_weights.py",
-    "meshlb/admin/commands/rollouts.py": "tests/peers/test_rollout.py",
-    "meshlb/cli/rollout/canary.py": "tests/peers/test_rollout.py",
-    "meshlb/cli/rollout/command.py": "tests/peers/test_rollout.py",
-    "meshlb/cli/rollout/conduct.py": "tests/peers/test_rollout.py",
-    "meshlb/cli/rollout/scripts.py": "tests/peers/test_rollout.py",
-    "meshlb/admin/commands/rebalance.py": "tests/peers/test_rebalance.py",
-    "meshlb/node/rebalancing.py": "tests/peers/test_rebalance_kinds.py",
-    "meshlb/redis/clients/gate.py": "tests/peers/test_redis_gate.py",
+    "meshlb/cli/steer/weights.py": "tests/peers/upstream/test_weights.py",
+    "meshlb/admin/commands/rollouts.py": "tests/peers/cli/test_rollout.py",
+    "meshlb/cli/rollout/canary.py": "tests/peers/cli/test_rollout.py",
+    "meshlb/cli/rollout/command.py": "tests/peers/cli/test_rollout.py",
+    "meshlb/cli/rollout/conduct.py": "tests/peers/cli/test_rollout.py",
+    "meshlb/cli/rollout/scripts.py": "tests/peers/cli/test_rollout.py",
+    "meshlb/admin/commands/rebalance.py": "tests/peers/cli/test_rebalance_websockets.py",
+    "meshlb/node/rebalancing.py": "tests/peers/cli/test_rebalance_other_kinds.py",
+    "meshlb/redis/clients/gate.py": "tests/peers/redis/test_gate.py",
     "meshlb/tunnel/surplus_closing.py": "tests/runtime/proxy/tunnels/test_surplus_closing.py",
-    "meshlb/cluster/options.py": "only declares settings",
     "meshlb/node/kubernetes.py": "tests/peers, with a real API server",
     "meshlb/net/connection_rate.py": "tests/unit/proxy/filters/test_rate_limit.py",
     "meshlb/upstream/health/closed_port.py": "tests/runtime/proxy/listeners/test_udp_flow.py",
@@ -436,12 +444,11 @@ def test_no_two_modules_import_each_other_in_a_circle() -> None:
 
 @cache
 def imported_by_tests_of(folder: str) -> set[str]:
-    """Return what the test files for a folder of meshlb import: `from a import b` gives a and a.b.
+    """Return what the tests for a folder of meshlb import: `from a import b` gives a and a.b.
 
     What benches, fakes and tests of other subjects import is not tested by that.
     """
-    tests = [each.relative_to(ROOT / "tests") for each in TESTS if each.name.startswith("test_")]
-    own = [each for each in tests if folder in each.parts[1:2] or each.parts[0] == "properties"]
+    own = [it for it in MIRRORING if folder in it.parts[1:2] or it.parts[0] == "properties"]
     return {
         dotted
         for path in own
@@ -451,8 +458,7 @@ def imported_by_tests_of(folder: str) -> set[str]:
 
 
 def test_every_module_has_a_test_of_its_name_or_one_of_its_folder_that_uses_it() -> None:
-    tests = {path.relative_to(ROOT / "tests") for path in (ROOT / "tests").rglob("test_*.py")}
-    mirrors = {(path.parent.parts[1:], path.name) for path in tests}
+    mirrors = {(path.parent.parts[1:], path.name) for path in MIRRORING}
     untested = []
     for path in MODULES:
         inside = path.relative_to(ROOT).with_suffix("")

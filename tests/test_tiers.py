@@ -31,8 +31,8 @@ def test_the_most_specific_entry_decides_the_tier(node_id: str, tier: str) -> No
 def test_a_run_imports_only_the_files_that_have_tests_of_its_tiers() -> None:
     assert not may_contain("tests/peers", {"quick"})
     assert not may_contain("tests/vectors", {"extended"})
-    assert not may_contain("tests/peers/test_pushing.py", {"quick", "standard"})
-    assert may_contain("tests/peers/test_upgrade.py", {"quick", "standard"})
+    assert not may_contain("tests/peers/config/test_pushing.py", {"quick", "standard"})
+    assert may_contain("tests/peers/upgrade/test_handover.py", {"quick", "standard"})
 
 
 def test_no_entry_is_listed_twice() -> None:

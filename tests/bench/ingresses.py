@@ -24,7 +24,7 @@ request has a new connection.
 neighbours: one namespace applies the largest objects that the API server accepts, and many. The
 wait of another host's request is the CPU time that the instance uses meanwhile, so that other
 programs on the machine do not count.
-conformance: the tests of `tests/peers/test_ingress_conformance.py`, for meshlb alone.
+conformance: the tests of `tests/peers/kubernetes/test_ingress_conformance.py`, for meshlb alone.
 """
 
 import re
@@ -538,7 +538,7 @@ def measure_neighbours(stage: Stage, objects: int) -> None:
 
 def conformance() -> str:
     """Run the tests, and return the summary of pytest."""
-    argv = [PYTHON, "-m", "pytest", "--tb=no", "tests/peers/test_ingress_conformance.py"]
+    argv = [PYTHON, "-m", "pytest", "--tb=no", "tests/peers/kubernetes/test_ingress_conformance.py"]
     done = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     return re.sub(r" in [\d.]+s.*", "", done.stdout.splitlines()[-1])
 

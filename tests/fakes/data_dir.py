@@ -19,7 +19,7 @@ DISPENSABLE = ("certificates", "members", "owner", "pushed", "values/owner")
 """Files without which a node always starts, and says so."""
 
 OF_RUNNING_NODES = ("values/clock",)
-"""The same, for files that only `tests/peers/test_damaged_files.py` can try."""
+"""The same, for files that only `tests/peers/store/test_damaged_files.py` can try."""
 
 WRITTEN_AGAIN = (
     "address-leases",

@@ -1,4 +1,4 @@
-"""The routes declare all that the API has. tests/peers/test_openapi.py asks real nodes."""
+"""The routes declare all that the API has. tests/peers/admin/test_openapi.py asks real nodes."""
 
 import inspect
 import json

@@ -19,7 +19,10 @@ ADD, BACK_UP = "operating: Add a machine", "backups: Back up"
 BACKUP_FILES = f"{HOME}/shop.backup", f"{HOME}/backup.key"
 
 NOT_RUN = {
-    ("reloading: Files from another tool", "yaml"): (1, "tests/peers/test_exit_codes.py runs it"),
+    ("reloading: Files from another tool", "yaml"): (
+        1,
+        "tests/peers/cli/test_exit_codes.py runs it",
+    ),
     ("reloading: Several files", "toml"): (2, "they are files; test_runbook_pages.py loads them"),
 }
 """The other blocks of the pages: how many a section has in a language, and why they are not run."""

@@ -1,4 +1,4 @@
-"""`tests/peers/test_installing.py` upgrades real witnesses of earlier releases."""
+"""`tests/peers/upgrade/test_replaced_program.py` upgrades real witnesses of earlier releases."""
 
 from starlette.testclient import TestClient
 

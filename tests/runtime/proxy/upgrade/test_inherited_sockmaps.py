@@ -1,6 +1,6 @@
 """Rare events at inherited sockmaps, with plain files in place of the kernel's maps.
 
-`tests/peers/test_inherited_sockmaps.py` has real ones.
+`tests/peers/upgrade/test_inherited_sockmaps.py` has real ones.
 """
 
 import os

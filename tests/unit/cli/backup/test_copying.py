@@ -1,4 +1,4 @@
-"""Passes between two stores as time goes by; tests/peers/test_backup.py has real ones."""
+"""Passes between two stores as time goes by; tests/peers/cli/test_backup.py has real ones."""
 
 import sqlite3
 from collections.abc import Iterator, Sequence

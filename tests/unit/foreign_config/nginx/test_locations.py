@@ -1,4 +1,4 @@
-"""Which location of nginx answers where; `tests/peers/test_beside.py` asks nginx."""
+"""Which location of nginx answers where; `tests/peers/beside/test_imported_files.py` asks nginx."""
 
 from pathlib import Path
 

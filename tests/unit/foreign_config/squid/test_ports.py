@@ -1,4 +1,4 @@
-"""What a `squid.conf` becomes; `tests/peers/test_squid_import.py` asks Squid itself."""
+"""What a `squid.conf` becomes; `tests/peers/migration/test_squid_import.py` asks Squid itself."""
 
 from tests.unit.foreign_config.squid.samples import ALLOW, PORT
 from tests.unit.migration.importing import imported, listener_of

@@ -1,4 +1,4 @@
-"""Unfinished handshakes and local clients; `tests/peers/test_admin_tls.py` has the real clients."""
+"""Unfinished handshakes and local clients; `tests/peers/admin/test_tls.py` has the real clients."""
 
 import os
 import socket

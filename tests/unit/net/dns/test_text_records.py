@@ -1,4 +1,4 @@
-"""Long answers, and a server that is down; `tests/peers/test_dns_challenge.py` has BIND."""
+"""Long answers, and a server that is down; `tests/peers/tls/test_acme_dns.py` has BIND."""
 
 import socket
 from contextlib import closing

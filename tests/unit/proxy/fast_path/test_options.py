@@ -1,6 +1,6 @@
 """The C code skips no option of a listener, a route or a pool in silence, at any depth.
 
-Each option is either declared with `in_python`, or listed here with what it becomes in a plan.
+Each option is either declared with `in_python`, or listed in `option_steps.py`.
 """
 
 from collections.abc import Iterator, Mapping

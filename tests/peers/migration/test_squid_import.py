@@ -9,7 +9,7 @@ import pytest
 
 from tests.peers.harness.backends import require
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def test_an_imported_file_allows_nothing_that_squid_refuses(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ def test_a_client_comes_back_by_the_name_that_it_gives_itself(start_mesh: StartM
         assert answers == [(backend, call) for backend, _ in first]
 
 
-PROGRAMS = Path(__file__).with_name("soap_clients")
+PROGRAMS = Path(__file__).parents[1] / "soap_clients"
 JAX_WS = Path("/usr/share/java/jaxws-rt.jar")
 
 

@@ -92,7 +92,7 @@ def test_no_client_gives_an_application_what_the_proxy_says(
     backend = python_backend("variables", "s1", tmp_path)
     if kind == "php":
         require("php")
-        script = Path(__file__).parent / "backends" / "variables.php"
+        script = Path(__file__).parents[1] / "backends" / "variables.php"
         argv = [tool("php"), "-S", f"127.0.0.1:{backend.port}", str(script)]
         backend = Backend("s1", argv, backend.folder, backend.port)
     start([backend])

@@ -9,8 +9,9 @@ SEED = 1629
 """Machines join after a theft, and workers, which make each start dearer, come last."""
 
 LEFT_TO_MAKE = ("upgrading: Downgrade", "upgrading: With the Debian package")
-"""Only `make runbooks` types these, which take a quarter of the time. test_installing.py and
-test_versions.py go to the last release and back, and test_package.py upgrades with `apt`."""
+"""Only `make runbooks` types these, which take a quarter of the time.
+test_replaced_program.py and test_mixed_releases.py go to the last release and back, and
+test_debian_package.py upgrades with `apt`."""
 
 
 def test_the_runbooks_in_a_drawn_order_lose_no_session(tmp_path: Path) -> None:

@@ -10,12 +10,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import HEADER, Node
 from tests.peers.harness.sessions import ask_anybody, ask_everybody, keys
-from tests.peers.harness.views import (
-    assert_one_answer_each,
-    total,
-    wait_agreed,
-    wait_views,
-)
+from tests.peers.harness.views import assert_one_answer_each, total, wait_agreed, wait_views
 
 PAUSE_S = 10.0
 

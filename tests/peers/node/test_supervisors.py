@@ -151,7 +151,7 @@ def test_after_a_released_program_the_main_process_is_one_of_the_service_manager
     watched_by(manager, mesh)
     assert "redis" not in node.status()
     os.rename(node.cwd / "meshlb", node.cwd / "released")
-    os.symlink(Path(__file__).parents[2] / "meshlb", node.cwd / "meshlb")
+    os.symlink(Path(__file__).parents[3] / "meshlb", node.cwd / "meshlb")
     pid = asyncio.run(upgraded(node))
     wait_until(lambda: manager.main[-1][0] == pid, "it is named")
     assert {parent for _, parent in manager.main[1:]} == {os.getpid()}

@@ -86,7 +86,9 @@ def test_every_job_is_in_the_table_and_is_named_by_a_test() -> None:
     page = PAGE.read_text("utf-8")
     jobs = re.findall(r"(?m)^## (.+)$", page)
     assert jobs == re.findall(r"(?m)^\| \[(.+?)\]\(#", page)
-    tests = "".join(file.read_text("utf-8") for file in Path(__file__).parent.glob("test_*.py"))
+    tests = "".join(
+        file.read_text("utf-8") for file in Path(__file__).parents[1].rglob("test_*.py")
+    )
     assert [job for job in jobs if f'"{job}"' not in tests] == []
 
 
