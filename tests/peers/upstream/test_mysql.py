@@ -14,7 +14,7 @@ from meshlb.core.protocols import mysql
 from meshlb.model import Address
 from meshlb.upstream.health.prober import probe
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
-from tests.runtime.proxy.rig import reload, scripted
+from tests.runtime.proxy.rig import scripted
 from tests.unit.foreign_config.haproxy.samples import health
 
 SERVER = shutil.which("mariadbd") or shutil.which("/usr/sbin/mariadbd")
@@ -124,7 +124,7 @@ async def test_default_probes_find_mysql_at_another_port(mariadb, tmp_path) -> N
 
     quick = 'interval = "100ms"\ntimeout = "1m"'
     async with scripted(tmp_path, protocol="tcp", health=quick) as rig:
-        await reload(rig, tmp_path, str(rig.backend().address), f"{address.host}:{OTHER_PORT}")
+        await rig.reload((str(rig.backend().address), f"{address.host}:{OTHER_PORT}"))
         await logins(1)
         unfinished = count("Aborted_connects_preauth")
         await logins(5)

@@ -7,6 +7,7 @@ from array import array
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 import trio
 
 from meshlb.config.loader import load
+from meshlb.config.schema import Settings
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, NodeName, PoolName, SessionKey
@@ -142,6 +144,9 @@ class DictTable:
 class Rig:
     """A running data plane; `address` is its first listener's."""
 
+    config: Path
+    """The file that it was started from."""
+
     def __init__(
         self, plane: DataPlane, table: DictTable, nursery: trio.Nursery, may_listen: trio.Event
     ) -> None:
@@ -162,6 +167,23 @@ class Rig:
 
     def backend(self, name: str = "s1", pool: str = "app") -> Backend:
         return self.plane.pools[PoolName(pool)].backends[BackendName(name)]
+
+    async def reload(self, *changes: tuple[str, str], more: str = "") -> None:
+        """Replace each (old, new) in the configuration, append `more`, and apply the result."""
+        text = self.config.read_text()
+        for old, new in changes:
+            assert old in text
+            text = text.replace(old, new)
+        self.config.write_text(text + more)
+        await self.plane.apply(load(self.config))
+
+    def add_backend(self, name: str) -> str:
+        """Open a backend that the test plays, and return the lines that a reload needs for it."""
+        self.origins[name] = Origin()
+        return f"\n{self.lines_of(name)}\n"
+
+    def lines_of(self, name: str) -> str:
+        return _backend(name, self.origins[name].port).rstrip()
 
     async def client(self, *, receive_bytes: int | None = None) -> Wire:
         """A new client, if need be one whose kernel takes no more than `receive_bytes`."""
@@ -273,6 +295,26 @@ class Rig:
 
 
 @asynccontextmanager
+async def started(
+    settings: Settings, table: DictTable, *, may_listen: bool = True, **options: Any
+) -> AsyncIterator[Rig]:
+    """Run a data plane with its own reactor; `options` are those of `DataPlane`."""
+    reactor, gate = patient_reactor(), trio.Event()
+    secrets = {"cookie_secrets": (COOKIE_SECRET,), "key_secret": KEY_SECRET}
+    plane = DataPlane(settings, table, reactor=reactor, table_now=table.now, **secrets, **options)
+    if may_listen:
+        gate.set()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(reactor.run)
+        await nursery.start(partial(plane.run, may_listen=gate))
+        if may_listen:
+            await plane.accepting.wait()
+        yield Rig(plane, table, nursery, gate)
+        nursery.cancel_scope.cancel()
+    reactor.close()
+
+
+@asynccontextmanager
 async def running(
     directory: Path,
     backends: Mapping[str, int | str],
@@ -301,33 +343,11 @@ async def running(
     ]
     path = directory / "rig.toml"
     path.write_text("\n".join(lines))
-    table, reactor = DictTable(), patient_reactor()
-    plane = DataPlane(
-        load(path),
-        table,
-        reactor=reactor,
-        table_now=table.now,
-        cookie_secrets=(COOKIE_SECRET,),
-        key_secret=KEY_SECRET,
-        sockets=sockets,
-        role=role,
-    )
-    gate = trio.Event()
-    if may_listen:
-        gate.set()
-
-    async def run(*, task_status: trio.TaskStatus[None]) -> None:
-        await plane.run(may_listen=gate, task_status=task_status)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        await nursery.start(run)
-        if may_listen:
-            await plane.accepting.wait()
+    options = {"may_listen": may_listen, "sockets": sockets, "role": role}
+    async with started(load(path), DictTable(), **options) as rig:
+        rig.config = path
         with trio.fail_after(TEST_S_MAX):
-            yield Rig(plane, table, nursery, gate)
-        nursery.cancel_scope.cancel()
-    reactor.close()
+            yield rig
 
 
 def _backend(name: str, place: int | str) -> str:
@@ -352,47 +372,6 @@ async def scripted(
                 origin.close()
             for wire in rig.clients:
                 wire.stream.socket.close()
-
-
-class RigConfig:
-    """A rig, and the file that it was started from."""
-
-    def __init__(self, rig: Rig, directory: Path) -> None:
-        self.rig = rig
-        self.path = directory / "rig.toml"
-
-    async def change(self, *changes: tuple[str, str], more: str = "") -> None:
-        """Replace parts of the file, append to it, and apply it."""
-        text = self.path.read_text()
-        for old, new in changes:
-            assert old in text
-            text = text.replace(old, new)
-        self.path.write_text(text + more)
-        await self.rig.plane.apply(load(self.path))
-
-    def add_backend(self, name: str) -> str:
-        """A backend that the test plays, and its lines in the file."""
-        origin = self.rig.origins[name] = Origin()
-        return f'\n[[pool.app.backend]]\nname = "{name}"\naddress = "127.0.0.1:{origin.port}"\n'
-
-    def lines_of(self, name: str) -> str:
-        port = self.rig.origins[name].port
-        return f'[[pool.app.backend]]\nname = "{name}"\naddress = "127.0.0.1:{port}"'
-
-
-async def change(rig: Rig, folder: Path, old: str, new: str) -> None:
-    """Reload with another file."""
-    path = folder / "rig.toml"
-    text = path.read_text()
-    assert old in text
-    path.write_text(text.replace(old, new))
-    await rig.plane.apply(load(path))
-
-
-async def reload(rig, folder, old="", new=""):
-    path = folder / "rig.toml"
-    path.write_text(path.read_text().replace(old, new, 1))
-    await rig.plane.apply(load(path))
 
 
 def log_lines(directory: Path) -> list[dict[str, Any]]:

@@ -9,7 +9,7 @@ from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.traffic import by_python, warmed_up
 from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, RigConfig, scripted
+from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.routing.rigs import routed
 
 SECOND = """
@@ -96,7 +96,7 @@ async def test_each_filter_and_the_action_have_a_line(tmp_path, capsys):
 
 async def test_the_port_says_which_listener_if_one_has_it(tmp_path):
     async with routed(tmp_path) as rig:
-        await RigConfig(rig, tmp_path).change(more=SECOND)
+        await rig.reload(more=SECOND)
         assert [listener for listener, _, _ in found(rig, "http://a/")] == ["web", "inner"]
         inner = rig.plane.addresses["inner"].port
         assert found(rig, f"http://a:{inner}/") == [("inner", "", "api")]

@@ -29,7 +29,7 @@ from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding
 from tests.runtime.proxy.listeners.forward_proxy import connect as connect_request
 from tests.runtime.proxy.listeners.forward_proxy import tunnel as forward_tunnel
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, change, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
 from tests.runtime.proxy.tunnels.opening import SWITCHED, goes_on
 from tests.runtime.proxy.upgrade.heir import UPGRADE, heir_of, move, tunnel
@@ -83,7 +83,7 @@ async def test_a_websocket_stays_as_long_as_its_request_would_be_let_in(
         client, backend = await tunnel(
             rig, b"X-Origin: old", b"Keep-Alive: 5", b"Cookie: a=1; long=" + b"x" * 2_000
         )
-        await change(rig, tmp_path, before, after)
+        await rig.reload((before, after))
         assert await goes_on(client, backend) == stays
 
 
@@ -91,7 +91,7 @@ async def test_a_websocket_stays_as_long_as_its_request_would_be_let_in(
 async def test_a_websocket_ends_once_a_condition_leaves_it_without_a_route(tmp_path, condition):
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
-        await change(rig, tmp_path, 'pool = "app"', ROUTE.format(f'pool = "app", {condition}'))
+        await rig.reload(('pool = "app"', ROUTE.format(f'pool = "app", {condition}')))
         assert not await goes_on(client, backend)
 
 
@@ -106,7 +106,7 @@ async def test_a_connection_of_a_tcp_listener_stays_as_long_as_its_address_may(
         client = await rig.exchange(b"hello")
         backend = await rig.accept()
         await backend.hear(b"hello")
-        await change(rig, tmp_path, "# guards", after)
+        await rig.reload(("# guards", after))
         assert await goes_on(client, backend) == stays
 
 
@@ -118,7 +118,7 @@ async def test_a_reload_disconnects_only_users_whose_password_has_changed(tmp_pa
         ann, for_ann = await tunnel(rig, login("ann", "hush"))
         bob, for_bob = await tunnel(rig, login("bob", "hush"))
         users.write_text(password("ann", "another") + password("bob", "hush"))
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await ann.gone()
         await for_ann.gone()
         assert await goes_on(bob, for_bob)
@@ -139,11 +139,11 @@ async def test_a_password_that_is_only_hashed_again_keeps_its_tunnels(tmp_path, 
         ann, for_ann = await tunnel(rig, login("ann", "hush"))
         bob, _ = await tunnel(rig, login("bob", "hush"))
         hash_again(users)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             if moves:
                 move(rig, heir)
             else:
-                await rig.plane.apply(load(tmp_path / "rig.toml"))
+                await rig.reload()
             await bob.gone()
             assert await goes_on(ann, for_ann)
 
@@ -158,7 +158,7 @@ async def test_a_password_that_is_only_hashed_again_keeps_tunnels_of_a_forward_p
             for credentials in (login("ann", "hush"), login("bob", "hush"))
         ]
         hash_again(users)
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await bob.gone()
         assert await goes_on(ann, for_ann)
 
@@ -177,7 +177,7 @@ async def test_a_long_response_is_cut_only_if_its_password_has_changed(tmp_path,
             streams.append((client, backend))
         (ann, for_ann), (bob, _) = streams
         hash_again(users)
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await bob.gone()
         await for_ann.say(b"data: 2\n")
         await ann.until(b"data: 2\n")
@@ -188,7 +188,7 @@ async def test_a_password_that_a_client_has_sent_unasked_satisfies_a_new_login(t
     async with scripted(tmp_path, listener=TO_APP) as rig:
         ann, for_ann = await tunnel(rig, login("ann", "hush"))
         eve, _ = await tunnel(rig, login("ann", "guess"))
-        await change(rig, tmp_path, TO_APP, ROUTE.format('pool = "app", users_file = "users"'))
+        await rig.reload((TO_APP, ROUTE.format('pool = "app", users_file = "users"')))
         await eve.gone()
         assert await goes_on(ann, for_ann)
 
@@ -197,7 +197,7 @@ async def test_an_idle_client_leaves_once_its_proxy_header_is_no_longer_trusted(
     async with scripted(tmp_path, listener="proxy_protocol = true") as rig:
         client = await rig.exchange(b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n" + get())
         await (await rig.accept_request()).answer(client)
-        await change(rig, tmp_path, "proxy_protocol = true", 'timeouts = { idle = "1h" }')
+        await rig.reload(("proxy_protocol = true", 'timeouts = { idle = "1h" }'))
         await client.gone()
 
 
@@ -209,7 +209,7 @@ async def test_a_response_in_progress_may_end_and_an_endless_one_is_cut(tmp_path
             b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n"
         )
         await endless.until(b"data: 1\n")
-        await change(rig, tmp_path, TO_APP, ROUTE.format("refuse = 403"))
+        await rig.reload((TO_APP, ROUTE.format("refuse = 403")))
         await for_short.answer(short, b"as it began")
         await short.say(get())
         assert (await short.message()).status == 403
@@ -229,7 +229,7 @@ async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
         client = await (rig.client() if listener == "kept" else site.client(rig))
         await client.say(UPGRADE)
         backend = await rig.accept_request()
-        await change(rig, tmp_path, before, after)
+        await rig.reload((before, after))
         await backend.say_in_vain(SWITCHED)
         if after:
             await client.gone()
@@ -264,7 +264,7 @@ async def test_a_client_without_a_certificate_is_closed_once_one_is_required(tmp
         await busy.say(get())
         backend = await rig.accept_request()
         needed = f'{pair(site.files)}, client_ca = "{site.authority.ca}"'
-        await change(rig, tmp_path, pair(site.files), needed)
+        await rig.reload((pair(site.files), needed))
         await idle.gone()
         await backend.say(ok(b"as it began", b"Connection: close"))
         assert (await busy.message()).body == b"as it began"
@@ -282,10 +282,10 @@ async def test_a_client_stays_as_long_as_the_authority_of_its_certificate_is_tru
         (tmp_path / "other").mkdir()
         other = TlsSite(tmp_path / "other").authority.ca.read_bytes()
         ca.write_bytes(ca.read_bytes() + other)
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await exchange(rig, client)
         ca.write_bytes(other)
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await client.gone()
 
 
@@ -349,7 +349,7 @@ async def test_full_and_resumed_sessions_stay_exactly_if_a_new_handshake_succeed
             session = tls.session
             tunnels.append((client, backend))
         join("trusted.pem", after)
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         assert [await goes_on(*each) for each in tunnels] == [stays] * 3
         with nullcontext() if stays else pytest.raises(trio.BrokenResourceError):
             newcomer = await site.client(rig, context=context)
@@ -367,7 +367,7 @@ async def test_a_handshake_that_began_before_a_reload_is_judged_by_the_new_setti
         await raw.say(outgoing.read())
         incoming.write(await raw.stream.receive_some())
         needed = f'{pair(site.files)}, client_ca = "{site.authority.ca}"'
-        await change(rig, tmp_path, pair(site.files), needed)
+        await rig.reload((pair(site.files), needed))
         with suppress(ssl.SSLWantReadError):
             hello.do_handshake()
         await raw.say_in_vain(outgoing.read())
@@ -379,7 +379,7 @@ async def test_a_client_is_closed_once_its_version_of_tls_is_refused(tmp_path, s
     async with scripted(tmp_path, listener=site.listener) as rig:
         older = await site.client(rig, context=site.trust(version=ssl.TLSVersion.TLSv1_2))
         newer = await site.client(rig, context=site.trust(version=ssl.TLSVersion.TLSv1_3))
-        await change(rig, tmp_path, pair(site.files), f'{pair(site.files)}, min_version = "1.3"')
+        await rig.reload((pair(site.files), f'{pair(site.files)}, min_version = "1.3"'))
         await older.gone()
         await exchange(rig, newer)
 
@@ -394,7 +394,7 @@ async def test_by_http2_a_websocket_ends_and_other_requests_go_on(tmp_path):
         stream = await client.ask("GET", "/slow")
         backend = await rig.accept_request()
         refused = 'routes = [{ path = "/slow", refuse = 403 }]'
-        await change(rig, tmp_path, TO_APP, refused)
+        await rig.reload((TO_APP, refused))
         await backend.say(ok(b"as it began"))
         assert (await client.answer(stream)).body == b"as it began"
         stream = await client.ask("GET", "/slow")
@@ -406,7 +406,7 @@ async def test_an_http2_websocket_that_is_routed_by_upgrade_stays(tmp_path):
     async with scripted(tmp_path, listener=route) as rig:
         client = await Http2Client.at(rig)
         stream, backend = await opened_websocket(rig, client)
-        await change(rig, tmp_path, "http2 = true", 'http2 = true\nmax_head = "20KiB"')
+        await rig.reload(("http2 = true", 'http2 = true\nmax_head = "20KiB"'))
         await client.send(stream, b"still there")
         await backend.hear(b"still there")
 
@@ -426,7 +426,7 @@ async def test_a_tunnel_that_moves_in_an_upgrade_is_judged_by_the_new_file(tmp_p
     (tmp_path / "users").write_text(password("ann", "hush"))
     async with scripted(tmp_path, listener=TO_APP) as rig:
         client, backend = await tunnel(rig)
-        async with heir_of(rig, tmp_path, TO_APP, after) as heir:
+        async with heir_of(rig, TO_APP, after) as heir:
             assert move(rig, heir) == 1
             assert await goes_on(client, backend) == stays
 
@@ -434,7 +434,7 @@ async def test_a_tunnel_that_moves_in_an_upgrade_is_judged_by_the_new_file(tmp_p
 async def test_a_tunnel_of_a_removed_listener_is_not_judged_by_another_one(tmp_path):
     async with scripted(tmp_path, listener=TO_APP) as rig:
         client, backend = await tunnel(rig)
-        async with heir_of(rig, tmp_path, TO_APP, ROUTE.format("refuse = 403")) as heir:
+        async with heir_of(rig, TO_APP, ROUTE.format("refuse = 403")) as heir:
             heir.plane.stream_listeners[0].name = "another"
             assert move(rig, heir) == 1
             assert await goes_on(client, backend)
@@ -473,7 +473,7 @@ async def test_connections_from_a_release_without_admissions_stay_open(tmp_path)
         client, backend = await tunnel(rig)
         idle = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             load_ = handover.next_load(rig.plane)
             for facts in load_.facts:
                 facts.pop("admission", None)
@@ -493,7 +493,7 @@ async def test_an_idle_client_in_plain_text_does_not_go_on_where_tls_is_needed(t
     async with scripted(tmp_path, listener=TO_APP) as rig:
         client = await rig.client()
         await eventually(lambda: rig.tally.connections == 1)
-        async with heir_of(rig, tmp_path, TO_APP, site.listener) as heir:
+        async with heir_of(rig, TO_APP, site.listener) as heir:
             assert move(rig, heir) == 1
             await client.gone()
 

@@ -1,9 +1,7 @@
 """Bodies, and changes of the settings, for the tests of buffers."""
 
 import random
-from pathlib import Path
 
-from meshlb.config.loader import load
 from tests.runtime.proxy.rig import Rig, eventually
 
 BOTH = "buffer_requests = true\nbuffer_responses = true"
@@ -13,14 +11,8 @@ LARGE = random.Random(1).randbytes(10 * MIB)
 MEDIUM = LARGE[:MIB]
 
 
-async def change(rig: Rig, directory: Path, old: str, new: str) -> None:
-    path = directory / "rig.toml"
-    path.write_text(path.read_text().replace(old, new, 1))
-    await rig.plane.apply(load(path))
-
-
-async def limit(rig: Rig, directory: Path, options: str) -> None:
-    await change(rig, directory, "[node]", f"[node]\nbuffers = {{ {options} }}")
+async def limit(rig: Rig, options: str) -> None:
+    await rig.reload(("[node]", f"[node]\nbuffers = {{ {options} }}"))
 
 
 async def freed(rig: Rig) -> None:

@@ -25,12 +25,10 @@ class Owner:
 
 
 @pytest.mark.parametrize("is_cached", [True, False])
-async def test_pieces_come_back_in_order_also_after_a_rewind(
-    rig: Rig, tmp_path, monkeypatch, is_cached
-):
+async def test_pieces_come_back_in_order_also_after_a_rewind(rig: Rig, monkeypatch, is_cached):
     if not is_cached:
         monkeypatch.setattr(os, "preadv", lambda *_: 0)
-    await limit(rig, tmp_path, 'body_memory = "64KiB"')
+    await limit(rig, 'body_memory = "64KiB"')
     context = rig.plane.stream_listeners[0].context
     spool = Spool(
         context.buffers, context.reactor, context.nursery, Owner(), file_bytes_max=len(MEDIUM) // 2

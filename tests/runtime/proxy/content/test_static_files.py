@@ -180,7 +180,7 @@ async def test_http2_clients_get_files_too_and_the_log_tells_of_them(tmp_path, s
 
 async def test_a_folder_has_to_be_there_and_a_reload_keeps_it(tmp_path, site):
     async with scripted(tmp_path, listener=FILES) as rig:
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         assert (await asked(rig, b"/")).body == b"<h1>home"
         text = (tmp_path / "rig.toml").read_text()
         for other, fault in (("none", "No such file"), ("rig.toml", "Not a directory")):

@@ -5,11 +5,10 @@ import shutil
 import pytest
 from structlog.testing import capture_logs
 
-from meshlb.config.loader import load
 from meshlb.errors import ConfigError
 from meshlb.proxy.buffers.memory_and_disk_limits import BODY_LIMIT, NODE_LIMIT
 from meshlb.proxy.exchange.retries import REFUSALS_MAX
-from tests.runtime.proxy.buffers.bodies import BOTH, LARGE, MEDIUM, MIB, change, freed, limit
+from tests.runtime.proxy.buffers.bodies import BOTH, LARGE, MEDIUM, MIB, freed, limit
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import chunked, get, head, ok, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -132,16 +131,16 @@ async def test_a_connection_with_a_login_gets_the_whole_body_after_an_early_answ
 
 
 @pytest.mark.parametrize("write", [post, post_chunked])
-async def test_a_body_beyond_the_limit_of_one_file_gets_413(rig: Rig, tmp_path, write):
-    await limit(rig, tmp_path, 'body_disk = "1MiB"')
+async def test_a_body_beyond_the_limit_of_one_file_gets_413(rig: Rig, write):
+    await limit(rig, 'body_disk = "1MiB"')
     client = await rig.exchange(write(MEDIUM + b"!"))
     assert (await client.message()).status == 413
     assert rig.plane.counters.buffers.refused == {BODY_LIMIT: 1}
     await freed(rig)
 
 
-async def test_bodies_share_the_memory_and_the_disk_of_the_node(rig: Rig, tmp_path):
-    await limit(rig, tmp_path, 'memory = "0B", disk = "1MiB"')
+async def test_bodies_share_the_memory_and_the_disk_of_the_node(rig: Rig):
+    await limit(rig, 'memory = "0B", disk = "1MiB"')
     counters = rig.plane.counters.buffers
     await rig.exchange(post(MEDIUM)[:-1])
     await eventually(lambda: (counters.disk_bytes, counters.memory_bytes) == (MIB - 1, 0))
@@ -155,7 +154,7 @@ async def test_bodies_share_the_memory_and_the_disk_of_the_node(rig: Rig, tmp_pa
 
 async def test_a_disk_that_fails_gives_a_request_503_and_the_log_the_reason(rig: Rig, tmp_path):
     (tmp_path / "gone").mkdir()
-    await limit(rig, tmp_path, 'directory = "gone"')
+    await limit(rig, 'directory = "gone"')
     shutil.rmtree(tmp_path / "gone")
     with capture_logs() as logs:
         client = await rig.exchange(post(MEDIUM)[:-1])
@@ -163,15 +162,15 @@ async def test_a_disk_that_fails_gives_a_request_503_and_the_log_the_reason(rig:
     assert "cannot be buffered in a file: No such file" in str(logs)
     await freed(rig)
     with pytest.raises(ConfigError, match=r"node\.buffers\.directory: expected a directory"):
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
 
 
-async def test_an_upload_that_outlasts_a_reload_follows_the_new_settings(rig: Rig, tmp_path):
+async def test_an_upload_that_outlasts_a_reload_follows_the_new_settings(rig: Rig):
     client = await rig.exchange(post(b"ab")[:-1])
     await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
     new = rig.origins["s2"] = Origin()
     old = f'"s1"\naddress = "127.0.0.1:{rig.origins["s1"].port}"'
-    await change(rig, tmp_path, old, f'"s2"\naddress = "127.0.0.1:{new.port}"')
+    await rig.reload((old, f'"s2"\naddress = "127.0.0.1:{new.port}"'))
     await client.say(b"b")
     await (await rig.accept_request("s2")).answer(client)
 
@@ -185,7 +184,7 @@ async def test_a_guard_that_a_reload_adds_refuses_an_upload_in_progress(
     (tmp_path / "users").write_text("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n")
     client = await rig.exchange(post(b"ab", path=b"/up")[:-1])
     await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
-    await change(rig, tmp_path, "http2 = true", f'routes = [{{ path = "/up", {guard} }}]')
+    await rig.reload(("http2 = true", f'routes = [{{ path = "/up", {guard} }}]'))
     await client.say(b"b")
     assert (await client.message()).status == status
     await freed(rig)
@@ -198,8 +197,8 @@ async def test_a_body_that_stalls_gets_408(tmp_path, unhurried):
         await freed(rig)
 
 
-async def test_a_client_is_not_asked_for_a_body_that_no_file_may_hold(rig: Rig, tmp_path):
-    await limit(rig, tmp_path, 'body_disk = "1MiB"')
+async def test_a_client_is_not_asked_for_a_body_that_no_file_may_hold(rig: Rig):
+    await limit(rig, 'body_disk = "1MiB"')
     fields = b"Host: a", b"Expect: 100-continue", b"Content-Length: %d" % (2 * MIB)
     client = await rig.exchange(head(b"POST / HTTP/1.1", *fields))
     assert (await client.message()).status == 413

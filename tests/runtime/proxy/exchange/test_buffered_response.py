@@ -53,10 +53,8 @@ async def test_a_backend_is_free_before_its_client_reads(rig: Rig, write):
 
 
 @pytest.mark.parametrize("option", ["body_memory", "memory"])
-async def test_a_fast_backend_exceeds_a_limit_of_memory_by_at_most_one_read(
-    rig: Rig, tmp_path, option
-):
-    await limit(rig, tmp_path, f'{option} = "64KiB"')
+async def test_a_fast_backend_exceeds_a_limit_of_memory_by_at_most_one_read(rig: Rig, option):
+    await limit(rig, f'{option} = "64KiB"')
     counters, held = rig.plane.counters.buffers, [0]
     client, backend = await slow_download(rig)
     async with trio.open_nursery() as nursery:
@@ -124,9 +122,9 @@ async def test_a_stream_keeps_the_pace_of_its_client(rig: Rig, field):
 
 
 @pytest.mark.parametrize("why", ["body_limit", "node_limit", "disk_error"])
-async def test_a_response_without_room_streams_and_arrives_whole(rig: Rig, tmp_path, why):
+async def test_a_response_without_room_streams_and_arrives_whole(rig: Rig, why):
     options = {"body_limit": 'body_disk = "1MiB"', "node_limit": 'disk = "1MiB"'}
-    await limit(rig, tmp_path, options.get(why, ""))
+    await limit(rig, options.get(why, ""))
     client, backend = await slow_download(rig)
     with files_of_at_most(MIB + 1):
         rig.nursery.start_soon(backend.say, ok(LARGE))

@@ -103,7 +103,7 @@ async def test_a_reload_reads_pages_again_and_a_missing_one_changes_nothing(tmp_
     write_pages(tmp_path)
     async with scripted(tmp_path, listener=PAGES) as rig:
         (tmp_path / "lost.html").write_text("new")
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         assert (await (await rig.exchange(asks(b"/shut"))).message()).body == b"new"
         (tmp_path / "lost.html").unlink()
         with pytest.raises(ConfigError, match=r"lost\.html: No such file"):

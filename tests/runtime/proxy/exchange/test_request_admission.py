@@ -10,7 +10,7 @@ import trio
 from meshlb.config.schema.pool import StickySettings
 from tests.peers.harness.collector import collecting
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.routing.rigs import ingress_hosts
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Origin, Wire
@@ -44,7 +44,7 @@ async def move(rig: Rig, folder: Path, client: Wire, request: bytes, new: str) -
     rig.table.answers = trio.Event()
     await client.say(request)
     await eventually(lambda: bool(rig.table.claims))
-    await RigConfig(rig, folder).change((f'"/a", {FIRST}', f'"/a", {new}'))
+    await rig.reload((f'"/a", {FIRST}', f'"/a", {new}'))
     rig.origins["s1"].close()
     rig.table.answers.set()
 

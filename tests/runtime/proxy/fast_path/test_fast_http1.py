@@ -19,7 +19,7 @@ from meshlb.proxy.http1.connection import ConnectionPhase
 from tests.runtime.proxy.known import BY_COOKIE, Known, known
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.patience import NEVER_S
-from tests.runtime.proxy.rig import RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -793,7 +793,7 @@ async def test_a_lock_below_a_prefix_names_the_file_as_the_backend_knows_it(tmp_
 async def test_a_request_outlives_a_reload_with_a_smaller_max_head(tmp_path, log, answer):
     async with known(tmp_path, listener=f'max_head = "32KiB"\n{log}') as session:
         await session.ask(b"/", b"Authorization: Bearer " + b"a" * 9_000)
-        await RigConfig(session.rig, tmp_path).change(("32KiB", "8KiB"))
+        await session.rig.reload(("32KiB", "8KiB"))
         await session.backend.say(answer)
         assert (await session.client.message()).body == b"late"
         await session.client.say(session.asks())

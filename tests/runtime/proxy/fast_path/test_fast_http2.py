@@ -19,7 +19,7 @@ from meshlb.proxy.http2.connection import STREAMS_MAX
 from tests.runtime.proxy.fast_path.browser import UNUSUAL, Browser, browser_of
 from tests.runtime.proxy.http2_client import asks, opened_websocket
 from tests.runtime.proxy.messages import head, ok, ok_chunked
-from tests.runtime.proxy.rig import RigConfig, eventually
+from tests.runtime.proxy.rig import eventually
 from tests.runtime.proxy.wire import Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -320,6 +320,6 @@ async def test_a_websocket_carries_every_byte_both_ways(tmp_path, window_bytes):
 async def test_a_stream_outlives_a_reload_with_a_smaller_max_head(tmp_path):
     async with browser_of(tmp_path, 'max_head = "32KiB"') as browser:
         stream = await browser.ask("/" + "a" * 9_000)
-        await RigConfig(browser.rig, tmp_path).change(("32KiB", "8KiB"))
+        await browser.rig.reload(("32KiB", "8KiB"))
         await browser.backend.say(ok(b"late", b"A:\tb"))
         assert (await browser.client.answer(stream)).body == b"late"

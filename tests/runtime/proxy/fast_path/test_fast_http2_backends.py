@@ -34,7 +34,7 @@ from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
 from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, post, post_chunked
-from tests.runtime.proxy.rig import Rig, RigConfig, eventually
+from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tls import TlsSite as TlsSite
 from tests.runtime.proxy.upstream.tls_backends import backend_context, farm
 from tests.runtime.proxy.upstream.tls_backends import pool as tls_pool
@@ -712,9 +712,9 @@ async def test_an_exchange_in_c_times_out(tmp_path: Path, unhurried):
         assert (await site.backend.next(events.StreamReset)).stream_id == stream
 
 
-async def test_a_call_outlives_a_reload(site: Http2Site, tmp_path: Path):
+async def test_a_call_outlives_a_reload(site: Http2Site):
     asked, stream = await site.ask(*CALL, ends=False)
-    await RigConfig(site.rig, tmp_path).change(("http2 = true", 'http2 = true\nmax_head = "8KiB"'))
+    await site.rig.reload(("http2 = true", 'http2 = true\nmax_head = "8KiB"'))
     assert not site.in_flight
     await site.client.send(asked, b"hello", ends=True)
     await site.say(stream, OK, await site.backend.body(stream), DONE)

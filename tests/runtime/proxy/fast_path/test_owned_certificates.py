@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.core.protocols.tls.client_identity import identity_of
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, reload, structs, switching
+from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, structs, switching
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.listeners.client_certificates import tls_of
 from tests.runtime.proxy.messages import get, ok, post
@@ -92,11 +92,9 @@ async def test_a_stricter_rule_disconnects_a_struct(tmp_path, pki, rule, moment)
             await backend.say(switching())
             await client.head()
         if rule == "certificate":
-            await reload(rig, tmp_path, pki.optional, pki.tls())
+            await rig.reload((pki.optional, pki.tls()))
         else:
-            await reload(
-                rig, tmp_path, "# rules", 'routes = [{ from = ["127.0.0.1"], refuse = 403 }]'
-            )
+            await rig.reload(("# rules", 'routes = [{ from = ["127.0.0.1"], refuse = 403 }]'))
         if moment == "handshake":
             await client.say(written.read())
         elif moment == "upgrade":

@@ -23,7 +23,7 @@ from tests.runtime.proxy.fast_path.browser import UNUSUAL
 from tests.runtime.proxy.fast_path.traffic import keep_slow_clients_in_c
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import ok
-from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.wire import Wire
 
@@ -111,7 +111,7 @@ async def test_a_client_that_waits_for_the_settings_gets_them(tmp_path):
 
 
 @pytest.mark.parametrize("event", ["unusual", "cancel", "goaway", "drain", "reload"])
-async def test_requests_in_progress_outlive_the_struct(visit: Visit, tmp_path, event):
+async def test_requests_in_progress_outlive_the_struct(visit: Visit, event):
     requests = [await visit.ask() for _ in range(3)]
     assert visit.is_owned
     if event == "unusual":
@@ -127,7 +127,7 @@ async def test_requests_in_progress_outlive_the_struct(visit: Visit, tmp_path, e
     elif event == "drain":
         visit.rig.plane.stream_listeners[0].drain()
     else:
-        await RigConfig(visit.rig, tmp_path).change(("http2 =", 'timeouts.head = "7s"\nhttp2 ='))
+        await visit.rig.reload(("http2 =", 'timeouts.head = "7s"\nhttp2 ='))
     await eventually(lambda: not visit.is_owned)
     for request in requests:
         await visit.answer(*request)

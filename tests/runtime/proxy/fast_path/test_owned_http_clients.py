@@ -22,7 +22,6 @@ from tests.native.building import hook
 from tests.runtime.proxy.fast_path.traffic import (
     WEBSOCKET,
     keep_slow_clients_in_c,
-    reload,
     structs,
     switching,
     talk,
@@ -165,9 +164,9 @@ async def test_c_closes_an_idle_connection(tmp_path):
 @WITH_AND_WITHOUT_TLS
 async def test_a_reload_makes_objects_only_if_it_changes_the_plan(tmp_path, has_tls):
     async with connected(tmp_path, has_tls, 'timeouts = { idle = "1h" }') as (rig, client):
-        await reload(rig, tmp_path, "[pool.app]\n", '[pool.app]\nconnect_timeout = "9s"\n')
+        await rig.reload(("[pool.app]\n", '[pool.app]\nconnect_timeout = "9s"\n'))
         assert len(structs(rig)) == 1
-        await reload(rig, tmp_path, '"1h"', '"2h"')
+        await rig.reload(('"1h"', '"2h"'))
         assert not structs(rig)
         await exchange(rig, client)
 
@@ -175,7 +174,7 @@ async def test_a_reload_makes_objects_only_if_it_changes_the_plan(tmp_path, has_
 @WITH_AND_WITHOUT_TLS
 async def test_a_reload_that_no_longer_admits_it_disconnects_a_struct(tmp_path, has_tls):
     async with connected(tmp_path, has_tls, "# rules") as (rig, client):
-        await reload(rig, tmp_path, "# rules", "proxy_protocol = true")
+        await rig.reload(("# rules", "proxy_protocol = true"))
         await client.gone()
 
 

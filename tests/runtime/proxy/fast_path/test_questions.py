@@ -10,7 +10,7 @@ from meshlb.proxy.fast_path import questions
 from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, V2
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 
 BY_PLAIN_TEXT = write_header(V2, ENDS)
 HTTPS, HTTP = b"X-Forwarded-Proto: https", b"X-Forwarded-Proto: http"
@@ -75,7 +75,7 @@ async def test_a_refusal_is_not_repeated_to_a_connection_with_another_scheme(tmp
 async def test_a_known_session_does_not_open_a_place_without_a_route(tmp_path):
     listener = routes('path = "/public", pool = "app"')
     async with scripted(tmp_path, sticky=BY_COOKIE, listener=listener) as rig:
-        await RigConfig(rig, tmp_path).change(('pool = "app"\nroutes', "routes"))
+        await rig.reload(('pool = "app"\nroutes', "routes"))
         rig.record()
         cookie = await begin_session(rig, b"/public")
         assert await status_of(rig, get(b"/private", cookie)) == 404
@@ -91,7 +91,7 @@ async def test_a_decision_from_before_a_reload_is_not_remembered_after_it(tmp_pa
         await backend.message()
         waiting = await rig.exchange(get(b"/admin", cookie))
         await eventually(lambda: bool(rig.backend().capacity.waiting))
-        await RigConfig(rig, tmp_path).change(('"/admin", pool = "app"', '"/admin", refuse = 403'))
+        await rig.reload(('"/admin", pool = "app"', '"/admin", refuse = 403'))
         await backend.answer(first)
         await backend.message()
         await backend.answer(waiting, b"", b"Connection: close")

@@ -20,7 +20,7 @@ from tests.runtime.proxy.fast_path.traffic import (
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import ENDPOINT, EVENTS, chunk, chunked, get, head, ok, post
-from tests.runtime.proxy.rig import RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.sticky import issued
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -100,7 +100,7 @@ async def test_a_head_waits_for_the_body_that_has_its_key(tmp_path, then, expect
             assert (await client.message()).status == 408
             return
         if then == "reload":
-            await RigConfig(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+            await rig.reload(('name = "web"', 'name = "web"\ncompress = true'))
         await client.say(body)
         forwarded = await backend.message()
         assert (forwarded.body, forwarded.all("expect")) == (body, [])
@@ -139,7 +139,7 @@ async def test_a_request_waits_for_its_one_claim_and_follows_the_agreed_pin(tmp_
         await eventually(lambda: bool(rig.table.claims))
         await client.say(b"el")
         if reloads:
-            await RigConfig(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+            await rig.reload(('name = "web"', 'name = "web"\ncompress = true'))
         await client.say(b"lo")
         [claim] = rig.table.claims
         rig.table.pins[claim.key] = rig.table.pin(replace(claim, backend="s2"), 0)
@@ -163,7 +163,7 @@ async def test_a_response_waits_for_its_one_claim_while_more_of_it_arrives(tmp_p
         [claim] = rig.table.claims
         rig.table.pins[claim.key] = rig.table.pin(claim, 0)  # Only this node has it so far.
         if reloads:
-            await RigConfig(rig, tmp_path).change(('name = "web"', 'name = "web"\ncompress = true'))
+            await rig.reload(('name = "web"', 'name = "web"\ncompress = true'))
         await client.silent()
         rig.table.answers.set()
         assert (await client.message()).body == b"hello"

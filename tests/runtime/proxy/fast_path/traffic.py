@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import trio
 from trio.testing import MockClock
 
-from meshlb.config.loader import load
 from meshlb.proxy.fast_path import session_questions
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.patience import SHORT_S
@@ -73,12 +72,6 @@ def keep_slow_clients_in_c(rig: Rig) -> None:
     opening = rig.plane.stream_listeners[0].clients.opening_plan
     if opening.idle_s > SHORT_S and not isinstance(trio.lowlevel.current_clock(), MockClock):
         opening.brief_s = opening.idle_s / 2
-
-
-async def reload(rig: Rig, tmp_path, old: str, new: str) -> None:
-    path = tmp_path / "rig.toml"
-    path.write_text(path.read_text().replace(old, new))
-    await rig.plane.apply(load(path))
 
 
 @contextmanager

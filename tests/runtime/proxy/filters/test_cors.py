@@ -6,7 +6,7 @@ from meshlb.config.schema.cors import CorsSettings
 from meshlb.proxy.filters.cors import Cors
 from tests.runtime.proxy.logins.login_service import ALI, USERS
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import eventually, scripted
 
 ROUTES = """
 [[listener.routes]]
@@ -162,6 +162,6 @@ async def test_a_preflight_is_answered_by_a_route_that_gets_cors_during_its_uplo
         fields = b"Host: a", PUT, b"Origin: " + ALLOWED, b"Content-Length: 2"
         client = await rig.exchange(head(b"OPTIONS /up HTTP/1.1", *fields) + b"a")
         await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
-        await RigConfig(rig, tmp_path).change((route, route + '\ncors = { origins = ["*"] }'))
+        await rig.reload((route, route + '\ncors = { origins = ["*"] }'))
         await client.say(b"b")
         assert (await client.message()).status == 204

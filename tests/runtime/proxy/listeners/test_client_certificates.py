@@ -232,7 +232,7 @@ async def test_a_reload_revokes_connections_tunnels_and_tickets(tmp_path, pki, v
             assert tls_of(tunnel).session_reused
             held.append((await connect(rig, context, resuming=tunnel), idle, tunnel, backend))
         lists.write_bytes(pki.one.revoking(pki.ann))
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         assert [await goes_on(*each[2:]) for each in held] == [False, True]
         await held[0][1].gone()
         await heard(rig, held[1][1])
@@ -257,9 +257,7 @@ async def test_a_lower_depth_ends_connections_tickets_and_handshakes_of_longer_c
         await heard(rig, of_far)
         await heard(rig, of_near)
         resuming = await connect(rig, far, resuming=of_far)
-        path = tmp_path / "rig.toml"
-        path.write_text(path.read_text().replace("depth = 1", "depth = 0"))
-        await rig.plane.apply(load(path))
+        await rig.reload(("depth = 1", "depth = 0"))
         await of_far.gone()
         await heard(rig, of_near)
         clients = (resuming, await connect(rig, far), await connect(rig, near))

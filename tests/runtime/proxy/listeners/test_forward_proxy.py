@@ -293,7 +293,7 @@ async def test_another_process_goes_on_with_clients_and_tunnels(tmp_path, names)
         idle = await rig.client()
         await idle.say(b"CONNECT a.te")
         await eventually(lambda: rig.tally.connections == 1 and bool(rig.downstreams[0].begun))
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             await eventually(lambda: (move(rig, heir), not rig.plane.tunnels)[1])
             await client.say(b"on")
             await there.hear(b"on")

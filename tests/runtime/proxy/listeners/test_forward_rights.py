@@ -8,7 +8,6 @@ import bcrypt
 import pytest
 import trio
 
-from meshlb.config.loader import load
 from tests.runtime.proxy.listeners.forward_proxy import (
     Names,
     connect,
@@ -46,12 +45,6 @@ def get(rig: Rig, *fields: bytes, path: bytes = b"/") -> bytes:
     return head(b"GET http://a.test:%d%b HTTP/1.1" % (port_of(rig), path), b"Host: a", *fields)
 
 
-async def change(rig: Rig, folder, old: str, new: str) -> None:
-    path = folder / "rig.toml"
-    path.write_text(path.read_text().replace(old, new))
-    await rig.plane.apply(load(path))
-
-
 async def test_users_and_networks_reach_only_their_own_destinations(tmp_path, names):
     rules = """access = [
         { users = ["ann"], allow = ["a.test:*", "127.0.0.1:*"] },
@@ -75,7 +68,7 @@ async def test_an_allowed_connect_gives_no_right_to_another_user_or_address(tmp_
         await tunnel(rig, near + allowed)
         assert await refused(rig, far + allowed) == 403
         assert await refused(rig, near + connect(rig, "127.0.0.1", BOB)) == 403
-        await change(rig, tmp_path, '"ann"', '"bob"')
+        await rig.reload(('"ann"', '"bob"'))
         assert await refused(rig, near + allowed) == 403
 
 
@@ -115,11 +108,11 @@ async def test_a_reload_ends_only_the_tunnels_that_have_lost_their_right(tmp_pat
         bob, _ = await tunnel(rig, connect(rig, "a.test", BOB))
         write_users(tmp_path)  # The same passwords have other hashes.
         rule = f'access = [{{ users = ["bob"], deny = ["{denied}"] }}]\n#more'
-        await change(rig, tmp_path, "#more", rule)
+        await rig.reload(("#more", rule))
         assert await bob.broken() == b""
         await ann.say(b"still")
         await there.hear(b"still")
-        await change(rig, tmp_path, "#more", 'not_from = ["127.0.0.0/8"]')
+        await rig.reload(("#more", 'not_from = ["127.0.0.0/8"]'))
         assert await ann.broken() == b""
         await (await rig.client()).ended()
 
@@ -135,7 +128,7 @@ async def test_a_reload_judges_an_upgraded_request_by_its_own_method(tmp_path, n
         there = await rig.accept_request("there")
         await there.say(head(b"HTTP/1.1 101 Switching Protocols", *upgrade, accept))
         assert (await client.message()).status == 101
-        await change(rig, tmp_path, "PUT", "CONNECT")
+        await rig.reload(("PUT", "CONNECT"))
         assert await connected.broken() == b""
         await there.say(b"\x81\x01a")
         await client.hear(b"\x81\x01a")
@@ -147,7 +140,7 @@ async def test_requests_beyond_the_limit_get_429_also_after_a_reload(tmp_path, n
     async with forwarding(tmp_path, names, HERE, options=USERS + limit) as rig:
         await tunnel(rig, connect(rig, "a.test", ANN))
         assert await refused(rig, connect(rig, "a.test", ANN)) == 429
-        await change(rig, tmp_path, "*.test", "a.test")
+        await rig.reload(("*.test", "a.test"))
         assert await refused(rig, get(rig, ANN)) == 429
         assert await refused(rig, get(rig)) == (429 if by == "client" else 407)
         if by == "user":
@@ -199,7 +192,7 @@ async def test_a_user_who_is_removed_during_a_look_up_keeps_no_tunnel(tmp_path):
         client = await rig.exchange(connect(rig, "a.test", BOB))
         await names.is_asked.wait()
         (tmp_path / "users").write_text("nobody:!\n")
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         names.may_answer.set()
         assert (await client.message()).status == 407
 
@@ -222,5 +215,5 @@ async def test_a_reload_applies_to_a_password_that_is_being_checked(tmp_path, na
             client = await rig.exchange(connect(rig, "a.test", BOB))
             await eventually(lambda: threads.statistics().tasks_waiting)
             path.write_text("nobody:!\n" + ("" if is_removed else path.read_text()))
-            await rig.plane.apply(load(tmp_path / "rig.toml"))
+            await rig.reload()
         assert (await client.head()).status == (407 if is_removed else 200)

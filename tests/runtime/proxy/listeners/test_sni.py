@@ -8,7 +8,7 @@ import trio
 
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF, PLAIN, TIMED_OUT, SniHandshake
 from tests.runtime.proxy.messages import head
-from tests.runtime.proxy.rig import Rig, change, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, OTHER_NAME, TlsSite, client_hello, exchange, sni_routes
 from tests.runtime.proxy.tunnels.opening import goes_on
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Origin, Wire
@@ -116,7 +116,7 @@ async def test_a_hello_that_began_before_a_reload_is_judged_by_the_new_guards(
         said = client_hello(site, OTHER_NAME)
         client = await rig.exchange(said[:100])
         await eventually(lambda: rig.tally.connections == 1)
-        await change(rig, tmp_path, "# guards", f'not_from = ["{refused}"]')
+        await rig.reload(("# guards", f'not_from = ["{refused}"]'))
         await client.say(said[100:])
         if stays:
             await (await other.accept()).hear(said)
@@ -182,7 +182,7 @@ async def test_a_tunnel_lasts_as_long_as_its_name_is_passed_through(tmp_path, si
         client = await rig.exchange(said)
         backend = await other.accept()
         await backend.hear(said)
-        await change(rig, tmp_path, "y.example", "z.example")
+        await rig.reload(("y.example", "z.example"))
         assert await goes_on(client, backend)
-        await change(rig, tmp_path, "*.other.example", "y.example")
+        await rig.reload(("*.other.example", "y.example"))
         await client.gone()

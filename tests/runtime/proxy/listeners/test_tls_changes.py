@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshlb.config.loader import load
 from meshlb.errors import ConfigError
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -34,13 +33,11 @@ async def test_new_files_are_shown_after_a_reload_and_broken_ones_are_not(tmp_pa
         await exchange(rig, client)
 
 
-async def test_a_listener_that_turns_to_tls_sends_its_plain_clients_away(rig: Rig, tmp_path, site):
+async def test_a_listener_that_turns_to_tls_sends_its_plain_clients_away(rig: Rig, site):
     """Backends would be told that they came by TLS."""
     idle = await rig.client()
     await eventually(lambda: rig.tally.connections == 1)
-    path = tmp_path / "rig.toml"
-    path.write_text(path.read_text().replace("[pool.app]", f"{site.listener}\n[pool.app]"))
-    await rig.plane.apply(load(path))
+    await rig.reload(("[pool.app]", f"{site.listener}\n[pool.app]"))
     await idle.ended()
     await exchange(rig, await site.client(rig))
 

@@ -101,7 +101,7 @@ async def test_a_tunnel_to_a_socket_carries_bulk_and_survives_an_upgrade(tmp_pat
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(one.say, BULK)
                 assert await other.exactly(len(BULK)) == BULK
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             assert heir.backend().connections == 1
             for one, other in ((client, backend), (backend, client)):

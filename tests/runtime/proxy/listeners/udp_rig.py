@@ -13,8 +13,7 @@ from meshlb.model import Address, BackendName, PoolName
 from meshlb.net.sockets.udp import DATAGRAM_BYTES_MAX, enlarge_queue
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
-from tests.runtime.proxy.patience import patient_reactor
-from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, TEST_S_MAX, DictTable, eventually
+from tests.runtime.proxy.rig import TEST_S_MAX, DictTable, eventually, started
 
 BY_ADDRESS = 'sticky = [{ by = "source-ip" }]'
 
@@ -121,34 +120,16 @@ async def running(
         + f"{backends}\n{last}",
         directory=Path("/nowhere"),
     )
-    table, reactor = DictTable(), patient_reactor()
-    plane = DataPlane(
-        settings,
-        table,
-        reactor=reactor,
-        table_now=table.now,
-        cookie_secrets=(COOKIE_SECRET,),
-        key_secret=KEY_SECRET,
-    )
-    may_listen = trio.Event()
-    may_listen.set()
-
-    async def run(*, task_status: trio.TaskStatus[None]) -> None:
-        await plane.run(may_listen=may_listen, task_status=task_status)
-
-    rig = UdpRig(plane, table, ports)
+    clients: list[Port] = []
     try:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            await nursery.start(run)
-            await plane.accepting.wait()
+        async with started(settings, DictTable()) as base:
+            rig = UdpRig(base.plane, base.table, ports)
+            clients = rig.clients
             with trio.fail_after(TEST_S_MAX):
                 yield rig
-            nursery.cancel_scope.cancel()
-        reactor.close()
         assert sum(rig.backend(name).connections for name in ports) == 0
     finally:
-        for port in [*ports.values(), *rig.clients]:
+        for port in [*ports.values(), *clients]:
             port.close()
 
 

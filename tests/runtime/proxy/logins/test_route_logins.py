@@ -14,7 +14,7 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted
 from tests.runtime.proxy.logins.login_service import ALI, ASKS, USERS, asked, asking, basic
 from tests.runtime.proxy.messages import get, head, ok, post, post_chunked
-from tests.runtime.proxy.rig import LOGGED, Rig, RigConfig, eventually, log_lines, scripted
+from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Message
 
@@ -129,7 +129,7 @@ async def test_a_changed_file_is_applied_by_the_next_reload(tmp_path):
         await heard(rig, get(b"/admin", ALI))
         (tmp_path / "users").write_text(USERS.replace("ali", "baba"))
         await heard(rig, get(b"/admin", ALI))
-        await RigConfig(rig, tmp_path).change()
+        await rig.reload()
         assert (await refusal(rig, get(b"/admin", ALI))).status == 401
         await heard(rig, get(b"/admin", basic("baba:open sesame")))
 
@@ -527,7 +527,7 @@ async def test_only_a_changed_login_decides_again_on_a_buffered_upload(
         client, service, _ = await asked(rig, post(b"ab", b"X-Name: eve", path=b"/app")[:-1])
         await service.say(LETS_IN)
         await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
-        await RigConfig(rig, tmp_path).change(change)
+        await rig.reload(change)
         await client.say(b"b")
         if asks_again:
             await service.message()
@@ -537,7 +537,7 @@ async def test_only_a_changed_login_decides_again_on_a_buffered_upload(
         assert "x-name" not in request
 
 
-async def test_a_request_that_waits_for_a_backend_is_not_sent_to_the_service_again(rig, tmp_path):
+async def test_a_request_that_waits_for_a_backend_is_not_sent_to_the_service_again(rig):
     """Neither by the next process of an upgrade, nor after a reload that gives it another pool."""
     rig.origins["s1"].close()
     client, service, _ = await asked(rig, get(b"/app/a"))
@@ -545,9 +545,8 @@ async def test_a_request_that_waits_for_a_backend_is_not_sent_to_the_service_aga
     exchange = rig.downstreams[0].exchange
     await eventually(lambda: exchange.state.decision is not None)
     assert not exchange.give_back()
-    scene = RigConfig(rig, tmp_path)
-    new = scene.add_backend("s2").replace("pool.app", "pool.new")
-    await scene.change(('"/app"\npool = "app"', '"/app"\npool = "new"'), more=new)
+    new = rig.add_backend("s2").replace("pool.app", "pool.new")
+    await rig.reload(('"/app"\npool = "app"', '"/app"\npool = "new"'), more=new)
     backend = await rig.accept("s2")
     assert (await backend.message())["x-user"] == b"ali"
     await backend.answer(client)

@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.errors import ConfigError
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import LOGGED, RigConfig, eventually, log_lines, scripted
+from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
 from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.tunnels.opening import tunnel
 
@@ -60,7 +60,7 @@ async def test_a_request_keeps_its_client_if_a_reload_ends_the_trust_in_its_prox
             await backend.answer(client)
             await client.say(request)
             await backend.message()
-        await RigConfig(rig, tmp_path).change((trust, ""))
+        await rig.reload((trust, ""))
         await backend.answer(client)
     assert [line["client"] for line in log_lines(tmp_path)] == ["192.0.2.7"] * 3
 
@@ -161,14 +161,13 @@ async def test_a_websocket_is_the_answer_with_which_it_begins(tmp_path):
 
 async def test_a_reload_begins_and_ends_it(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
-        scene = RigConfig(rig, tmp_path)
         client, backend = await rig.asked()
         await backend.answer(client)
         for path, changes in (
             (b"/off", [(LOGGED, "")]),
             (b"/on", [('pool = "app"', f'pool = "app"\n{LOGGED}')]),
         ):
-            await scene.change(*changes)
+            await rig.reload(*changes)
             await client.say(get(path))
             await backend.message()
             await backend.answer(client)
@@ -179,5 +178,5 @@ async def test_a_reload_that_names_a_file_that_cannot_be_written_changes_nothing
     lost = 'access_log = "nowhere/access.log"'
     async with scripted(tmp_path, listener=LOGGED) as rig:
         with pytest.raises(ConfigError, match=r"nowhere/access\.log: no such file or directory"):
-            await RigConfig(rig, tmp_path).change((LOGGED, lost))
+            await rig.reload((LOGGED, lost))
         assert rig.plane.settings.listeners[0].access_log == tmp_path / "access.log"

@@ -21,7 +21,7 @@ from tests.runtime.proxy.fast_path.traffic import (
 )
 from tests.runtime.proxy.http2_client import opened_websocket
 from tests.runtime.proxy.messages import get, head, ok
-from tests.runtime.proxy.rig import LOGGED, RigConfig, log_lines, scripted
+from tests.runtime.proxy.rig import LOGGED, log_lines, scripted
 from tests.runtime.proxy.tls import OTHER_NAME, TlsSite, client_hello, sni_routes
 from tests.runtime.proxy.tunnels.opening import tcp_tunnel
 from tests.runtime.proxy.wire import Origin
@@ -159,7 +159,7 @@ async def test_a_log_that_a_reload_adds_gets_the_tunnels_that_are_open(tmp_path)
         client, backend, _ = await asked(rig, b"X-Forwarded-For: 192.0.2.7")
         await backend.say(switching())
         await client.head()
-        await RigConfig(rig, tmp_path).change(("# no log", LOGGED))
+        await rig.reload(("# no log", LOGGED))
         await talk(client, backend)
     assert_last(tmp_path, protocol="WebSocket", bytes=4, partial=True, client="192.0.2.7")
     assert log_lines(tmp_path)[-1]["request"]["pool"] == "app"

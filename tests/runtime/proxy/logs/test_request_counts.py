@@ -8,7 +8,7 @@ from meshlb.counters import BUCKETS_S, ListenerCounters, RequestCounters
 from meshlb.proxy.logs.request_counts import ENDED_MAX, RequestCounts
 from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding, port_of
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
-from tests.runtime.proxy.rig import Rig, RigConfig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.routing.rigs import asks, routed, served
 from tests.runtime.proxy.tunnels.opening import tunnel
 
@@ -103,8 +103,7 @@ async def test_a_backend_that_is_gone_counts_no_more_and_its_listener_keeps_the_
         for name in ("s1", "s2"):
             await served(rig, name)
         assert statuses(rig) == {"app/s1": {2: 1}, "app/s2": {2: 1}}
-        scene = RigConfig(rig, tmp_path)
-        await scene.change((scene.lines_of("s1"), ""))
+        await rig.reload((rig.lines_of("s1"), ""))
         assert statuses(rig) == {"app/s2": {2: 1}}
         assert rig.tally.answered[2] == 2
 

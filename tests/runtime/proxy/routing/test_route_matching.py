@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from meshlb.config import load
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import head, ok, post, post_chunked
 from tests.runtime.proxy.rig import LOGGED, Rig, log_lines, scripted
@@ -46,7 +45,7 @@ async def test_requests_that_no_route_takes_are_counted(tmp_path):
         text = (tmp_path / "rig.toml").read_text()
         routes = 'http"\nroutes = [{ host = "shop.example", pool = "app" }]\n'
         (tmp_path / "rig.toml").write_text(text.replace('http"\npool = "app"\n', routes))
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await served(rig, "s1", host=b"shop.example")
         client = await rig.exchange(asks(b"/", b"other.example") + asks(b"*", b"a"))
         assert (await client.message()).status == 404

@@ -16,7 +16,7 @@ from tests.runtime.proxy.fast_path.traffic import TRUSTED, by_python, exchange, 
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.logins.login_service import ASKS, asked, asking
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import RigConfig, scripted
+from tests.runtime.proxy.rig import scripted
 
 TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 SAMPLED = f"00-{TRACE}-{CALLER}-01"
@@ -178,12 +178,11 @@ async def test_a_reload_turns_tracing_on_and_off(tmp_path, collector):
     tracing = f'tracing = {{ endpoint = "{collector.url}/own", service = "lb" }}'
     async with scripted(tmp_path, listener="compress = false") as rig:
         client, backend = await warmed_up(rig, get(), ok())
-        scene = RigConfig(rig, tmp_path)
-        await scene.change(("compress = false", tracing))
+        await rig.reload(("compress = false", tracing))
         await exchange(client, backend, get(b"/on"))
         await client.say(get(b"/meanwhile"))
         await backend.message()
-        await scene.change((tracing, ""))
+        await rig.reload((tracing, ""))
         await backend.answer(client)
         forwarded, _ = await exchange(client, backend, get())
         assert b"traceparent" not in forwarded.raw
@@ -220,7 +219,7 @@ async def test_clients_are_served_if_the_sdk_refuses_a_variable(tmp_path, collec
     async with scripted(tmp_path, listener="tracing = {}") as rig:
         await warmed_up(rig, get(), ok())
         assert "missing" in rig.plane.tracers.failure
-        await RigConfig(rig, tmp_path).change(("tracing = {}", ""))
+        await rig.reload(("tracing = {}", ""))
         assert not rig.plane.tracers.failure
 
 
@@ -228,4 +227,4 @@ async def test_the_error_for_a_missing_sdk_names_the_extra(tmp_path, collector, 
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
     async with scripted(tmp_path, listener="compress = false") as rig:
         with pytest.raises(ConfigError, match=r"pip install '\.\[tracing\]'"):
-            await RigConfig(rig, tmp_path).change(("compress = false", "tracing = {}"))
+            await rig.reload(("compress = false", "tracing = {}"))

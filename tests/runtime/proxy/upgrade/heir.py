@@ -2,16 +2,11 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
-
-import trio
 
 from meshlb.config.loader import load
-from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.patience import patient_reactor
-from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, Rig
+from tests.runtime.proxy.rig import Rig, started
 from tests.runtime.proxy.tunnels.opening import SWITCHED
 from tests.runtime.proxy.wire import Wire
 
@@ -26,37 +21,14 @@ BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\nttl = "4s"'
 
 
 @asynccontextmanager
-async def heir_of(rig: Rig, directory: Path, old: str = "", new: str = "") -> AsyncIterator[Rig]:
+async def heir_of(rig: Rig, old: str = "", new: str = "") -> AsyncIterator[Rig]:
     """Another plane at the same sockets, with the same table; the file may be changed first."""
-    path = directory / "rig.toml"
-    path.write_text(path.read_text().replace(old, new))
+    rig.config.write_text(rig.config.read_text().replace(old, new))
     sockets = {name: sock.dup() for name, sock in rig.plane.sockets.items()}
-    reactor = patient_reactor()
-    plane = DataPlane(
-        load(path),
-        rig.table,
-        reactor=reactor,
-        table_now=rig.table.now,
-        cookie_secrets=(COOKIE_SECRET,),
-        key_secret=KEY_SECRET,
-        sockets=sockets,
-    )
-    gate = trio.Event()
-    gate.set()
-
-    async def run(*, task_status: trio.TaskStatus[None]) -> None:
-        await plane.run(may_listen=gate, task_status=task_status)
-
     handover.pause(rig.plane)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        await nursery.start(run)
-        await plane.accepting.wait()
-        heir = Rig(plane, rig.table, nursery, gate)
-        heir.origins = rig.origins
+    async with started(load(rig.config), rig.table, sockets=sockets) as heir:
+        heir.config, heir.origins = rig.config, rig.origins
         yield heir
-        nursery.cancel_scope.cancel()
-    reactor.close()
 
 
 def move(rig: Rig, heir: Rig) -> int:

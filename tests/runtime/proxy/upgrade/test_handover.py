@@ -21,10 +21,10 @@ from tests.runtime.proxy.upgrade.heir import BY_HEADER, UPGRADE, heir_of, move, 
 from tests.runtime.proxy.wire import Wire
 
 
-async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig, tmp_path):
+async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig):
     client, backend = await rig.asked()
     await backend.answer(client)
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         await client.say(get(b"/next"))  # Nobody has taken it up yet.
         assert move(rig, heir) == 1
         await rig.settled(idle_upstreams=1, descriptors=1)
@@ -39,7 +39,7 @@ async def test_a_client_that_is_announced_as_one_of_tls_is_that_in_the_other_pla
         client = await rig.exchange(BY_TLS + get())
         backend = await rig.accept_request()
         await backend.answer(client)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             await client.say(get())
             request = await (await rig.accept()).message()
@@ -47,11 +47,11 @@ async def test_a_client_that_is_announced_as_one_of_tls_is_that_in_the_other_pla
             assert request["x-forwarded-proto"] == b"https"
 
 
-async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig, tmp_path):
+async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig):
     request = get(b"/whole", b"X-Some: field")
     clients = [await rig.exchange(request[:at]) for at in range(1, len(request))]
     await eventually(lambda: all(c.begun for c in rig.downstreams) and len(rig.downstreams) > 9)
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         assert move(rig, heir) == len(clients)
         recorder = heir.record()
         for at, client in enumerate(clients, start=1):
@@ -60,9 +60,9 @@ async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig
         assert len(recorder.requests) == len(clients)
 
 
-async def test_an_exchange_ends_where_it_began_and_its_client_moves_then(rig: Rig, tmp_path):
+async def test_an_exchange_ends_where_it_began_and_its_client_moves_then(rig: Rig):
     client, backend = await rig.asked()
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         assert move(rig, heir) == 0
         await backend.say(ok(b"old"))
         answer = await client.message()
@@ -74,13 +74,13 @@ async def test_an_exchange_ends_where_it_began_and_its_client_moves_then(rig: Ri
         await again.answer(client, b"new")
 
 
-async def test_newcomers_wait_for_the_heir(rig: Rig, tmp_path):
+async def test_newcomers_wait_for_the_heir(rig: Rig):
     handover.pause(rig.plane)
     client = rig.connect_now()
     client.say_now(get())
     await client.silent()
     assert rig.tally.accepted == 0
-    async with heir_of(rig, tmp_path):
+    async with heir_of(rig):
         backend = await rig.accept_request()
         await backend.answer(client, b"heir")
 
@@ -107,7 +107,7 @@ async def test_bytes_under_way_in_both_directions_arrive_once_and_in_order(tmp_p
             nursery.start_soon(say, client, to_backend)
             nursery.start_soon(say, backend, to_client)
             await trio.sleep(0.02)  # Both are in full flow, and nobody reads: backlogs.
-            async with heir_of(rig, tmp_path) as heir:
+            async with heir_of(rig) as heir:
                 nursery.start_soon(hear, client, to_client)
                 nursery.start_soon(hear, backend, to_backend)
                 await eventually(lambda: move(rig, heir) == 1)
@@ -122,7 +122,7 @@ async def test_a_tunnel_that_is_closed_on_one_side_stays_half_open(tmp_path, sid
         ended, other = (client, backend) if side == "client" else (backend, client)
         await ended.fin()
         await other.ended()
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             await other.say(b"still here")
             await ended.hear(b"still here")
@@ -140,7 +140,7 @@ async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
             await backend.hear(b"to %d" % number)
             await backend.say(b"fro %d" % number)
             await client.hear(b"fro %d" % number)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             await client.say(b"under way")
             await eventually(lambda: move(rig, heir) == 1)
             await backend.hear(b"under way")
@@ -156,7 +156,7 @@ async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
 async def test_a_tunnel_keeps_its_pin_alive_in_the_other_plane(tmp_path, unhurried):
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
         client, backend = await tunnel(rig, b"X-Key: k")
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             rig.table.touched.clear()
             assert heir.backend().connections == 1
@@ -189,13 +189,11 @@ async def test_connections_that_are_put_back_work_as_before(tmp_path):
         await client.hear(b"back")
 
 
-async def test_connections_of_removed_listeners_and_backends_are_closed_or_only_counted(
-    rig: Rig, tmp_path
-):
+async def test_connections_of_removed_listeners_and_backends_are_closed_or_only_counted(rig: Rig):
     idle = await rig.client()
     client, backend = await tunnel(rig)
     await eventually(lambda: rig.tally.connections == 1)
-    async with heir_of(rig, tmp_path, 'name = "web"', 'name = "other"') as heir:
+    async with heir_of(rig, 'name = "web"', 'name = "other"') as heir:
         assert move(rig, heir) == 2
         await idle.ended()
         await client.say(b"on")
@@ -222,7 +220,7 @@ async def test_a_queued_request_goes_on_waiting_in_the_new_process(tmp_path, pie
         client, backend = await rig.asked()
         waiting = await rig.exchange(pieces[0])
         await eventually(lambda: len(rig.backend().capacity.waiting) == 1)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert not rig.backend().capacity.waiting
             assert move(rig, heir) == 1
             for piece in pieces[1:]:
@@ -257,7 +255,7 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         backend = await rig.accept_request()
         await backend.say(SWITCHED)
         await client.head()
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert move(rig, heir) == 0
             await client.say(b"last")
             await backend.hear(b"last")
@@ -326,7 +324,7 @@ async def test_a_client_that_has_moved_may_open_http2_only_with_its_first_bytes(
             await (await rig.accept_request()).answer(client)
         await client.say(b"PRI")
         await eventually(lambda: len(rig.downstreams) == 1)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             await client.say(b" * HTTP/2.0\r\n\r\nSM\r\n\r\n")
             assert (await client.exactly(12) == b"HTTP/1.1 505") == has_asked
@@ -344,11 +342,9 @@ async def test_a_crowd_is_handed_over_in_several_loads(rig: Rig):
     handover.resume(rig.plane)
 
 
-async def test_a_lingering_process_does_not_wait_long_to_move_a_busy_client(
-    rig: Rig, tmp_path, unhurried
-):
+async def test_a_lingering_process_does_not_wait_long_to_move_a_busy_client(rig: Rig, unhurried):
     client, backend = await rig.asked()
-    async with heir_of(rig, tmp_path) as heir, trio.open_nursery() as nursery:
+    async with heir_of(rig) as heir, trio.open_nursery() as nursery:
         line, there = ParcelService.pair()
         nursery.start_soon(handover.receive_connections, heir.plane, ParcelService(there))
         unhurried.autojump_threshold, still_s = 0.001, unhurried.autojump_threshold

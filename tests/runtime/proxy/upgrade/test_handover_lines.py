@@ -30,7 +30,7 @@ async def connected(tmp_path: Path, idle: int) -> AsyncIterator[tuple[Rig, Rig, 
     async with scripted(tmp_path) as rig:
         clients = [await rig.client() for _ in range(idle)]
         await eventually(lambda: rig.tally.connections == idle)
-        async with heir_of(rig, tmp_path) as heir:
+        async with heir_of(rig) as heir:
             yield rig, heir, clients
 
 

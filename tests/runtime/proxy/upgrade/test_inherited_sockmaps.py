@@ -46,7 +46,7 @@ async def send_tunnels(rig: Rig, heir: Rig, rows: Path, *, sockmap: str = "old")
 async def test_a_fin_waits_until_all_passed_bytes_are_read(rig: Rig, tmp_path, upgrade_fails):
     client, backend = await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(9))
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         await send_tunnels(rig, heir, rows)
         await client.say(b"last")
         await client.fin()
@@ -66,16 +66,16 @@ async def test_a_fin_waits_until_all_passed_bytes_are_read(rig: Rig, tmp_path, u
 async def test_a_tunnel_that_arrives_without_its_sockmap_is_reset(rig: Rig, tmp_path):
     client, _ = await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         await send_tunnels(rig, heir, rows, sockmap="omitted")
         with pytest.raises(trio.BrokenResourceError):
             await client.stream.receive_some()
         assert not heir.plane.tunnels.sockmaps
 
 
-async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig: Rig, tmp_path):
+async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig: Rig):
     client, backend = await tunnel(rig)
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         await send_tunnels(rig, heir, Path("/dev/null"))
         await client.say(b"still here")
         await backend.hear(b"still here")
@@ -85,7 +85,7 @@ async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig:
 async def test_a_sockmap_is_sent_on_under_a_name_of_this_process(rig: Rig, tmp_path):
     await tunnel(rig)
     (rows := tmp_path / "rows").write_bytes(ROWS.pack(0))
-    async with heir_of(rig, tmp_path) as heir:
+    async with heir_of(rig) as heir:
         await send_tunnels(rig, heir, rows, sockmap="old@0")
         (kept,) = handover._packed_sockmaps(heir.plane.tunnels.sockmaps).facts
         load = handover.next_load(heir.plane)

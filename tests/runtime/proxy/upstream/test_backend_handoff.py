@@ -2,22 +2,18 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import msgpack
-import trio
 
 from meshlb.config.loader import load
 from meshlb.config.schema import BackendSettings
 from meshlb.model import BackendState
 from meshlb.net.dns.host_names import ResolvedAddress
-from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import DnsPresence
 from meshlb.upstream.health.prober import Prober
 from meshlb.upstream.upgrade import pack_backends, restore_backends
 from tests.runtime.proxy.messages import head, ok
-from tests.runtime.proxy.patience import patient_reactor
-from tests.runtime.proxy.rig import COOKIE_SECRET, KEY_SECRET, Rig, eventually, running, scripted
+from tests.runtime.proxy.rig import Rig, eventually, running, scripted, started
 from tests.runtime.proxy.wire import Origin
 from tests.unit.upstream.discovery.resolvers import DiscoveredPool, FakeResolver
 
@@ -30,30 +26,14 @@ def as_received(facts: object) -> dict:
 
 
 @asynccontextmanager
-async def successor(rig: Rig, directory: Path, more: str = "") -> AsyncIterator[Rig]:
+async def successor(rig: Rig, more: str = "") -> AsyncIterator[Rig]:
     """A plane with the same file and `more`, once it accepts clients; `rig` probes no longer."""
     known = as_received(rig.plane.backend_watch.pack())
     rig.plane.stand_down()
-    path = directory / "rig.toml"
-    path.write_text(path.read_text() + more)
-    reactor, gate = patient_reactor(), trio.Event()
-    plane = DataPlane(
-        load(path),
-        rig.table,
-        reactor=reactor,
-        table_now=rig.table.now,
-        cookie_secrets=(COOKIE_SECRET,),
-        key_secret=KEY_SECRET,
-        known_backends=known,
-    )
-    gate.set()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        await nursery.start(lambda task_status: plane.run(may_listen=gate, task_status=task_status))
-        await plane.accepting.wait()
-        yield Rig(plane, rig.table, nursery, gate)
-        nursery.cancel_scope.cancel()
-    reactor.close()
+    rig.config.write_text(rig.config.read_text() + more)
+    async with started(load(rig.config), rig.table, known_backends=known) as heir:
+        heir.config = rig.config
+        yield heir
 
 
 async def answer_probe(rig: Rig, response: bytes) -> None:
@@ -67,7 +47,7 @@ async def test_failed_probes_before_and_after_an_upgrade_add_up_to_fall(tmp_path
         await answer_probe(rig, ok())
         await answer_probe(rig, FAILS)
         await rig.accept_request()  # The failure has been counted, and this probe hangs.
-        async with successor(rig, tmp_path) as heir:
+        async with successor(rig) as heir:
             await answer_probe(rig, FAILS)
             third = await rig.accept_request()
             assert heir.backend().state is BackendState.UP
@@ -79,7 +59,7 @@ async def test_a_backend_that_was_down_is_still_down_while_its_probe_hangs(tmp_p
     async with scripted(tmp_path, health=BY_PAGE, may_listen=False) as rig:
         await answer_probe(rig, FAILS)
         await rig.accept_request()
-        async with successor(rig, tmp_path) as heir:
+        async with successor(rig) as heir:
             assert heir.backend().state is BackendState.DOWN
             assert heir.backend().reason == rig.backend().reason != ""
 
@@ -90,7 +70,7 @@ async def test_a_new_backend_that_hangs_delays_no_client_and_gets_no_session(tmp
     async with scripted(tmp_path, health=BY_PAGE, may_listen=False) as rig:
         await answer_probe(rig, ok())
         await rig.accept_request()
-        async with successor(rig, tmp_path, added) as heir:
+        async with successor(rig, added) as heir:
             assert (heir.backend("s1").takes_new, heir.backend("s2").takes_new) == (True, False)
     hung.close()
 
@@ -99,7 +79,7 @@ async def test_a_host_name_keeps_its_addresses_while_name_servers_are_silent(tmp
     names, origin = FakeResolver("127.0.0.1"), Origin()
     async with running(tmp_path, {"s1": f"app.example:{origin.port}"}) as rig:
         names.takes_s = 3_600
-        async with successor(rig, tmp_path) as heir:
+        async with successor(rig) as heir:
             assert [each.ip for each in heir.backend().endpoints] == ["127.0.0.1"]
             assert heir.backend().state is rig.backend().state is BackendState.UP
     origin.close()

@@ -55,11 +55,11 @@ async def test_a_backend_is_not_trusted_by_an_authority_that_has_left_its_file(t
         await backend.message()
         await backend.answer(client)
         await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
         (tmp_path / "other").mkdir()
         site.authority.ca.write_bytes(TlsSite(tmp_path / "other").authority.ca.read_bytes())
-        await rig.plane.apply(load(tmp_path / "rig.toml"))
+        await rig.reload()
         await rig.settled(clients=1, descriptors=1)
         await client.say(get())
         assert (await client.message()).status == 503

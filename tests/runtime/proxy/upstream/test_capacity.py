@@ -3,7 +3,6 @@
 import pytest
 from h2 import events
 
-from meshlb.config import load
 from meshlb.model import BackendState
 from tests.runtime.proxy.http2_end import accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, ok
@@ -125,8 +124,6 @@ async def test_a_reload_without_the_limit_lets_all_in(tmp_path):
         await rig.asked(get())
         waiting = await rig.exchange(get())
         await eventually(lambda: rig.backend().is_full)
-        file = tmp_path / "rig.toml"
-        file.write_text(file.read_text().replace("max_connections = 1", ""))
-        await rig.plane.apply(load(file))
+        await rig.reload(("max_connections = 1", ""))
         backend = await rig.accept_request()
         await backend.answer(waiting)

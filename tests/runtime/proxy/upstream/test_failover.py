@@ -15,7 +15,7 @@ from meshlb.model import BackendState
 from meshlb.upstream.backend import set_addresses
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
-from tests.runtime.proxy.rig import eventually, reload, running, scripted
+from tests.runtime.proxy.rig import eventually, running, scripted
 from tests.runtime.proxy.tunnels.opening import chat
 from tests.runtime.proxy.upgrade.heir import tunnel
 from tests.runtime.proxy.wire import Origin
@@ -99,7 +99,7 @@ async def test_connections_stay_until_a_reload_sets_the_option(tmp_path):
         ends = await connected(rig)
         rig.backend().set_healthy(False)
         await chat(*ends)
-        await reload(rig, tmp_path, "[pool.app]", f"[pool.app]\n{DOWN}")
+        await rig.reload(("[pool.app]", f"[pool.app]\n{DOWN}"))
         await ends[0].broken()
 
 
@@ -107,8 +107,8 @@ async def test_maintenance_and_the_same_server_in_another_pool_close_nothing(tmp
     async with scripted(tmp_path, protocol="tcp", pool=DOWN) as rig:
         ends = await connected(rig)
         same = f'backend = [{{ name = "s1", address = "{rig.backend().address}" }}]'
-        await reload(rig, tmp_path, 'name = "s1"', 'name = "renamed"')
-        await reload(rig, tmp_path, "[pool.app]", f"[pool.other]\n{DOWN}\n{same}\n[pool.app]")
+        await rig.reload(('name = "s1"', 'name = "renamed"'))
+        await rig.reload(("[pool.app]", f"[pool.other]\n{DOWN}\n{same}\n[pool.app]"))
         rig.backend(pool="other").set_healthy(False)
         rig.backend("renamed").set_admin_state(BackendState.MAINTENANCE)
         await chat(*ends)
@@ -166,13 +166,13 @@ async def test_a_backup_loses_connections_and_sessions_when_the_primary_is_back(
             ends = await connected(rig, "s2")
             rig.backend().set_admin_state(BackendState.DRAINING)
             rig.backend().set_healthy(True)
-            await reload(rig, tmp_path)
+            await rig.reload()
             await chat(*ends)
             rig.backend().set_admin_state(BackendState.UP)
             await ends[0].broken()
             await connected(rig, "s1")
         assert rig.plane.pools["app"].reserve() == {"s2": "in reserve, as a backup"}
-        await reload(rig, tmp_path, "close_backups = true")
+        await rig.reload(("close_backups = true", ""))
         assert rig.backend("s2").takes_pinned
 
 
