@@ -9,7 +9,6 @@ import urllib.request
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 from urllib.parse import quote
 
@@ -80,12 +79,7 @@ class Browser(Child):
         wait_until(lambda: accepts(self._port), "chromium accepts")
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         with connect(self._ask("version")["webSocketDebuggerUrl"]) as connection:
             connection.send(json.dumps({"id": 1, "method": "Browser.close"}))
         try:
@@ -129,12 +123,7 @@ class Page:
         self._connection = self._stack.enter_context(debugger)
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stack.close()
 
     def command(self, method: str, **parameters: object) -> dict[str, Any]:

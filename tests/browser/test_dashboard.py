@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from threading import Thread
 
 import pytest
 
@@ -26,6 +25,7 @@ from meshlb.views import (
 from tests.browser.chromium import Browser, Page
 from tests.fakes.admin import served
 from tests.fakes.node import FakeNode, make_backend
+from tests.fakes.servers import Quiet, in_thread
 from tests.peers.harness.backends import accepts
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.ports import free_port
@@ -204,7 +204,7 @@ def answering(status: int, body: str, *, page_class: str = "") -> Iterator[str]:
     """A server that has the page, and this answer to all that the page asks; its address."""
     html = dashboard.page(is_read_only=page_class == "reader")
 
-    class Handler(BaseHTTPRequestHandler):
+    class Handler(Quiet, BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             is_page = self.path == "/"
             content = (html if is_page else body).encode()
@@ -214,13 +214,8 @@ def answering(status: int, body: str, *, page_class: str = "") -> Iterator[str]:
             self.end_headers()
             self.wfile.write(content)
 
-        def log_message(self, *_: object) -> None:
-            pass
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
+    with in_thread(ThreadingHTTPServer(("127.0.0.1", 0), Handler)) as server:
         yield f"http://127.0.0.1:{server.server_port}/"
-        server.shutdown()
 
 
 @pytest.mark.parametrize(

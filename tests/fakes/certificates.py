@@ -177,3 +177,10 @@ def _builder(
         .not_valid_before(now + begins)
         .not_valid_after(now + ends)
     )
+
+
+def unverified() -> ssl.SSLContext:
+    """Return the context of a client that accepts any certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context

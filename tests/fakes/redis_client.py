@@ -7,6 +7,7 @@ import trio
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.answering import answer, call_of
 from meshlb.redis.keys.keyspace import Keyspace
+from meshlb.redis.protocol.resp import RESP2, ReplyDialect
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
 from tests.fakes.values import ValuesInMemory
@@ -51,3 +52,14 @@ class RedisClient:
         """The byte strings within a reply, in order."""
         lines = (await self.ask(*words)).decode().split("\r\n")
         return [text for mark, text in pairwise(lines) if mark[:1] == "$" and mark != "$-1"]
+
+
+class Ear:
+    """A subscriber."""
+
+    def __init__(self, dialect: ReplyDialect = RESP2) -> None:
+        self.dialect = dialect
+        self.heard: list[bytes] = []
+
+    def send(self, encoded: bytes) -> None:
+        self.heard.append(encoded)

@@ -1,6 +1,6 @@
 """Whole nodes on bad lines find out which machine is sick, and in what way."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -12,16 +12,9 @@ from meshlb.wire.messages import Broadcast
 from meshlb.wire.versions import OURS, Feature
 from tests.sim.mesh.plan import Fault, draw_plan
 from tests.sim.mesh.ports import Datagram
-from tests.sim.mesh.quiet import quiet
 from tests.sim.mesh.trial import Trial
 
 NOTICED_S = 20.0
-
-
-@pytest.fixture(autouse=True)
-def _quiet() -> Iterator[None]:
-    with quiet():
-        yield
 
 
 class SickCluster:

@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from meshlb.model import Address
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
@@ -34,3 +36,7 @@ def as_json(value: Any) -> Any:
 
 
 MESSAGES = load("messages")
+
+
+def named(vectors: list[dict[str, Any]]) -> list[Any]:
+    return [pytest.param(vector, id=vector["name"]) for vector in vectors]

@@ -21,7 +21,7 @@ from protocol.reference.messages import SCHEMA, decode
 from protocol.reference.primitives import BASE_POINT, x25519
 from protocol.reference.unpack import Malformed
 from tests.examples import examples
-from tests.vectors.files import as_json
+from tests.vectors.files import as_json, named
 
 PROTOCOL = Path(__file__).parents[2] / "protocol"
 
@@ -31,10 +31,6 @@ def load(name: str) -> dict[str, Any]:
         (PROTOCOL / "vectors" / f"{name}.json").read_text(encoding="utf-8")
     )
     return loaded
-
-
-def named(vectors: list[dict[str, Any]]) -> list[Any]:
-    return [pytest.param(vector, id=vector["name"]) for vector in vectors]
 
 
 MESSAGES = load("messages")

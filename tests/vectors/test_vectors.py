@@ -28,7 +28,7 @@ from meshlb.wire.messages import TYPE_IDS, Rank, TableRun
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.seal import DatagramError, DatagramOpener, DatagramSealer, Keyring, cluster_label
 from meshlb.wire.versions import Dialect, Feature, Versions
-from tests.vectors.files import MESSAGES, as_json, load
+from tests.vectors.files import MESSAGES, as_json, load, named
 
 LATER = {
     "records-pull of a release up to 0.5.1",
@@ -48,10 +48,6 @@ LATER = {
     "voters-state without ancestors",
 }
 """Valid, but not what this version writes."""
-
-
-def named(vectors: list[dict[str, Any]]) -> list[Any]:
-    return [pytest.param(vector, id=vector["name"]) for vector in vectors]
 
 
 DATAGRAMS = load("datagrams")

@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from meshlb.net.addresses.interfaces import Interfaces
+from tests.fakes.servers import Quiet
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.mesh import new_secret
@@ -77,7 +78,7 @@ class NodeHost:
         return found.intersection(ADDRESSES)
 
 
-class Shop(BaseHTTPRequestHandler):
+class Shop(Quiet, BaseHTTPRequestHandler):
     """A backend that takes a moment for each answer."""
 
     protocol_version = "HTTP/1.1"
@@ -92,9 +93,6 @@ class Shop(BaseHTTPRequestHandler):
         if self.path == "/shop/long":
             time.sleep(LONG_S)
         self.wfile.write(b"k")
-
-    def log_message(self, *_: object) -> None:
-        pass
 
 
 class FloatingTier:

@@ -3,7 +3,6 @@
 import random
 import socket
 import socketserver
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -12,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fakes.servers import in_thread
 from tests.peers.beside.sticky import Farm, compare
 from tests.peers.conftest import StartBackends, StartMesh
 from tests.peers.harness.backends import require
@@ -34,9 +34,7 @@ def udp_ports() -> Iterator[list[int]]:
             server = socketserver.UDPServer(
                 ("127.0.0.1", 0), lambda got, to, _, name=name: got[1].sendto(name, to)
             )
-            stack.enter_context(server)
-            threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-            stack.callback(server.shutdown)
+            stack.enter_context(in_thread(server))
             ports.append(server.server_address[1])
         yield ports
 

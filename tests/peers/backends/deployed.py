@@ -4,7 +4,6 @@ Run as `python -m tests.peers.backends.deployed --name NAME --port PORT`. `/logi
 JSESSIONID, `/slow/SECONDS` takes that long, and a WebSocket answers each message like a request.
 """
 
-import argparse
 import asyncio
 import os
 import secrets
@@ -14,6 +13,8 @@ from http import HTTPStatus
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
+
+from tests.peers.backends.arguments import parse_arguments
 
 
 async def run(name: str, port: int) -> None:
@@ -41,8 +42,5 @@ async def run(name: str, port: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     asyncio.run(run(arguments.name, arguments.port))

@@ -4,7 +4,6 @@ Run as `python -m tests.peers.backends.echo --name NAME --port PORT`. The first 
 connection is `NAME VISITS`: how often this process has seen the `user` of the query string.
 """
 
-import argparse
 import asyncio
 from collections import Counter
 from http import HTTPStatus
@@ -12,6 +11,8 @@ from urllib.parse import parse_qs, urlsplit
 
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.http11 import Request, Response
+
+from tests.peers.backends.arguments import parse_arguments
 
 
 async def run(name: str, port: int) -> None:
@@ -45,8 +46,5 @@ async def run(name: str, port: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     asyncio.run(run(arguments.name, arguments.port))

@@ -3,14 +3,16 @@
 Run as `python -m tests.peers.backends.login --name NAME --port PORT`.
 """
 
-import argparse
 import json
 from http.cookies import SimpleCookie
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
+from tests.fakes.servers import Quiet
+from tests.peers.backends.arguments import parse_arguments
 
-class LoginHandler(BaseHTTPRequestHandler):
+
+class LoginHandler(Quiet, BaseHTTPRequestHandler):
     """Answers by path; the cookie `login` has the name of the user.
 
     /oauth2/auth   202 with the user and the question itself in fields, and the cookie anew;
@@ -43,13 +45,7 @@ class LoginHandler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
 
-    def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - its name
-        """Say nothing."""
-
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     ThreadingHTTPServer(("127.0.0.1", arguments.port), LoginHandler).serve_forever()

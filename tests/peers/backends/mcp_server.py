@@ -1,15 +1,12 @@
 """A server of the Model Context Protocol from the official Python SDK, with both transports."""
 
-import argparse
-
 import uvicorn
 from mcp.server.mcpserver import MCPServer
 
+from tests.peers.backends.arguments import parse_arguments
+
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     server = MCPServer(arguments.name, log_level="WARNING")
     app = server.streamable_http_app()
     app.routes.extend(server.sse_app().routes)

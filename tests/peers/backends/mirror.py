@@ -4,11 +4,12 @@ Run as `python -m tests.peers.backends.mirror --name NAME --port PORT`. It takes
 WebSocket and no frames apart: what it sends back is what came, in the order in which it came.
 """
 
-import argparse
 import asyncio
 import base64
 import hashlib
 import re
+
+from tests.peers.backends.arguments import parse_arguments
 
 GUID = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
 KEY = re.compile(rb"\r\nsec-websocket-key: *([^\r]+)", re.IGNORECASE)
@@ -71,9 +72,5 @@ async def run(name: str, host: str, port: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--host", default="127.0.0.1")
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments(host="127.0.0.1")
     asyncio.run(run(arguments.name, arguments.host, arguments.port))

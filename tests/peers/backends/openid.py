@@ -4,7 +4,6 @@ Run as `python -m tests.peers.backends.openid --name NAME --port PORT`. The secr
 `SECRET`.
 """
 
-import argparse
 import base64
 import json
 import time
@@ -13,6 +12,9 @@ from urllib.parse import parse_qs, urlencode, urlsplit
 
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256
+
+from tests.fakes.servers import Quiet
+from tests.peers.backends.arguments import parse_arguments
 
 SECRET = "secret"
 USER = "ali"
@@ -40,7 +42,7 @@ def token(issuer: str, client: str, nonce: str) -> str:
     return f"{text}.{encoded(signature)}"
 
 
-class ProviderHandler(BaseHTTPRequestHandler):
+class ProviderHandler(Quiet, BaseHTTPRequestHandler):
     """Answers by path; a code is the nonce of the request for it."""
 
     protocol_version = "HTTP/1.1"
@@ -90,14 +92,8 @@ class ProviderHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - its name
-        """Say nothing."""
-
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     ProviderHandler.issuer = f"http://127.0.0.1:{arguments.port}"
     ThreadingHTTPServer(("127.0.0.1", arguments.port), ProviderHandler).serve_forever()

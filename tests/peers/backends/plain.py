@@ -3,7 +3,6 @@
 Run as `python -m tests.peers.backends.plain --name NAME --port PORT`.
 """
 
-import argparse
 import hashlib
 import json
 import secrets
@@ -13,10 +12,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
 from urllib.parse import parse_qs, urlsplit
 
+from tests.fakes.servers import Quiet
+from tests.peers.backends.arguments import parse_arguments
+
 BLOCK = bytes(range(256)) * 256
 
 
-class PlainHandler(BaseHTTPRequestHandler):
+class PlainHandler(Quiet, BaseHTTPRequestHandler):
     """Answers by path; every answer carries X-Backend.
 
     /             the backend's name
@@ -133,9 +135,6 @@ class PlainHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(f"{self.backend_name}\n".encode())
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's name
-        """Say nothing: the tests read answers, not logs."""
-
 
 class PlainServer(ThreadingHTTPServer):
     """A thread a connection, and a listen queue for the bursts of the tests."""
@@ -145,9 +144,6 @@ class PlainServer(ThreadingHTTPServer):
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     PlainHandler.backend_name = arguments.name
     PlainServer(("127.0.0.1", arguments.port), PlainHandler).serve_forever()

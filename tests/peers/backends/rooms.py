@@ -6,13 +6,14 @@ proxy without stickiness gives Socket.IO applications. With `--redis URL` severa
 other by way of that.
 """
 
-import argparse
 from collections import Counter
 from typing import Any
 from urllib.parse import parse_qs
 
 import socketio
 import uvicorn
+
+from tests.peers.backends.arguments import parse_arguments
 
 
 def application(name: str, redis: str | None) -> socketio.ASGIApp:
@@ -45,10 +46,6 @@ def application(name: str, redis: str | None) -> socketio.ASGIApp:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    parser.add_argument("--redis")
-    arguments = parser.parse_args()
+    arguments = parse_arguments(redis=None)
     app = application(arguments.name, arguments.redis)
     uvicorn.run(app, host="127.0.0.1", port=arguments.port, log_level="warning")

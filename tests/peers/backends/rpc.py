@@ -4,13 +4,14 @@ Run as `python -m tests.peers.backends.rpc --name NAME --port PORT`. Each call b
 with the metadata `backend: NAME`, and gives metadata that came as `x-echo` back behind it.
 """
 
-import argparse
 import threading
 import time
 from collections.abc import Iterator
 from concurrent import futures
 
 import grpc
+
+from tests.peers.backends.arguments import parse_arguments
 
 SERVICE = "test.Rpc"
 SERVING = b"\x08\x01"
@@ -82,10 +83,7 @@ class Rpc:
 
 
 def main() -> None:
-    arguments = argparse.ArgumentParser()
-    arguments.add_argument("--name", required=True)
-    arguments.add_argument("--port", type=int, required=True)
-    given = arguments.parse_args()
+    given = parse_arguments()
     rpc = Rpc(given.name)
     handlers = {
         "Echo": grpc.unary_unary_rpc_method_handler(rpc.echo),

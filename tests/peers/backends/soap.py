@@ -6,7 +6,6 @@ comes with one that this process has not made gets a fault.
 Run as `python -m tests.peers.backends.soap --name NAME --port PORT`.
 """
 
-import argparse
 import email
 import gzip
 import uuid
@@ -15,7 +14,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
 from xml.etree import ElementTree
 
+from tests.fakes.servers import Quiet
 from tests.fakes.soap import GROUP_ID, SOAP_12, envelope, reply_to
+from tests.peers.backends.arguments import parse_arguments
 
 WSDL = """<?xml version="1.0"?>
 <definitions name="Counter" targetNamespace="urn:counter" xmlns:t="urn:counter"
@@ -53,7 +54,7 @@ FAULT = (
 )
 
 
-class SoapHandler(BaseHTTPRequestHandler):
+class SoapHandler(Quiet, BaseHTTPRequestHandler):
     """GET gives the WSDL, POST counts the calls of a session."""
 
     protocol_version = "HTTP/1.1"
@@ -104,14 +105,8 @@ class SoapHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base class's name
-        """Say nothing: the tests read answers, not logs."""
-
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    arguments = parser.parse_args()
+    arguments = parse_arguments()
     SoapHandler.backend_name = arguments.name
     ThreadingHTTPServer(("127.0.0.1", arguments.port), SoapHandler).serve_forever()

@@ -4,7 +4,6 @@ Run as `python -m tests.peers.backends.websocket --name NAME --port PORT [--cert
 what it serves, and what `try_all` tries as a client, is said there. Its name is in Server.
 """
 
-import argparse
 import asyncio
 import json
 import ssl
@@ -17,6 +16,8 @@ from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
 from websockets.typing import Subprotocol
+
+from tests.peers.backends.arguments import parse_arguments
 
 LARGE_BYTES = 16 * 2**20
 PROTOCOLS = [Subprotocol("a"), Subprotocol("b")]
@@ -108,12 +109,7 @@ async def fragments(connection: ClientConnection) -> tuple[str, str | bytes]:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    parser.add_argument("--cert")
-    parser.add_argument("--key")
-    arguments = parser.parse_args()
+    arguments = parse_arguments(cert=None, key=None)
     tls = None
     if arguments.cert:
         tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)

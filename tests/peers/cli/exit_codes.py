@@ -4,7 +4,6 @@ import json
 import resource
 import shlex
 import subprocess
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from meshlb.config import load
+from tests.fakes.servers import in_thread
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.mesh import Node, new_secret
@@ -134,12 +134,10 @@ def reporting(site: InstalledNode, **fields: object) -> Iterator[None]:
 
         do_GET = do_PUT = do_POST = do_DELETE = forward  # noqa: N815 - the names of http.server
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Relay) as relay:
-        threading.Thread(target=relay.serve_forever, args=(0.01,), daemon=True).start()
+    with in_thread(ThreadingHTTPServer(("127.0.0.1", 0), Relay)) as relay:
         site.admin_port = relay.server_port
         yield
         site.admin_port = site.node.admin_port
-        relay.shutdown()
 
 
 class Row(NamedTuple):

@@ -4,7 +4,6 @@ import json
 import socket
 import socketserver
 import subprocess
-import threading
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -14,6 +13,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from tests.fakes.servers import in_thread
 from tests.fakes.soap import GROUP_ID, element, envelope
 from tests.peers.conftest import StartMesh
 from tests.peers.harness import backends
@@ -72,9 +72,7 @@ def echo_port() -> Iterator[int]:
             for kind in (socketserver.ThreadingTCPServer, socketserver.ThreadingUDPServer):
                 server = kind((host, port), NamedEcho)
                 server.daemon_threads = True
-                stack.enter_context(server)
-                threading.Thread(target=server.serve_forever, args=(0.05,)).start()
-                stack.callback(server.shutdown)
+                stack.enter_context(in_thread(server))
         yield port
 
 

@@ -9,6 +9,8 @@ from typing import Any
 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
+from tests.fakes.servers import Quiet
+
 STALL_S_MAX = 60
 
 
@@ -32,7 +34,7 @@ def _decoded(attributes: Any) -> dict[str, Any]:
     return {each.key: _value(each.value) for each in attributes}
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _Handler(Quiet, BaseHTTPRequestHandler):
     server: "Collector"
 
     def do_POST(self) -> None:
@@ -45,9 +47,6 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_response(collector.status)
             self.send_header("Content-Length", "0")
             self.end_headers()
-
-    def log_message(self, *_: Any) -> None:
-        pass
 
 
 class Collector(ThreadingHTTPServer):

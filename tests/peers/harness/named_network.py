@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.fakes.servers import Quiet
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.mesh import new_secret
 from tests.peers.harness.network import Namespace
@@ -55,7 +56,7 @@ class AddressServer:
         self.is_dead = threading.Event()
         is_dead = self.is_dead
 
-        class Answer(http.server.BaseHTTPRequestHandler):
+        class Answer(Quiet, http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
@@ -71,9 +72,6 @@ class AddressServer:
                 self.send_header("Content-Length", str(len(ip)))
                 self.end_headers()
                 self.wfile.write(ip.encode())
-
-            def log_message(self, *_: object) -> None:
-                pass
 
         with town.entered():
             self.server = http.server.ThreadingHTTPServer((ip, 8000), Answer)

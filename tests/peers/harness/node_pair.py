@@ -1,8 +1,11 @@
 """Two nodes and two backends on hosts whose links a test can cut."""
 
+from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
+
+import pytest
 
 from tests.peers.harness import backends
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
@@ -42,3 +45,9 @@ def get(node: Node, session: object, target: str = "/") -> str | int:
         connection.request("GET", target, headers={"X-Session": str(session)})
         with connection.getresponse() as response:
             return response.getheader("X-Backend") or response.status
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[NodePair]:
+    with ExitStack() as stack:
+        yield NodePair(tmp_path, stack)

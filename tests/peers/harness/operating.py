@@ -1,9 +1,12 @@
 """Steps that an operator takes at real nodes, and what the nodes report."""
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.peers.harness import backends
+from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Mesh, Node
@@ -64,3 +67,14 @@ async def at_backend(node: Node) -> None:
         return any(backend["connections"] for backend in pool["backends"])
 
     await asyncio.to_thread(wait_until, is_there, "the request is at the backend")
+
+
+def redis_clients(node: Node) -> int:
+    return int(node.metric("meshlb_pubsub_clients"))
+
+
+def start_behind(mesh: Mesh, servers: Sequence[Backend]) -> None:
+    """Start servers that need running nodes, and wait until every node uses them."""
+    backends.start(servers)
+    for node in mesh.nodes:
+        wait_until(lambda node=node: set(node.backend_states().values()) == {"up"}, "all are up")

@@ -9,6 +9,7 @@ from itertools import count
 import bcrypt
 import pytest
 
+from tests.fakes.certificates import unverified
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.ingress_nodes import LISTENERS, IngressNodes, pools
@@ -153,8 +154,7 @@ def test_an_annotation_without_a_counterpart_is_noted(nodes: IngressNodes, app: 
 
 def certificates(nodes: IngressNodes, host: str) -> set[bytes | None]:
     """Return the certificates that the nodes show for a host, valid or not."""
-    careless = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    careless.check_hostname, careless.verify_mode = False, ssl.CERT_NONE
+    careless = unverified()
     shown = set()
     for entrance in nodes.entrances:
         with entrance.connect(host, tls=careless) as connection:

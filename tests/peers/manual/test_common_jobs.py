@@ -32,6 +32,7 @@ from tests.peers.harness.backends import Backend, python_backend, require, tool
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.operating import start_behind
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.recipes import (
     COMING_FROM,
@@ -73,13 +74,6 @@ def private_file(path: Path, text: str) -> str:
 def redis_password(folder: Path) -> dict[str, str]:
     """Write the password file, and return its place for a recipe."""
     return {"/etc/meshlb/redis-password": private_file(folder / "password", PASSWORD)}
-
-
-def start_behind(mesh: Mesh, servers: Sequence[Backend]) -> None:
-    """Start servers that need running nodes, and wait until every node uses them."""
-    backends.start(servers)
-    for node in mesh.nodes:
-        wait_until(lambda node=node: set(node.backend_states().values()) == {"up"}, "all are up")
 
 
 def test_every_job_is_in_the_table_and_is_named_by_a_test() -> None:

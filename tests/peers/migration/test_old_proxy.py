@@ -14,6 +14,7 @@ import pytest
 
 from meshlb.migration.convert import convert
 from meshlb.native import is_compiled
+from tests.fakes.servers import Quiet
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.backends import Backend, nginx_with, require, start, tool
 from tests.peers.harness.child import wait_until
@@ -25,7 +26,7 @@ from tests.peers.harness.recipes import Tables
 DEFAULTS = "defaults\n mode http\n timeout connect 1m\n timeout client 1m\n timeout server 1m\n"
 
 
-class Shop(BaseHTTPRequestHandler):
+class Shop(Quiet, BaseHTTPRequestHandler):
     """Keeps logins in memory. A page has the server's name, and whether it knows the user."""
 
     protocol_version, wbufsize = "HTTP/1.1", -1
@@ -41,9 +42,6 @@ class Shop(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(page)))
         self.end_headers()
         self.wfile.write(page.encode())
-
-    def log_message(self, *_: object) -> None:
-        pass
 
 
 @pytest.fixture

@@ -1,11 +1,9 @@
 """What `meshlb status` says of a site that does not work: who is not served, and which limits."""
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Thread
+from http.server import BaseHTTPRequestHandler
 
+from tests.fakes.servers import http_port
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.http import fetch
@@ -41,19 +39,11 @@ class Verbose(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-@contextmanager
-def verbose_backend() -> Iterator[int]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), Verbose) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
-        yield server.server_port
-        server.shutdown()
-
-
 def test_status_names_pools_without_a_backend_and_limits_that_are_reached(
     start_mesh: StartMesh,
 ) -> None:
     gone = free_port()
-    with verbose_backend() as there:
+    with http_port(Verbose) as there:
 
         def tables(node: Node) -> str:
             return TABLES.format(port=node.port, there=there, gone=gone)

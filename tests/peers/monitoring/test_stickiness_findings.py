@@ -2,12 +2,11 @@
 
 import asyncio
 import uuid
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Thread
+from http.server import BaseHTTPRequestHandler
 
+from tests.fakes.servers import http_port
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
@@ -37,14 +36,6 @@ class Renamed(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-@contextmanager
-def renamed() -> Iterator[int]:
-    with ThreadingHTTPServer(("127.0.0.1", 0), Renamed) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
-        yield server.server_port
-        server.shutdown()
-
-
 def click(node: Node, cookie: str) -> str:
     with closing(HTTPConnection("127.0.0.1", node.port, timeout=60)) as client:
         client.request("GET", "/", headers={"Cookie": cookie})
@@ -59,7 +50,7 @@ def is_named(node: Node) -> bool:
 def test_a_wrong_name_and_a_move_are_shown_and_the_finding_outlasts_an_upgrade(
     start_mesh: StartMesh,
 ) -> None:
-    with renamed() as first, renamed() as second:
+    with http_port(Renamed) as first, http_port(Renamed) as second:
 
         def tables(node: Node) -> str:
             return TABLES.format(port=node.port, first=first, second=second)

@@ -19,6 +19,7 @@ from typing import Any
 
 from tests.browser.chromium import Browser, Page
 from tests.descriptors import allow_descriptors
+from tests.fakes.servers import in_thread
 from tests.peers.harness.backends import accepts
 from tests.peers.harness.child import end_successors, wait_until
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
@@ -150,12 +151,8 @@ def _receiver(posts: list[dict[str, Any]]) -> Iterator[str]:
             self.send_response_only(204)
             self.end_headers()
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{server.server_port}/"
-        finally:
-            server.shutdown()
+    with in_thread(ThreadingHTTPServer(("127.0.0.1", 0), Handler)) as server:
+        yield f"http://127.0.0.1:{server.server_port}/"
 
 
 def _send_clients(record: Record, is_over: Event) -> None:

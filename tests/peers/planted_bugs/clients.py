@@ -18,6 +18,7 @@ import dns.query
 import httpx
 import redis
 
+from tests.fakes.certificates import unverified
 from tests.peers.planted_bugs.services import (
     HTTP_PORT,
     INTRUDER,
@@ -65,7 +66,7 @@ class Clients:
     def __init__(self, site: BuggySite, stack: ExitStack) -> None:
         self._site, self._host = site, site.node.place.address
         self._numbers, self._reloads = itertools.count(), itertools.count()
-        self._tls, self._http2_tls, self._known_tls = (_trusting() for _ in range(3))
+        self._tls, self._http2_tls, self._known_tls = (unverified() for _ in range(3))
         self._known_tls.load_cert_chain(site.files.cert, site.files.key)
         self._threads = stack.enter_context(ThreadPoolExecutor(24))
         self._bystanders: list[socket.socket] = []
@@ -273,9 +274,3 @@ def _echoes(sock: socket.socket) -> bool:
 
 def _basic(password: str) -> str:
     return "Basic " + base64.b64encode(f"ann:{password}".encode()).decode()
-
-
-def _trusting() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context

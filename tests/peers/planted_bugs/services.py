@@ -12,6 +12,7 @@ from typing import Any
 from websockets.utils import accept_key
 
 from tests.fakes.certificates import Files
+from tests.fakes.servers import Quiet, in_thread
 from tests.peers.harness.place import Place
 
 HTTP_PORT, OTHER_PORT, TLS_PORT = 9000, 9001, 9443
@@ -35,9 +36,7 @@ class Services:
         with node.entered():  # There it has a name for its certificate: localhost.
             servers.append(_Server(self, "127.0.0.1", TLS_PORT))
         for server in (*servers, UDPServer((host, HTTP_PORT), _Echo)):
-            stack.enter_context(server)
-            threading.Thread(target=server.serve_forever, daemon=True).start()
-            stack.callback(server.shutdown)
+            stack.enter_context(in_thread(server))
         stack.callback(self._end_watches)
 
     def _end_watches(self) -> None:
@@ -115,7 +114,7 @@ class _Server(ThreadingTCPServer):
                 super().finish_request(request, client_address)
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _Handler(Quiet, BaseHTTPRequestHandler):
     server: _Server
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -169,6 +168,3 @@ class _Handler(BaseHTTPRequestHandler):
                 self.wfile.write(json.dumps({"type": "MODIFIED", "object": each}).encode() + b"\n")
             with services.changed:
                 services.changed.wait_for(lambda sent=sent: services.edition != sent)
-
-    def log_message(self, *_: object) -> None:
-        pass

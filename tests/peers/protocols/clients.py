@@ -4,7 +4,6 @@ A client that is refused or disconnected raises `OSError`.
 """
 
 import socket
-import ssl
 from contextlib import suppress
 from http.client import HTTPResponse
 from typing import Self
@@ -12,6 +11,7 @@ from typing import Self
 from websockets.client import ClientProtocol
 from websockets.uri import parse_uri
 
+from tests.fakes.certificates import unverified
 from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.http import Door
 from tests.peers.protocols.origin import READ_BYTES, shut_down
@@ -129,8 +129,7 @@ class Passthrough(Client):
     title, protocol = "TLS passthrough", "tcp"
 
     def _shake_hands(self) -> None:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context = unverified()
         self.sock.getpeername()  # `wrap_socket` would leave a reset connection unclosed.
         self.sock = context.wrap_socket(self.sock, server_hostname=SERVER_NAME)
 

@@ -10,7 +10,7 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.mesh import COOKIE, Mesh, Node
+from tests.peers.harness.mesh import COOKIE, Mesh
 from tests.peers.harness.names import Hosts
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.shops import KINDS, shop
@@ -46,10 +46,6 @@ def start_mesh_with(start_mesh: StartMesh, servers: list[Backend], port: int, fo
     for node in mesh.nodes:
         wait_until(lambda node=node: set(node.backend_states().values()) == {"up"}, "all are up")
     return mesh
-
-
-def redis_clients(node: Node) -> int:
-    return int(node.metric("meshlb_pubsub_clients"))
 
 
 @pytest.mark.parametrize("section", KINDS)

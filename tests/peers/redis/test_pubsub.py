@@ -11,7 +11,8 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.mesh import COOKIE, Mesh, Node
+from tests.peers.harness.mesh import COOKIE, Node
+from tests.peers.harness.operating import redis_clients, start_behind
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.socketio import FOLDER, SocketIOClients
 
@@ -35,13 +36,6 @@ def socketio_servers(folder: Path, redis_port: int, **options: object) -> list[B
         argv = [backends.tool("node"), str(FOLDER / "adapter.mjs"), json.dumps(what)]
         found.append(Backend(name, argv, place, port))
     return found
-
-
-def start_behind(mesh: Mesh, servers: list[Backend]) -> None:
-    """Start servers that need the mesh, and wait until it sends them clients."""
-    backends.start(servers)
-    for node in mesh.nodes:
-        wait_until(lambda node=node: set(node.backend_states().values()) == {"up"}, "all are up")
 
 
 def all_hear_all(clients: SocketIOClients) -> bool:
@@ -114,10 +108,6 @@ def test_who_loses_the_connection_gets_what_was_said_meanwhile(
         users = range(CLIENTS)
         everybody = {(one, by) for one in users for by in users if one % ROOMS == by % ROOMS}
         wait_until(lambda: heard() == everybody, "all have heard all")
-
-
-def redis_clients(node: Node) -> int:
-    return int(node.metric("meshlb_pubsub_clients"))
 
 
 def tunnels(node: Node) -> int:

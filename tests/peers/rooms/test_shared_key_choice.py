@@ -5,28 +5,18 @@ import re
 import signal
 import socket
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import ExitStack
-from pathlib import Path
 from uuid import uuid4
-
-import pytest
 
 from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.live import Tunnel
 from tests.peers.harness.mesh import Node, Plan, alive, replace_in_file
-from tests.peers.harness.node_pair import NodePair, get
+from tests.peers.harness.node_pair import get
+from tests.peers.harness.node_pair import site as site
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import node_is_ready
 
 ROOM = '{ by = "header", name = "X-Session", shared = true }'
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[NodePair]:
-    with ExitStack() as stack:
-        yield NodePair(tmp_path, stack)
 
 
 def test_a_burst_fills_a_new_backend_and_no_more(start_node):

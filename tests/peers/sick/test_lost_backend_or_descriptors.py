@@ -3,22 +3,15 @@
 import resource
 import signal
 import socket
-from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Node
-from tests.peers.harness.node_pair import NodePair, get
+from tests.peers.harness.node_pair import get
+from tests.peers.harness.node_pair import site as site
 from tests.peers.harness.upgrades import next_pid, node_is_ready, pid_of
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[NodePair]:
-    with ExitStack() as stack:
-        yield NodePair(tmp_path, stack)
 
 
 def wait_unfit(node: Node) -> None:

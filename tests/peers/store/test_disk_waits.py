@@ -4,7 +4,6 @@ import asyncio
 import http.client
 import os
 import signal
-import ssl
 import time
 from collections.abc import Set
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +15,7 @@ import pytest
 
 from meshlb.store.files import overrides_file
 from meshlb.wire.seal import cluster_label
-from tests.fakes.certificates import DAY, Authority
+from tests.fakes.certificates import DAY, Authority, unverified
 from tests.fakes.webhook_receiver import receiving
 from tests.peers.config.pushed_cluster import own_part
 from tests.peers.conftest import StartBackends
@@ -152,8 +151,7 @@ def check_calls(disk: WatchedDisk, but: Set[str] = AT_START_OR_END) -> None:
 
 
 def request(node: Node, target: str, body: bytes | None = None) -> int:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = unverified()
     client = http.client.HTTPSConnection(*node.door, context=context, timeout=PATIENCE_S)
     fields = {"X-Session": os.urandom(8).hex(), "Authorization": "Basic Ym9iOng="}
     with closing(client):

@@ -8,7 +8,7 @@ import ssl
 from contextlib import closing
 from pathlib import Path
 
-from tests.fakes.certificates import DAY, Authority, Files
+from tests.fakes.certificates import DAY, Authority, Files, unverified
 from tests.peers.harness import backends
 from tests.peers.harness.backends import NGINX_WITH_TLS
 from tests.peers.harness.child import wait_until
@@ -26,8 +26,7 @@ OWN_PORT = 'tls = { cert = "../own.pem", key = "../own.key" }'
 
 
 def connect(port: int, client: Files) -> http.client.HTTPSConnection:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = unverified()
     context.load_cert_chain(client.cert, client.key)
     connection = http.client.HTTPSConnection("127.0.0.1", port, context=context)
     connection.auto_open = 0

@@ -4,14 +4,13 @@ import asyncio
 import os
 import shutil
 import signal
-import ssl
 import subprocess
 import urllib.request
 from pathlib import Path
 
 import pytest
 
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, unverified
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.c_part import can_compile
 from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
@@ -74,8 +73,7 @@ files = "{node.folder / "public"}"
 
 
 def fetch(url: str) -> bytes:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = unverified()
     with urllib.request.urlopen(url, context=context, timeout=60) as response:
         return bytes(response.read())
 

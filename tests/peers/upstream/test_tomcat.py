@@ -14,7 +14,7 @@ from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.tomcat import tomcat
-from tests.runtime.proxy.http2_end import Http2End
+from tests.runtime.proxy.http2_end import Http2End, status_of
 from tests.runtime.proxy.wire import Wire
 
 PAGE = """
@@ -79,10 +79,6 @@ async def ask(client: Http2End, query: str, body: bytes | None = None, **fields:
         client.frames.send_data(asked, body, end_stream=True)
         await client.flush()
     return asked
-
-
-async def status_of(client: Http2End, asked: int) -> bytes:
-    return dict((await client.next(events.ResponseReceived, asked)).headers)[b":status"]
 
 
 async def test_large_cookies_and_cancelled_requests_cost_no_other_client_its_response(

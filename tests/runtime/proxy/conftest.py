@@ -13,6 +13,7 @@ from meshlb.native import is_compiled
 from meshlb.net import scheduler
 from tests.runtime.proxy.listeners.client_certificates import Pki
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.tls import TlsSite
 
 STILL_S = 0.02
 
@@ -86,3 +87,14 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> Busy:
             is_over.set()
 
     return block
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> TlsSite:
+    return TlsSite(tmp_path)
+
+
+@pytest.fixture(params=["1", "0"], ids=["compiled", "plain"])
+def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Run a test with the compiled part, and without it."""
+    yield from carried_by(monkeypatch, request.param)

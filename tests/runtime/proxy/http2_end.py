@@ -134,3 +134,7 @@ async def accepted(rig: Rig, name: str = "s1", **settings: int) -> Http2End:
 async def client_of(rig: Rig) -> Http2End:
     """A client that speaks HTTP/2 without asking."""
     return await Http2End(await rig.client(), is_client=True).greet()
+
+
+async def status_of(client: Http2End, asked: int) -> bytes:
+    return dict((await client.next(events.ResponseReceived, asked)).headers)[b":status"]

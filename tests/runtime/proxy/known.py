@@ -9,9 +9,8 @@ from meshlb.proxy.http1.connection import ConnectionPhase
 from meshlb.proxy.plans.steps import Count
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Wire
-
-BY_COOKIE = '[[pool.app.sticky]]\nby = "cookie"'
 
 
 def counted(rig: Rig, what: Count) -> int:

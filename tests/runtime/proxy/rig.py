@@ -395,3 +395,11 @@ class LocalOccupancy:
 
     def everywhere(self) -> int:
         return self.own[0] + self.others
+
+
+async def reused(rig: Rig) -> tuple[Wire, Wire]:
+    """A client after one exchange, and the idle connection to the backend."""
+    client, backend = await rig.asked(get(b"/first"))
+    await backend.answer(client, b"first")
+    await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
+    return client, backend

@@ -13,6 +13,7 @@ BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 KEY = SessionKey(b"0123456789abcdef")
 KEYED = b"X-Key: k"
+BY_COOKIE = '[[pool.app.sticky]]\nby = "cookie"'
 
 
 async def served(rig: Rig, name: str, *fields: bytes) -> tuple[Message, Message]:

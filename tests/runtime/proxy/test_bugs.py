@@ -5,9 +5,8 @@ from structlog.testing import capture_logs
 
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.tunnels.opening import tunnel
-
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
 pytestmark = pytest.mark.plants_bug
 

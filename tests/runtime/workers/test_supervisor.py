@@ -24,10 +24,9 @@ from meshlb.workers import supervisor as supervisor_module
 from meshlb.workers import worker_slot as slot_module
 from tests.peers.harness.ports import free_port
 from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.wire import Origin, Wire
 from tests.runtime.workers.team import PATIENCE_S, Team, eventually, refused, working, write_config
-
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
 
 async def answer(team: Team, nursery: trio.Nursery) -> None:

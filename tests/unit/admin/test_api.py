@@ -18,18 +18,6 @@ from meshlb.node.config.reloading import PartlyAppliedError
 from tests.fakes.node import FakeNode
 
 
-@pytest.fixture
-def node() -> FakeNode:
-    return FakeNode()
-
-
-@pytest.fixture
-async def client(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
-    transport = httpx.ASGITransport(app=build_app(node.parts()), raise_app_exceptions=False)
-    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
-        yield client
-
-
 def error_code(response: httpx.Response) -> str:
     body = response.json()
     assert set(body) == {"error"}

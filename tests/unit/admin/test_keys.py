@@ -1,29 +1,15 @@
 """The secrets in the admin API: ids go out, a secret only ever comes in."""
 
 import base64
-from collections.abc import AsyncIterator
 
 import httpx
 import pytest
 
-from meshlb.admin.api import build_app
 from meshlb.wire.seal import key_id_of
 from tests.fakes.node import FakeNode
 
 SECRET = b"n" * 32
 SECRET_ID = key_id_of(SECRET).hex()
-
-
-@pytest.fixture
-def node() -> FakeNode:
-    return FakeNode()
-
-
-@pytest.fixture
-async def client(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
-    transport = httpx.ASGITransport(app=build_app(node.parts()), raise_app_exceptions=False)
-    async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
-        yield client
 
 
 async def test_each_key_is_listed_with_its_id_and_its_state_per_member(

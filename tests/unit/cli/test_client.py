@@ -13,6 +13,7 @@ from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.model import BackendState
 from tests.fakes.node import FakeNode
+from tests.fakes.servers import Quiet, in_thread
 from tests.unit.cli.conftest import Invoke, one_line
 
 
@@ -26,7 +27,7 @@ def free_port() -> Iterator[int]:
 ORDERS = ["status", "members", "pools", "reload", "leave", "forget a", "unpin a", "drain a"]
 
 
-class Stranger(BaseHTTPRequestHandler):
+class Stranger(Quiet, BaseHTTPRequestHandler):
     """Answers, but is no admin API of meshlb; repeats the Authorization field it was sent."""
 
     def do_GET(self) -> None:
@@ -48,18 +49,11 @@ class Stranger(BaseHTTPRequestHandler):
     def do_DELETE(self) -> None:
         self.do_POST()
 
-    def log_message(self, *arguments: object) -> None:
-        """Quiet."""
-
 
 @pytest.fixture
 def stranger() -> Iterator[str]:
-    with HTTPServer(("127.0.0.1", 0), Stranger) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
+    with in_thread(HTTPServer(("127.0.0.1", 0), Stranger)) as server:
         yield f"127.0.0.1:{server.server_port}"
-        server.shutdown()
-        thread.join()
 
 
 def test_a_node_that_cannot_be_reached_is_exit_1(

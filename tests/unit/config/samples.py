@@ -107,17 +107,7 @@ bind = "127.0.0.1:6379"
 password_file = "password"
 """
 
-SMALLEST = """
-[[listener]]
-name = "web"
-bind = "127.0.0.1:8080"
-pool = "app"
-
-[pool.app]
-[[pool.app.backend]]
-name = "s1"
-address = "127.0.0.1:9001"
-"""
+SMALLEST = MINIMAL.replace("backend.internal", "127.0.0.1")
 
 
 def faults_of(text: str, directory: Path = Path("/nowhere")) -> list[str]:

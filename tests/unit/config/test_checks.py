@@ -11,10 +11,6 @@ HTTP2 = MINIMAL.replace("[[pool.app.backend]]", '[pool.app]\nprotocol = "h2"\n[[
 ROUTE = MINIMAL + '[[listener.routes]]\npath = "/a"\n'
 UDP_TOO = '[[listener]]\nname = "too"\nbind = "127.0.0.1:8080"\npool = "app"\n'
 
-ONE_OF = (
-    "listener[0].routes[0]: expected one of `pool`, `split`, `files`, `answer`, `status_page`, "
-    "`redirect`, `refuse`"
-)
 
 REFUSED = {
     "a route behind one that takes all of it": (

@@ -57,6 +57,14 @@ spec:
 """
 SYSLOG = "syslog:server=192.0.2.1:514,facility=local0"
 
+CLOSED_BY_NGINX = """
+server {
+    listen 80;
+    location / { proxy_pass http://10.0.0.1; }
+    %s
+}
+"""
+
 
 def haproxy(lines: str, name: str = "a", port: int = 80, hosts: str = "12") -> str:
     servers = "".join(f" server {name}{n} 10.0.0.{n}:{port} cookie c{n}\n" for n in hosts)

@@ -15,11 +15,6 @@ from tests.fakes.certificates import DAY, Authority
 from tests.unit.kubernetes.cluster import Cluster, named
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
-
-
 def test_a_broken_secret_gets_a_note_after_its_routes_and_a_renewed_one_replaces_its_file(
     cluster: Cluster,
 ) -> None:

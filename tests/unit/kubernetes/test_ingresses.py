@@ -15,11 +15,6 @@ from tests.unit.kubernetes.cluster import COOKIE, OFFICE, SERVICE, USER, Cluster
 from tests.unit.migration.importing import http_answer
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Cluster:
-    return Cluster(tmp_path)
-
-
 def test_exact_hosts_come_before_wildcards(cluster: Cluster) -> None:
     cluster.ingress("any", "/=any")
     cluster.ingress("wild", "*.a.test/=wild")

@@ -15,17 +15,11 @@ from meshlb.config.loader import parse
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.migration.convert import convert
 from tests.fakes.certificates import Authority
+from tests.unit.foreign_config.samples import CLOSED_BY_NGINX
+from tests.unit.migration import importing
 from tests.unit.migration.importing import imported, listener_of, whole_listener
 
-HAPROXY = """
-defaults
-    mode http
-frontend www
-    bind :80
-    default_backend app
-backend app
-    server s1 10.0.0.1:80
-"""
+HAPROXY = importing.HAPROXY.replace("    %s\n", "")
 
 TLS = """
 server {
@@ -132,15 +126,6 @@ def test_closed_now_notes_come_first_and_are_in_the_new_file() -> None:
     assert first.startswith("file:7: CLOSED NOW: http-request deny if x: ")
     assert second.startswith("file:6: monitor-uri: ")
     assert f"# {first}" in found.text
-
-
-CLOSED_BY_NGINX = """
-server {
-    listen 80;
-    location / { proxy_pass http://10.0.0.1; }
-    %s
-}
-"""
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,8 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert, convert_text
 from tests.peers.harness.recipes import code
-from tests.unit.migration.importing import ends, http_answer, imported, served
+from tests.unit.foreign_config.samples import CLOSED_BY_NGINX
+from tests.unit.migration.importing import HAPROXY, ends, http_answer, imported, served
 from tests.unit.migration.published_samples import PUBLISHED, SAMPLES, import_sample
 from tests.unit.migration.published_samples import certificate as certificate
 
@@ -82,24 +83,7 @@ def test_there_are_samples_of_each_kind() -> None:
     assert min(counts.values()) >= 10
 
 
-CLOSED_BY_NGINX = """
-server {
-    listen 80;
-    location / { proxy_pass http://10.0.0.1; }
-    %s
-}
-"""
-CLOSED_BY_HAPROXY = """
-defaults
-    mode http
-frontend www
-    bind :80
-    %s
-    default_backend app
-backend app
-    server s1 10.0.0.1:80
-backend empty
-"""
+CLOSED_BY_HAPROXY = HAPROXY + "backend empty\n"
 
 
 @pytest.mark.parametrize(

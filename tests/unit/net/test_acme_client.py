@@ -29,11 +29,12 @@ from meshlb.net.acme_client import (
 )
 from meshlb.net.tls.made_certificates import new_key
 from tests.fakes.certificates import Authority
+from tests.fakes.servers import Quiet
 
 Answer = tuple[int, dict[str, str], Any]
 
 
-class Handler(http.server.BaseHTTPRequestHandler):
+class Handler(Quiet, http.server.BaseHTTPRequestHandler):
     """Answers by the paths in `answers`, several in turn; nonces are never at fault."""
 
     answers: dict[str, Any]
@@ -61,9 +62,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(content)
-
-    def log_message(self, *_: object) -> None:
-        """Keep quiet."""
 
 
 class Played:

@@ -17,7 +17,7 @@ from meshlb.config.schema import AcmeSettings, TlsSettings
 from meshlb.net.sockets.tcp import connected_pair
 from meshlb.net.tls.client_checks import AUTHORITY_NAMES_BYTES_MAX
 from meshlb.net.tls.to_clients import ServerTls
-from tests.fakes.certificates import BOTH_ROLES, DAY, Authority
+from tests.fakes.certificates import BOTH_ROLES, DAY, Authority, unverified
 
 RSA_KEY = rsa.generate_private_key(65_537, 2_048)
 WWW, WILDCARD = "www.shop.example", "*.shop.example"
@@ -55,8 +55,7 @@ def listener(
 
 def client(kind: str) -> ssl.SSLContext:
     """Return a modern client, or one of TLS 1.2 that has only RSA, ECDSA or the curve P-256."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = unverified()
     if kind != "modern":
         context.maximum_version = ssl.TLSVersion.TLSv1_2
     if kind == "P-256":

@@ -7,10 +7,10 @@ from meshlb.admin.commands.route_lookup import routes_for
 from meshlb.cli.inspect import show
 from meshlb.native import is_compiled
 from tests.runtime.proxy.fast_path.traffic import by_python, warmed_up
-from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.routing.rigs import routed
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 SECOND = """
 [[listener]]

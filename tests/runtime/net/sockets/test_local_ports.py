@@ -20,9 +20,9 @@ from meshlb.config.schema import HealthSettings
 from meshlb.model import Address
 from meshlb.net.sockets.connecting import begin_connecting
 from meshlb.upstream.health.prober import probe
-from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Wire
 
 ROOT = Path(__file__).parents[4]

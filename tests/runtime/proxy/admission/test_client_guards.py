@@ -31,8 +31,8 @@ from tests.runtime.proxy.listeners.forward_proxy import tunnel as forward_tunnel
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
-from tests.runtime.proxy.tunnels.opening import SWITCHED, goes_on
-from tests.runtime.proxy.upgrade.heir import UPGRADE, heir_of, move, tunnel
+from tests.runtime.proxy.tunnels.opening import OPENING, SWITCHED, goes_on, tunnel
+from tests.runtime.proxy.upgrade.heir import heir_of, move
 from tests.runtime.proxy.wire import Wire
 
 
@@ -227,7 +227,7 @@ async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
     before = TO_APP if listener == "kept" else site.listener
     async with scripted(tmp_path, listener=before) as rig:
         client = await (rig.client() if listener == "kept" else site.client(rig))
-        await client.say(UPGRADE)
+        await client.say(OPENING)
         backend = await rig.accept_request()
         await rig.reload((before, after))
         await backend.say_in_vain(SWITCHED)
@@ -240,11 +240,6 @@ async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
 
 
 # By TLS
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> TlsSite:
-    return TlsSite(tmp_path)
 
 
 @asynccontextmanager
@@ -341,7 +336,7 @@ async def test_full_and_resumed_sessions_stay_exactly_if_a_new_handshake_succeed
             if session is not None:
                 tls.session = session
             client = Wire(TlsEnd(tls))
-            await client.say(UPGRADE)
+            await client.say(OPENING)
             backend = await rig.accept_request()
             await backend.say(SWITCHED)
             await client.head()

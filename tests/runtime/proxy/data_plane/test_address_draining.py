@@ -12,8 +12,7 @@ from meshlb.proxy.data_plane.address_draining import (
 )
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, tunnel
 
 HERE = ["127.0.0.1"]
 PATIENCE_S = 60.0

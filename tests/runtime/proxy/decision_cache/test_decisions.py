@@ -2,9 +2,9 @@
 
 from meshlb.proxy.decision_cache import decisions
 from meshlb.proxy.decision_cache.backend_turns import PREPARED_MAX, BackendTurns
-from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 
 async def come_back(rig: Rig, *fields: bytes) -> None:

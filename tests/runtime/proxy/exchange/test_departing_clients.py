@@ -12,9 +12,9 @@ from meshlb.model import Address
 from meshlb.proxy.http1.connection import Http1Connection
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.wire import Wire
 
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 UPLOAD = head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 1000")
 KEYED = b"X-Key: k"
 KEYED_CHUNKS = head(b"POST / HTTP/1.1", b"Host: a", KEYED, b"Transfer-Encoding: chunked") + chunked(

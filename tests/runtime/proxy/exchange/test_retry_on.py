@@ -1,7 +1,5 @@
 """A route with `retry_on` sends safe requests again, and moves no session."""
 
-from collections.abc import Iterator
-
 import pytest
 
 from meshlb.admin.commands.rollouts import _results_in
@@ -9,19 +7,17 @@ from meshlb.config import parse
 from meshlb.config.schema.route import RETRIES_MAX
 from meshlb.counters import WorkerCounters
 from meshlb.errors import ConfigError
-from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted, before_http2
-from tests.runtime.proxy.known import BY_COOKIE, known
+from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 ROUTE = 'routes = [{ path = "/a", pool = "app", retry_on = [502, 503], retries = 2 }]'
 
 
-@pytest.fixture(autouse=True, params=["1", "0"], ids=["compiled", "plain"])
-def both_ways(request, monkeypatch) -> Iterator[None]:
-    yield from carried_by(monkeypatch, request.param)
+pytestmark = pytest.mark.usefixtures("either_way")
 
 
 def failure(body: bytes = b"busy", status: int = 503) -> bytes:

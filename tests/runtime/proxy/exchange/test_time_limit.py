@@ -1,11 +1,8 @@
 """A route's `timeout` and `try_timeout` end a request, even if it makes progress."""
 
-from collections.abc import Iterator
-
 import pytest
 import trio
 
-from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import get, head, ok
@@ -15,9 +12,7 @@ BUSY = head(b"HTTP/1.1 503 No", b"Content-Length: 0")
 ONE = 'max_connections = 1\nqueue_timeout = "1m"'
 
 
-@pytest.fixture(autouse=True, params=["1", "0"], ids=["compiled", "plain"])
-def both_ways(request, monkeypatch) -> Iterator[None]:
-    yield from carried_by(monkeypatch, request.param)
+pytestmark = pytest.mark.usefixtures("either_way")
 
 
 def route(options: str) -> str:

@@ -15,11 +15,11 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.wire import Wire
 
 SHORT_HEAD = 'timeouts = { head = "150ms", idle = "30s" }'
 SHORT_IDLE = 'timeouts = { head = "30s", idle = "200ms" }'
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
 
 async def test_a_head_that_comes_too_slowly_gets_408(tmp_path, unhurried):

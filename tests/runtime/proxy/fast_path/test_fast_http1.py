@@ -16,10 +16,12 @@ from meshlb.native import is_compiled
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.fast_path.loading import speed_up
 from meshlb.proxy.http1.connection import ConnectionPhase
-from tests.runtime.proxy.known import BY_COOKIE, Known, known
+from tests.runtime.proxy.known import Known, known
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.routing.rigs import API_POOL
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -669,23 +671,12 @@ pool = "api"
 host = "other.example"
 pool = "api"
 """
-API = """interval = "10m"
-timeout = "1m"
-[pool.api]
-sticky = [{{ by = "cookie"{name} }}]
-[pool.api.health]
-interval = "10m"
-timeout = "1m"
-[[pool.api.backend]]
-name = "a1"
-address = "127.0.0.1:{port}"
-"""
 
 
 @pytest.mark.parametrize("name", ["", ', name = "another"'])
 async def test_sessions_are_followed_on_each_route_by_the_cookies_of_all_pools(tmp_path, name):
     api = Origin()
-    settings = {"listener": ROUTES, "health": API.format(port=api.port, name=name)}
+    settings = {"listener": ROUTES, "health": API_POOL.format(port=api.port, name=name)}
     async with known(tmp_path, **settings) as session:
         session.rig.origins["a1"] = api
         backends, cookies = {"s1": session.backend}, [session.cookie]

@@ -32,9 +32,9 @@ from meshlb.upstream.connections.http2 import (
 from tests.runtime.proxy.fast_path.browser import UNUSUAL
 from tests.runtime.proxy.http2_client import Http2Client, asks
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
-from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tls import TlsSite as TlsSite
 from tests.runtime.proxy.upstream.tls_backends import backend_context, farm
 from tests.runtime.proxy.upstream.tls_backends import pool as tls_pool

@@ -12,9 +12,10 @@ from meshlb.native import is_compiled
 from meshlb.proxy.decision_cache.backend_turns import BackendTurns
 from meshlb.proxy.plans.steps import Count
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.known import BY_COOKIE, Known, counted, known
+from tests.runtime.proxy.known import Known, counted, known
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 

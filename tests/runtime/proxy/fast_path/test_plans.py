@@ -29,9 +29,10 @@ from tests.runtime.proxy.fast_path.traffic import (
     warmed_up,
 )
 from tests.runtime.proxy.http2_client import Http2Client
-from tests.runtime.proxy.known import BY_COOKIE, known
+from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post_chunked
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.unit.proxy.fast_path.option_steps import OPTIONS
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")

@@ -7,10 +7,10 @@ import pytest
 from meshlb.core.protocols.proxy_protocol import write_header
 from meshlb.proxy.decision_cache.decisions import ANSWER_BYTES_MAX
 from meshlb.proxy.fast_path import questions
-from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, V2
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 BY_PLAIN_TEXT = write_header(V2, ENDS)
 HTTPS, HTTP = b"X-Forwarded-Proto: https", b"X-Forwarded-Proto: http"

@@ -14,9 +14,10 @@ from meshlb.net.stream import READ_BYTES
 from meshlb.proxy.http1.connection import ConnectionPhase, Http1Connection
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.http2_end import accepted, before_http2
-from tests.runtime.proxy.known import BY_COOKIE, Known, known
+from tests.runtime.proxy.known import Known, known
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.upstream.tls_backends import known_over_tls
 from tests.runtime.proxy.wire import Wire
 

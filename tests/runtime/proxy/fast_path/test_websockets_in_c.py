@@ -15,9 +15,9 @@ from tests.runtime.proxy.fast_path.traffic import (
     talk,
     warmed_up,
 )
-from tests.runtime.proxy.known import BY_COOKIE
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 

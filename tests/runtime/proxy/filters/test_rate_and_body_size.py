@@ -17,9 +17,9 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import counted
 from tests.runtime.proxy.messages import chunked, get, head, ok, post
 from tests.runtime.proxy.rig import Rig
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Message, Wire
 
-BY_COOKIE = '[[pool.app.sticky]]\nby = "cookie"'
 SLOW = 'requests = 3, per = "1d"'
 """Nobody is let in again while a test runs."""
 

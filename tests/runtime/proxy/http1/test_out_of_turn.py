@@ -9,19 +9,11 @@ import trio
 
 from meshlb.net.stream import READ_BYTES
 from tests.runtime.proxy.messages import get, head, ok, post
-from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.rig import Rig, eventually, reused, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.wire import Wire
 
 EVIL = ok(b"evil")
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
-
-
-async def reused(rig: Rig) -> tuple[Wire, Wire]:
-    """A client after one exchange, and the idle connection to the backend."""
-    client, backend = await rig.asked(get(b"/first"))
-    await backend.answer(client, b"first")
-    await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
-    return client, backend
 
 
 async def answered_on_another_connection(rig: Rig, client: Wire, old: Wire) -> None:

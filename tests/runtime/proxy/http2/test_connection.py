@@ -24,10 +24,10 @@ from tests.runtime.proxy.http2_end import Http2End, client_of
 from tests.runtime.proxy.messages import chunked, head, ok, ok_chunked
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import SILENCE_S, Wire
 
 HTTP2 = "http2 = true"
-BY_COOKIE = '[[pool.app.sticky]]\nby = "cookie"'
 
 
 @pytest.fixture

@@ -28,12 +28,10 @@ from tests.fakes.certificates import DAY, Authority
 from tests.runtime.proxy.listeners.client_certificates import Pki, connect, request, tls_of
 from tests.runtime.proxy.messages import ok
 from tests.runtime.proxy.rig import Rig, running, scripted
-from tests.runtime.proxy.tls import NAME
-from tests.runtime.proxy.tunnels.opening import SWITCHED, goes_on
-from tests.runtime.proxy.upgrade.heir import UPGRADE
+from tests.runtime.proxy.tls import NAME, VERSIONS
+from tests.runtime.proxy.tunnels.opening import OPENING, SWITCHED, goes_on
 from tests.runtime.proxy.wire import Message, Wire
 
-VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 TELLING = """headers.set_request = { X-Subject = "{cert_subject}", X-Verify = "{cert_verify}", \
 Client-Cert = ":{cert_base64}:", X-Pem = "{cert_pem}", X-Name = "{cert_common_name}", \
 X-More = "{cert_issuer} {cert_names} {cert_fingerprint}" }"""
@@ -225,7 +223,7 @@ async def test_a_reload_revokes_connections_tunnels_and_tickets(tmp_path, pki, v
             idle = await connect(rig, context)
             await heard(rig, idle)
             tunnel = await connect(rig, context, resuming=idle)
-            await tunnel.say(UPGRADE.replace(b"Host: ", b"Host: %b\r\nX-Was: " % NAME.encode()))
+            await tunnel.say(OPENING.replace(b"Host: ", b"Host: %b\r\nX-Was: " % NAME.encode()))
             backend = await rig.accept_request()
             await backend.say(SWITCHED)
             await tunnel.head()

@@ -11,10 +11,9 @@ from meshlb.upstream.health.prober import probe
 from tests.descriptors import descriptors_left
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, eventually, running, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
 from tests.runtime.proxy.wire import Origin, Wire
-
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
 
 async def exchanged(client: Wire, backend: Wire, *fields: bytes) -> None:

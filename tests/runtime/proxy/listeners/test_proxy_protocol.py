@@ -25,12 +25,12 @@ from tests.runtime.proxy.listeners.proxy_headers import (
 )
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.sticky import BY_ADDRESS
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
 
 ENDS_V6 = AddressPair(Address("2001:db8::7", 4711), Address("2001:db8::1", 443))
-BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 HASTY = EXPECTED + '\ntimeouts = { idle = "150ms" }'
 
 

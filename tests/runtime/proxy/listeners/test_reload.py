@@ -13,14 +13,8 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
+from tests.runtime.proxy.tunnels.opening import WEBSOCKET
 from tests.runtime.proxy.wire import Origin
-
-WEBSOCKET = (
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
 
 
 async def refuses(address: Address) -> None:

@@ -1,7 +1,6 @@
 """TLS passed through by name: the backend, which the test plays, ends it."""
 
 import ssl
-from pathlib import Path
 
 import pytest
 import trio
@@ -12,11 +11,6 @@ from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, OTHER_NAME, TlsSite, client_hello, exchange, sni_routes
 from tests.runtime.proxy.tunnels.opening import goes_on
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Origin, Wire
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> TlsSite:
-    return TlsSite(tmp_path)
 
 
 async def shake_hands(rig: Rig, site: TlsSite, name: str | None) -> tuple[Wire, trio.SSLStream]:

@@ -3,7 +3,6 @@
 import contextlib
 import ssl
 import time
-from pathlib import Path
 
 import pytest
 import structlog
@@ -17,17 +16,11 @@ from tests.descriptors import descriptors_left
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, TlsSite, exchange, pair
+from tests.runtime.proxy.tls import NAME, VERSIONS, TlsSite, exchange, pair
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
 
-VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 HELLO_HEADER = b"\x16\x03\x01\x02\x00"
 PAUSE_S = 0.1
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> TlsSite:
-    return TlsSite(tmp_path)
 
 
 @pytest.fixture

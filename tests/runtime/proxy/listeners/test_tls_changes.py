@@ -1,20 +1,13 @@
 """TLS at listeners whose settings change, or whose node leaves, while clients are connected."""
 
-from pathlib import Path
-
 import pytest
 import trio
 
 from meshlb.errors import ConfigError
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange
+from tests.runtime.proxy.tls import NAME, TlsEnd, exchange
 from tests.runtime.proxy.wire import Wire
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> TlsSite:
-    return TlsSite(tmp_path)
 
 
 async def test_new_files_are_shown_after_a_reload_and_broken_ones_are_not(tmp_path, site):

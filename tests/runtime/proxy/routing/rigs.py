@@ -44,10 +44,12 @@ X-Request-ID = "{request_id}"
 X-Real-IP = "{client}"
 Authorization = "Basic YQ=="
 """
-HEALTH = """interval = "10m"
+COOKIE, HEADER = '{ by = "cookie" }', '{ by = "header", name = "X-Key" }'
+ANN = get(b"/", b"X-Key: ann")
+API_POOL = """interval = "10m"
 timeout = "1m"
 [pool.api]
-sticky = [{{ by = "cookie" }}]
+sticky = [{{ by = "cookie"{name} }}]
 [pool.api.health]
 interval = "10m"
 timeout = "1m"
@@ -55,15 +57,13 @@ timeout = "1m"
 name = "a1"
 address = "127.0.0.1:{port}"
 """
-COOKIE, HEADER = '{ by = "cookie" }', '{ by = "header", name = "X-Key" }'
-ANN = get(b"/", b"X-Key: ann")
 
 
 @asynccontextmanager
 async def routed(folder) -> AsyncIterator[Rig]:
     api = Origin()
     sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    health = HEALTH.format(port=api.port)
+    health = API_POOL.format(name="", port=api.port)
     async with scripted(folder, listener=ROUTES, sticky=sticky, health=health) as running:
         running.origins["a1"] = api
         yield running

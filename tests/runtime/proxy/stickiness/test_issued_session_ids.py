@@ -9,10 +9,10 @@ import trio
 
 from meshlb.model import BackendName, KeySource
 from meshlb.native import is_compiled
-from tests.runtime.proxy.known import BY_COOKIE, Known, known
+from tests.runtime.proxy.known import Known, known
 from tests.runtime.proxy.messages import ENDPOINT, EVENTS, chunk, get, ok
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.sticky import issued
+from tests.runtime.proxy.sticky import BY_COOKIE, issued
 
 
 @pytest.fixture

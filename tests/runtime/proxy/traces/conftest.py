@@ -7,7 +7,6 @@ import pytest
 
 from meshlb.proxy.traces import tracers
 from tests.peers.harness.collector import Collector, collecting
-from tests.runtime.proxy.conftest import carried_by
 
 
 @pytest.fixture
@@ -19,9 +18,3 @@ def collector(monkeypatch: pytest.MonkeyPatch) -> Iterator[Collector]:
     with collecting() as running:
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", running.url)
         yield running
-
-
-@pytest.fixture(params=["1", "0"], ids=["compiled", "plain"])
-def either_way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Run a test with the compiled part, and without it."""
-    yield from carried_by(monkeypatch, request.param)

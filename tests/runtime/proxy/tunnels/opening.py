@@ -21,13 +21,7 @@ SWITCHED = head(
     b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
 )
 
-OPENING = get(
-    b"/chat",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
+OPENING = get(b"/chat", *WEBSOCKET)
 ACCEPTING = head(
     b"HTTP/1.1 101 Switching Protocols",
     b"Upgrade: websocket",
@@ -39,10 +33,9 @@ GOING_AWAY = b"\x88\x02\x03\xe9"
 CLOSE_REPLY = b"\x88\x82\x00\x00\x00\x00\x03\xe9"
 
 
-async def tunnel(rig: Rig) -> tuple[Wire, Wire]:
-    client = await rig.exchange(OPENING)
-    backend = await rig.accept()
-    await backend.head()
+async def tunnel(rig: Rig, *fields: bytes) -> tuple[Wire, Wire]:
+    """Return both sides of a new WebSocket, whose request has these further `fields`."""
+    client, backend = await rig.asked(get(b"/chat", *WEBSOCKET, *fields))
     await backend.say(ACCEPTING)
     await client.head()
     return client, backend

@@ -11,8 +11,7 @@ from meshlb.tunnel.surplus_closing import LOOKS_MAX
 from meshlb.tunnel.websocket_closing import QUIET_S
 from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get, post
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.opening import COME_BACK, chat
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import COME_BACK, chat, tunnel
 
 
 async def test_tunnels_close_in_the_order_of_their_keys(tmp_path, unhurried):

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import tunnel
 from tests.runtime.proxy.wire import losing_packets
 
 

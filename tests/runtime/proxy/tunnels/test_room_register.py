@@ -8,8 +8,7 @@ from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
 from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.opening import COME_BACK
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import COME_BACK, tunnel
 
 BY_HOST = 'sticky = [{ by = "header", name = "Host", shared = true }]'
 MESSAGE = b"\x81\x03abc"

@@ -6,8 +6,7 @@ from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.model import BackendState
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.tunnels.opening import COME_BACK, chat
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import COME_BACK, chat, tunnel
 
 
 async def keep_ordering(rig) -> None:

@@ -8,8 +8,7 @@ import trio
 
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, tunnel
 
 PATIENCE_S = 120.0
 

@@ -9,10 +9,8 @@ from structlog.testing import capture_logs
 from meshlb.model import BackendState
 from tests.runtime.proxy.messages import get, head, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.sticky import BY_COOKIE_20M
+from tests.runtime.proxy.sticky import BY_ADDRESS, BY_COOKIE_20M
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
-
-BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
 
 
 async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path):

@@ -5,18 +5,8 @@ from contextlib import asynccontextmanager
 
 from meshlb.config.loader import load
 from meshlb.proxy.upgrade import handover
-from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, started
-from tests.runtime.proxy.tunnels.opening import SWITCHED
-from tests.runtime.proxy.wire import Wire
 
-UPGRADE = get(
-    b"/chat",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
 BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\nttl = "4s"'
 
 
@@ -42,11 +32,3 @@ def move(rig: Rig, heir: Rig) -> int:
         taken.left()
         moved += len(taken.facts)
     return moved
-
-
-async def tunnel(rig: Rig, *fields: bytes) -> tuple[Wire, Wire]:
-    client = await rig.exchange(UPGRADE[:-2] + b"".join(f + b"\r\n" for f in fields) + b"\r\n")
-    backend = await rig.accept_request()
-    await backend.say(SWITCHED)
-    await client.head()
-    return client, backend

@@ -15,7 +15,8 @@ from meshlb.errors import HandOverError
 from meshlb.net.fd_passing import Parcel, ParcelService
 from meshlb.proxy.upgrade import handover
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.upgrade.heir import heir_of, tunnel
+from tests.runtime.proxy.tunnels.opening import tunnel
+from tests.runtime.proxy.upgrade.heir import heir_of
 
 ROWS = struct.Struct("=8xQ80x")
 """The counters of one tunnel, with the bytes that were passed from its client."""

@@ -9,11 +9,10 @@ from structlog.testing import capture_logs
 from meshlb.model import BackendState
 from meshlb.upstream.connections.connector import ATTEMPTS_MAX, ENDPOINT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
-from tests.runtime.proxy.rig import Rig, eventually, running, scripted
+from tests.runtime.proxy.rig import Rig, eventually, reused, running, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.wire import Message, Origin, Wire
 from tests.unit.upstream.discovery.resolvers import FakeResolver
-
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
 
 
 async def answered(rig: Rig, request: bytes, *responses: bytes) -> tuple[Wire, Wire]:
@@ -21,14 +20,6 @@ async def answered(rig: Rig, request: bytes, *responses: bytes) -> tuple[Wire, W
     client = await rig.exchange(request)
     backend = await rig.accept_request()
     await backend.say(*responses)
-    return client, backend
-
-
-async def reused(rig: Rig) -> tuple[Wire, Wire]:
-    """A client after one exchange, and the idle connection to the backend."""
-    client, backend = await answered(rig, get(b"/first"), ok())
-    await client.message()
-    await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
     return client, backend
 
 

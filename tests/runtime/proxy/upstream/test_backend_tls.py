@@ -1,7 +1,6 @@
 """TLS towards backends that the test plays."""
 
 import ssl
-from pathlib import Path
 
 import pytest
 import trio
@@ -15,11 +14,6 @@ from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, VERSIONS, TlsSite
 from tests.runtime.proxy.upstream.tls_backends import Farm, backend_context, farm, pool
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> TlsSite:
-    return TlsSite(tmp_path)
 
 
 async def exchange(rig: Rig, backends: Farm, *fields: bytes) -> None:

@@ -11,9 +11,9 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Wire
 
-BY_COOKIE = '[[pool.app.sticky]]\nby = "cookie"'
 QUIET = 'interval = "10m"\ntimeout = "1m"\n'
 PATIENT = QUIET + 'failures = 3\nrest = "1s"'
 BROKEN = head(b"HTTP/1.1 500 Internal Server Error", b"Content-Length: 0")

@@ -16,8 +16,7 @@ from meshlb.upstream.backend import set_addresses
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, running, scripted
-from tests.runtime.proxy.tunnels.opening import chat
-from tests.runtime.proxy.upgrade.heir import tunnel
+from tests.runtime.proxy.tunnels.opening import chat, tunnel
 from tests.runtime.proxy.wire import Origin
 
 DOWN = "close_when_down = true"

@@ -19,7 +19,7 @@ from meshlb.upstream.connections.http2 import (
     UNACKED_MS_MAX,
     SharedConnection,
 )
-from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of
+from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of, status_of
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.tunnels.opening import SWITCHED, WEBSOCKET
@@ -42,10 +42,6 @@ async def in_a_long_call(rig: Rig) -> tuple[Http2End, Http2End]:
     backend = await accepted(rig)
     await backend.request()
     return client, backend
-
-
-async def status_of(client: Http2End, asked: int) -> bytes:
-    return dict((await client.next(events.ResponseReceived, asked)).headers)[b":status"]
 
 
 async def test_a_request_and_its_response_go_through_as_they_are(rig: Rig):

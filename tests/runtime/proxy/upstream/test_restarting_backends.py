@@ -11,16 +11,9 @@ from meshlb.model import PoolName
 from tests.runtime.proxy.http2_end import accepted, before_http2
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import eventually, running, scripted
-from tests.runtime.proxy.sticky import BY_HEADER, request_waits, stranded_client
+from tests.runtime.proxy.sticky import BY_ADDRESS, BY_HEADER, request_waits, stranded_client
+from tests.runtime.proxy.tunnels.opening import WEBSOCKET
 from tests.runtime.proxy.wire import Origin, Wire
-
-BY_ADDRESS = '[[pool.app.sticky]]\nby = "source-ip"'
-WEBSOCKET = (
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Version: 13",
-    b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
-)
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,10 @@ from pathlib import Path
 import trio
 
 from tests.fakes.certificates import Files
-from tests.runtime.proxy.known import BY_COOKIE, Known
+from tests.runtime.proxy.known import Known
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
 from tests.runtime.proxy.wire import Wire
 

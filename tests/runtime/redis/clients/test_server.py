@@ -16,27 +16,17 @@ from meshlb.net.sockets.tcp import address_of, bind_tcp
 from meshlb.node.redis_service import RedisService
 from meshlb.redis.clients import connection, server
 from meshlb.redis.clients.connection import ARGUMENTS_MAX, UNAUTHENTICATED_BYTES_MAX
-from meshlb.redis.protocol.resp import RESP2, ReplyDialect, array, bulk
+from meshlb.redis.protocol.resp import array, bulk
 from meshlb.redis.pubsub.hub import PUBLICATIONS, Hub
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.redis.turns import STEPS_PER_TURN, TURN_S_MAX
+from tests.fakes.redis_client import Ear
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
 from tests.runtime.proxy.patience import patient_reactor
 from tests.runtime.redis.kit import FREE, Client, connected, request, serving
 
 NEWS = SubscribedName(SubscriptionKind.CHANNEL, b"news")
-
-
-class Ear:
-    """A subscriber without a connection."""
-
-    def __init__(self) -> None:
-        self.dialect: ReplyDialect = RESP2
-        self.heard: list[bytes] = []
-
-    def send(self, encoded: bytes) -> None:
-        self.heard.append(encoded)
 
 
 def alone() -> Hub:

@@ -19,8 +19,8 @@ from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.opening import GOING_AWAY, SWITCHED
-from tests.runtime.proxy.upgrade.heir import BY_HEADER, UPGRADE
+from tests.runtime.proxy.tunnels.opening import GOING_AWAY, OPENING, SWITCHED
+from tests.runtime.proxy.upgrade.heir import BY_HEADER
 from tests.runtime.proxy.wire import Wire
 
 BY_APP_COOKIE = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "SID"\nttl = "4s"'
@@ -52,7 +52,7 @@ async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, 
     site = TlsSite(directory)
     async with scripted(directory, listener=site.listener, sticky=BY_HEADER) as rig:
         client = await site.client(rig)
-        await client.say(UPGRADE.replace(b"\r\n\r\n", b"\r\nX-Key: one\r\n\r\n"))
+        await client.say(OPENING.replace(b"\r\n\r\n", b"\r\nX-Key: one\r\n\r\n"))
         backend = await rig.accept_request()
         await backend.say(SWITCHED)
         await client.head()

@@ -1,11 +1,11 @@
 import os
-import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
 from tests.fakes.node import FakeNode
+from tests.fakes.servers import Quiet, in_thread
 
 
 class Door(ThreadingHTTPServer):
@@ -29,7 +29,7 @@ class Door(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_port}"
 
 
-class Handler(BaseHTTPRequestHandler):
+class Handler(Quiet, BaseHTTPRequestHandler):
     server: Door
 
     def do_GET(self) -> None:
@@ -47,9 +47,6 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", "0")
         self.end_headers()
 
-    def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - the base class's name
-        """Quiet."""
-
 
 @pytest.fixture(autouse=True)
 def _no_public_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,9 +56,5 @@ def _no_public_authorities(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def door(node: FakeNode) -> Iterator[Door]:
-    with Door(node) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
-        thread.start()
+    with in_thread(Door(node)) as server:
         yield server
-        server.shutdown()
-        thread.join()

@@ -7,8 +7,9 @@ from meshlb.cluster.pins.replication import Replication
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, StampClock
 from meshlb.counters import MeshCounters
-from meshlb.model import BackendName, BootId, KeySource, NodeName, PoolName, SessionKey
-from meshlb.wire.messages import Message, Rank
+from meshlb.model import BootId, NodeName, SessionKey
+from meshlb.wire.messages import Message
+from tests.fakes.pins import a_pin
 
 A, B = NodeName("a"), NodeName("b")
 OURS, THEIRS = BootId(1), BootId(2)
@@ -19,16 +20,7 @@ def key(number: int) -> SessionKey:
 
 
 def pin(backend: str = "s1", *, stamp_ms: int = 1) -> Pin:
-    return Pin(
-        PoolName("app"),
-        BackendName(backend),
-        KeySource.HEADER,
-        0,
-        Rank.QUORATE,
-        stamp_ms,
-        A,
-        1_000.0,
-    )
+    return a_pin(backend, stamp_ms=stamp_ms, claimer=A, expires_at=1_000.0)
 
 
 class Replicator:

@@ -11,15 +11,12 @@ from meshlb.cluster.pins.history import (
     PinMove,
 )
 from meshlb.core.pins.pin import Pin
-from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
+from meshlb.model import BackendName, KeySource, NodeName, PoolName
 from meshlb.wire.messages import Rank
+from tests.unit.cluster.pins.replicator import key
 
 A, B = NodeName("a"), NodeName("b")
 PIN = Pin(PoolName("app"), BackendName("s1"), KeySource.HEADER, 0, Rank.QUORATE, 7, A, 100.0)
-
-
-def key(number: int) -> SessionKey:
-    return SessionKey(number.to_bytes(16, "big"))
 
 
 def test_a_history_records_each_change_with_its_author_and_reporter() -> None:

@@ -12,8 +12,8 @@ from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendName, KeySource, NodeName, PoolName, SessionKey
-from meshlb.wire.messages import Rank
+from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from tests.fakes.pins import a_pin
 
 POOL = PoolName("app")
 SECRET = b"s" * 32
@@ -73,16 +73,7 @@ class Table:
 
 
 def pin_of(backend: str, *, epoch: int = 0, expires_at: float = NOW + 1_200) -> Pin:
-    return Pin(
-        POOL,
-        BackendName(backend),
-        KeySource.COOKIE,
-        epoch,
-        Rank.QUORATE,
-        1,
-        NodeName("n1"),
-        expires_at,
-    )
+    return a_pin(backend, by=KeySource.COOKIE, epoch=epoch, stamp_ms=1, expires_at=expires_at)
 
 
 class World:

@@ -8,7 +8,6 @@ from meshlb.wire.messages import Ack, Ping
 from tests.fakes.swim import SUSPECT, address_of, member, told
 
 B, C = NodeName("b"), NodeName("c")
-NEWS = told("d")
 
 
 @pytest.fixture

@@ -8,26 +8,11 @@ from meshlb.core.pins.pin import EPOCH_MAX, Pin, record_from_pin
 from meshlb.core.pins.slots import SlotMap
 from meshlb.model import BootId, NodeName
 from meshlb.wire.messages import ClaimAnswer, Delta, Rank, Replicate, Verdict, ViewMarker
-from tests.fakes.claims import (
-    ME,
-    OWNERS,
-    B,
-    C,
-    Stage,
-    announced,
-    key_held_by,
-    sent,
-    the_answer,
-)
+from tests.fakes.claims import ME, OWNERS, B, C, Stage, announced, key_held_by, sent, the_answer
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin, a_proposal
 
 KEY = key_held_by(B, ME)
 PIN = a_pin("s1", stamp_ms=500)
-
-
-@pytest.fixture
-def stage() -> Stage:
-    return Stage()
 
 
 def test_a_replicated_pin_is_held_but_not_used_for_routing(stage: Stage) -> None:

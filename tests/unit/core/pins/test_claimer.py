@@ -38,11 +38,6 @@ KEY = key_held_by(B, C)
 PROPOSAL = a_proposal(KEY, "s1")
 
 
-@pytest.fixture
-def stage() -> Stage:
-    return Stage()
-
-
 def claims(effects: list[Effect]) -> list[tuple[NodeName, bool]]:
     """Who was asked, and whether as backup."""
     return [(peer, message.hedged) for peer, message in sent(effects) if isinstance(message, Claim)]

@@ -37,11 +37,6 @@ KEY = key_held_by(ME, B)
 PROPOSAL = a_proposal(KEY, "s1")
 
 
-@pytest.fixture
-def stage() -> Stage:
-    return Stage()
-
-
 def backup_says(
     stage: Stage, asked: list[Effect], verdict: Verdict, pin: Pin | None = None
 ) -> list[Effect]:

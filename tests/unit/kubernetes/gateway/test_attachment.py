@@ -1,17 +1,10 @@
 """To which listeners a route attaches, and at which hosts it is served."""
 
-from pathlib import Path
-
 import pytest
 
 from tests.peers.harness.gateways import gateway, listener, ref
 from tests.unit.kubernetes.cluster import named
 from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster, for_all
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> GatewayCluster:
-    return GatewayCluster(tmp_path)
 
 
 def selecting(**selector: object) -> dict[str, object]:

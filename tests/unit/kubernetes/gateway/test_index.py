@@ -10,12 +10,6 @@ from tests.peers.harness.gateways import exact, gateway, grant, ref, route, tls_
 from tests.unit.kubernetes.cluster import named
 from tests.unit.kubernetes.gateway.cluster import SETTINGS, SHARED, GatewayCluster, for_all
 
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> GatewayCluster:
-    return GatewayCluster(tmp_path)
-
-
 TOKEN = "/.well-known/acme-challenge/token"
 HOSTS = ("a.test", "x.a.test", "*.a.test", "*.test", "")
 

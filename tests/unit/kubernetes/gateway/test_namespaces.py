@@ -15,11 +15,6 @@ from tests.unit.kubernetes.gateway.cluster import CLOSED, SHARED, GatewayCluster
 Way = Callable[[GatewayCluster], None]
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> GatewayCluster:
-    return GatewayCluster(tmp_path)
-
-
 def by_rule(rule: Object, host: str = "a.test", kind: str = "HTTPRoute") -> Way:
     hosts = [host] if host else []
     return lambda cluster: cluster.put(route("other/r", SHARED, rule, kind=kind, hostnames=hosts))

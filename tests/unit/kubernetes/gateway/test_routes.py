@@ -1,20 +1,7 @@
 """What becomes of a route with rules that cannot be served."""
 
-from pathlib import Path
-
-import pytest
-
-from tests.peers.harness.gateways import (
-    prefix,
-    route,
-    to,
-)
+from tests.peers.harness.gateways import prefix, route, to
 from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> GatewayCluster:
-    return GatewayCluster(tmp_path)
 
 
 def test_a_faulty_rule_leaves_no_requests_to_a_broader_one(cluster: GatewayCluster) -> None:

@@ -6,20 +6,8 @@ import pytest
 
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.host import PATHS_MAX
-from tests.peers.harness.gateways import (
-    exact,
-    gateway,
-    pairs,
-    prefix,
-    route,
-    to,
-)
+from tests.peers.harness.gateways import exact, gateway, pairs, prefix, route, to
 from tests.unit.kubernetes.gateway.cluster import SHARED, GatewayCluster, for_all
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> GatewayCluster:
-    return GatewayCluster(tmp_path)
 
 
 def test_the_host_decides_before_the_path_and_the_path_before_age(cluster: GatewayCluster) -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from meshlb.config.schema.tls import TlsHostSettings, TlsSettings
 from meshlb.net.tls.to_clients import ServerTls, late_refusal
-from tests.fakes.certificates import Authority, Files
+from tests.fakes.certificates import Authority, Files, unverified
 
 VERSIONS = (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3)
 
@@ -30,8 +30,7 @@ class Device:
     def __init__(self, own: Files, *issuers: Authority, version=VERSIONS[1]) -> None:
         chain = own.cert.with_suffix(".chain")
         chain.write_bytes(own.cert.read_bytes() + b"".join(i.ca.read_bytes() for i in issuers))
-        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.context.check_hostname, self.context.verify_mode = False, ssl.CERT_NONE
+        self.context = unverified()
         self.context.maximum_version = version
         self.context.load_cert_chain(chain, own.key)
         self.session: ssl.SSLSession | None = None

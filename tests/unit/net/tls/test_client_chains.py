@@ -8,7 +8,7 @@ import pytest
 
 from meshlb.net.tls.channel import openssl_of_python
 from meshlb.net.tls.client_chains import INTERMEDIATES_BYTES_MAX, chain_of, verify_again
-from tests.fakes.certificates import DAY, Authority
+from tests.fakes.certificates import DAY, Authority, unverified
 
 pytestmark = pytest.mark.skipif(openssl_of_python() is None, reason="OpenSSL 3 is not installed")
 
@@ -31,8 +31,7 @@ def test_a_chain_keeps_only_as_many_intermediates_as_fit(tmp_path: Path) -> None
     context.load_cert_chain(files.cert, files.key)
     own = ssl.PEM_cert_to_DER_cert(files.cert.read_text())
     files.cert.write_text(files.cert.read_text() + authority.ca.read_text() * 50)
-    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
+    client_context = unverified()
     client_context.load_cert_chain(files.cert, files.key)
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     client, server = client_context.wrap_bio(down, up), context.wrap_bio(up, down, server_side=True)

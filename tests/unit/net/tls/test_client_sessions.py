@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.net.tls.client_sessions import save_session
 from meshlb.net.tls.resumption_trial import connect
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, unverified
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -14,7 +14,6 @@ def test_a_saved_session_outlives_its_connection_and_resumes_several_times(tmp_p
     files, server = Authority(tmp_path).sign("a.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(files.cert, files.key)
     server.maximum_version = version
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+    client = unverified()
     session = save_session(connect(client, server))
     assert all(connect(client, server, session).session_reused for _ in range(3))

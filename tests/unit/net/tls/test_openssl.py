@@ -10,7 +10,7 @@ from meshlb.logs.bugs import bugs
 from meshlb.net.tls import openssl
 from meshlb.net.tls.resumption_trial import connect
 from meshlb.proxy.fast_path.loading import tls_callbacks
-from tests.fakes.certificates import Authority, Files
+from tests.fakes.certificates import Authority, Files, unverified
 
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 
@@ -53,9 +53,7 @@ class Node:
 
 
 def client(version: ssl.TLSVersion) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
+    context = unverified()
     context.maximum_version = version
     return context
 

@@ -11,7 +11,7 @@ from meshlb.config.schema import TlsSettings
 from meshlb.config.schema.sites import Site, Sites
 from meshlb.net.sockets.tcp import connected_pair
 from meshlb.net.tls.to_clients import ServerTls
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, unverified
 
 
 class Secrets:
@@ -37,8 +37,7 @@ def tls_of(sites: Sites, **own: str) -> ServerTls:
 
 def shown(tls: ServerTls, name: str | None) -> str:
     """Return the first name in the certificate that a client of `name` gets."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context = unverified()
     near, far = connected_pair()
     near.setblocking(False)
     far.setblocking(False)

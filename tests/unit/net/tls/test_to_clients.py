@@ -20,7 +20,7 @@ from meshlb.net.tls import to_clients as tls_server
 from meshlb.net.tls.made_certificates import self_signed
 from meshlb.net.tls.resumption_trial import connect
 from meshlb.net.tls.to_clients import ServerTls
-from tests.fakes.certificates import DAY, Authority, Files
+from tests.fakes.certificates import DAY, Authority, Files, unverified
 
 SECRET = b"s" * 32
 
@@ -148,8 +148,7 @@ def shown_to(
     server: ServerTls, protocol: str = "http/1.1", name: str | None = "a.example"
 ) -> tuple[x509.Certificate, str | None]:
     """What a client of `name` sees, and what both speak."""
-    own = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    own.check_hostname, own.verify_mode = False, ssl.CERT_NONE
+    own = unverified()
     own.set_alpn_protocols([protocol])
     near, far = connected_pair()
     with (

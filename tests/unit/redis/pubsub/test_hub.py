@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.model import NodeName
 from meshlb.redis.protocol.patterns import compiled
-from meshlb.redis.protocol.resp import RESP2, RESP3, ReplyDialect
+from meshlb.redis.protocol.resp import RESP3
 from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 from meshlb.redis.pubsub.payloads import (
     Publication,
@@ -18,6 +18,7 @@ from meshlb.redis.pubsub.payloads import (
 )
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.wire.topics import Topic
+from tests.fakes.redis_client import Ear
 
 A, B = NodeName("a"), NodeName("b")
 ANY = compiled(b"*")
@@ -25,17 +26,6 @@ NEWS, ALL = (
     SubscribedName(SubscriptionKind.CHANNEL, b"news"),
     SubscribedName(SubscriptionKind.PATTERN, b"n*"),
 )
-
-
-class Ear:
-    """A subscriber."""
-
-    def __init__(self, dialect: ReplyDialect = RESP2) -> None:
-        self.dialect = dialect
-        self.heard: list[bytes] = []
-
-    def send(self, encoded: bytes) -> None:
-        self.heard.append(encoded)
 
 
 class Pair:

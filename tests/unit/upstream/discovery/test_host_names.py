@@ -18,7 +18,6 @@ from tests.unit.upstream.discovery.resolvers import FakeResolver
 AWAY = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 GONE = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 A, B, C = "192.0.2.1", "192.0.2.2", "192.0.2.3"
-SIX = "2001:db8::1"
 
 
 class NamedBackend:

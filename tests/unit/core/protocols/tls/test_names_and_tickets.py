@@ -27,7 +27,7 @@ from meshlb.core.protocols.tls.names_and_tickets import (
     is_dns_name,
     offers_ticket,
 )
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, unverified
 from tests.fakes.client_hellos import hello, hello_of, record, vector
 
 HELLO = hello_of("www.example.com")
@@ -245,8 +245,7 @@ def test_only_the_hello_of_a_returning_client_offers_a_ticket(tmp_path, version)
     files = Authority(tmp_path).sign("app")
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(files.cert, files.key)
-    asking = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    asking.check_hostname, asking.verify_mode = False, ssl.CERT_NONE
+    asking = unverified()
     asking.maximum_version, session, offered = version, None, []
     for _ in range(2):
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
