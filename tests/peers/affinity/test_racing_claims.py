@@ -45,8 +45,7 @@ def test_races_agree_while_nodes_join_leave_and_die(start_mesh: StartMesh, tmp_p
     race = Race(lambda: [node.door for node in serving])
 
     def join_and_leave() -> None:
-        newcomer.start()
-        wait_until(lambda: newcomer.is_ready, "the newcomer is ready")
+        newcomer.start_and_wait()
         serving.append(newcomer)
         serving.remove(leaver)
         assert leaver.terminate() == 0

@@ -74,8 +74,7 @@ class InstalledNode:
             (self.etc / name).write_text(new_secret())
         self.run("make-ca --folder {etc}")
         load(node.config)
-        node.start()
-        wait_until(lambda: node.is_ready, "the node is ready")
+        node.start_and_wait()
         wait_until(lambda: not self.run("push {etc}/node.toml --dry-run @").returncode, "it votes")
 
     def run(self, line: str) -> subprocess.CompletedProcess[str]:

@@ -89,8 +89,7 @@ def run(node: Node, *words: str, status: int = 0) -> Any:
 def new_cluster(folder: Path, backends: Sequence[Backend], size: int, **plan: Any) -> Mesh:
     plan = {"secret": new_secret(), "redis_port": free_port(), "sticky": [HEADER]} | plan
     mesh = Mesh(folder, Plan(backends=backends, **plan), size=size)
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     return mesh
 
 
@@ -168,8 +167,7 @@ def test_a_node_that_was_away_saves_all_sessions_or_refuses_also_next_to_0_5_1(
     mesh = Mesh(tmp_path / "mesh", replace(plan, secret=new_secret()))
     asked, other, old = mesh.nodes
     old.cwd = compiled(RELEASES["0.5.1"])
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     redis, values = client(plan.redis_port), {f"key{n}": f"{n}" for n in range(300)}
     redis.set("key0", "outdated")
     redis.set("logout", "outdated")

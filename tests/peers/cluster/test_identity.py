@@ -19,8 +19,7 @@ def test_nodes_find_each_other_once_the_only_address_to_join_by_is_gone(tmp_path
     first, *others = mesh.nodes
     for node in mesh.nodes:
         node.write_config(mesh.plan, [first])
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     mesh.redis(others[0]).set("basket", "full")
     first.terminate()
     mesh.nodes = others
@@ -40,8 +39,7 @@ def test_two_clusters_that_were_begun_apart_stay_apart_and_say_so(tmp_path: Path
     for number, mesh in enumerate((one, other)):
         for node in mesh.nodes:
             node.write_config(common, mesh.nodes)
-        mesh.start()
-        mesh.wait_for_votes()
+        mesh.start_voting()
         mesh.redis(mesh.nodes[0]).set("basket", number)
     stranger = other.nodes[0]
     for node in one.nodes:

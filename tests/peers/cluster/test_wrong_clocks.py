@@ -114,8 +114,7 @@ def test_a_fast_clock_that_boots_first_ends_no_value_pin_or_cookie(
     fast, right, _ = mesh.nodes
     clock = FakeClock(tmp_path / "clock")
     clock.use(fast)
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     with mesh.redis(right) as redis:
         for key in ("session", *(f"logout {number}" for number in range(1, 5))):
             redis.set(key, "cart", ex=36_000)
@@ -132,8 +131,7 @@ def test_a_fast_clock_that_boots_first_ends_no_value_pin_or_cookie(
     for node in mesh.nodes[1:]:  # They were off for longer than tombstones are kept.
         FakeClock(tmp_path / "later", ahead_s=2 * HOUR_S).use(node)
     clock.set(48 * HOUR_S)
-    fast.start()
-    wait_until(lambda: fast.is_ready, "the node serves alone")
+    fast.start_and_wait()
     with mesh.redis(fast) as redis:
         assert redis.get("session") is None
         assert redis.set("session", "empty cart", ex=60, nx=True)
@@ -184,8 +182,7 @@ def offset_cluster(tmp_path: Path, start_backends: StartBackends, program: Path)
     for node in mesh.nodes:
         clock.use(node)
         node.cwd = program
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     with mesh.redis(mesh.nodes[0]) as redis:
         redis.set("session", "cart", ex=36_000)
     saved = [node.folder / "state/values/clock" for node in mesh.nodes]

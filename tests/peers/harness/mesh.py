@@ -106,6 +106,11 @@ class Node(Child):
         """Run `module` in place of `meshlb` from the next start on."""
         self._argv[self._argv.index("meshlb")] = module
 
+    def start_and_wait(self) -> None:
+        """Start the node, and wait until it is ready."""
+        self.start()
+        wait_until(lambda: self.is_ready, f"{self.name} is ready")
+
     @property
     def door(self) -> Door:
         """Where clients reach the node."""
@@ -320,6 +325,11 @@ class Mesh:
     def start(self) -> None:
         """Start all nodes and wait until each is ready and sees all others."""
         self.start_again(self.nodes)
+
+    def start_voting(self) -> None:
+        """Start all nodes, and also wait until they have their votes."""
+        self.start()
+        self.wait_for_votes()
 
     def start_again(self, nodes: Sequence[Node]) -> None:
         """Start some that were killed, and wait as `start` does."""

@@ -520,8 +520,7 @@ def soap_cluster(services: Sequence[Backend], folder: Path) -> tuple[Recipe, Mes
         }
         admin = f'[admin]\nbind = "127.0.0.1:{node.admin_port}"\n'
         node.config.write_text(put(recipe.tables(node), own) + admin)
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     return recipe, mesh
 
 

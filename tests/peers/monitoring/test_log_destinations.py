@@ -63,8 +63,7 @@ def test_clients_do_not_notice_that_nobody_reads_the_log(
     node.write_config(Plan(backends=backends, secret=new_secret(), workers=1), [])
     node.start_by("sh", "-c", f'exec "$0" "$@" 2>"{reader.path}"')
     reader.stand_still()
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     assert asyncio.run(ask_everybody([node.port], ["a"], per_node=3))["a"] == {"s1"}
 
     events: list[object] = []

@@ -56,8 +56,7 @@ def test_tunnels_keep_their_bytes_through_an_upgrade_with_workers(
     node.write_config(
         Plan(backends=[], secret=new_secret(), workers=2, tables=lambda _: tables), []
     )
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     web, tcp = (
         connect(
             f"ws://127.0.0.1:{port}/chat", proxy=None, ping_interval=None, open_timeout=PATIENCE_S

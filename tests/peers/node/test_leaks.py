@@ -87,8 +87,7 @@ def cells(request, tmp_path_factory) -> Iterator[dict[type, Cell]]:
             cell.mesh = mesh
             stack.callback(cell.close)
         stack.callback(node.kill)
-        mesh.start()
-        mesh.wait_for_votes()
+        mesh.start_voting()
         yield cells
 
 

@@ -188,8 +188,7 @@ def serving(outages: Sequence[Outage], folder: Path, more: str = "", **plan: Any
             stack.callback(service.close)
         for node in mesh.nodes:
             stack.callback(node.kill)
-        mesh.start()
-        mesh.wait_for_votes()
+        mesh.start_voting()
         records, is_over = [Record(service) for service in services], Event()
         stack.callback(is_over.set)
         for record in records:

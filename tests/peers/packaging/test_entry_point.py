@@ -115,8 +115,7 @@ def test_an_upgrade_that_would_end_the_container_is_refused_and_the_node_goes_on
     if subprocess.run([*place, "true"], capture_output=True, check=False).returncode:
         pytest.skip("no PID namespace can be made here")
     node.start_by(*place, *shlex.split(first))
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     status, answer = node.ask("/v1/upgrade", method="POST")
     assert status == 409, answer
     assert "an upgrade would end this container" in answer["error"]["message"]

@@ -103,8 +103,7 @@ def _start(cells: list[Cell], size: int, variant: Variant, folder: Path, stack: 
         if not variant.is_compiled:
             node.set_environment(MESHLB_NATIVE="0")
         stack.callback(node.kill)
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     checks.expect("compiled", mesh.nodes[0].status()["compiled"], variant.is_compiled)
     return mesh
 

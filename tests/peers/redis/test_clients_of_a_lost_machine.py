@@ -128,8 +128,7 @@ def start_cluster(hosts: list[Host], folder: Path) -> Mesh:
     for node in mesh.nodes:
         (node.folder / "redis-password").touch(mode=0o600)
         (node.folder / "redis-password").write_text("PASSWORD")
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     return mesh
 
 

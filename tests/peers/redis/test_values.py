@@ -64,8 +64,7 @@ def test_no_confirmed_write_is_lost_when_all_machines_lose_power(tmp_path: Path)
     disks = [SmallDisk(node.folder / "state", size="64m", kind="ext4") for node in mesh.nodes]
     for node, disk in zip(mesh.nodes, disks, strict=True):
         disk.use(node)
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     writers = writers_at(mesh)
     for _ in range(2):
         with writers.at_work():
@@ -74,8 +73,7 @@ def test_no_confirmed_write_is_lost_when_all_machines_lose_power(tmp_path: Path)
                 node.kill()
             for disk in disks:
                 disk.lose_power()
-        mesh.start()
-        mesh.wait_for_votes()
+        mesh.start_voting()
         assert len(writers.confirmed) > 100
         assert writers.lost(mesh.redis(mesh.nodes[1])) == []
 
@@ -85,8 +83,7 @@ def test_a_node_whose_disk_hangs_serves_its_clients_by_those_of_the_others(tmp_p
     mesh = Mesh(tmp_path, plan)
     disk = HangingDisk(tmp_path)
     disk.use(mesh.nodes[0])
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     clients = [mesh.redis(node) for node in mesh.nodes]
     clients[0].set("there", "1")
     with disk:
@@ -284,8 +281,7 @@ def test_an_upgraded_node_ends_the_deletions_that_older_ones_keep_for_a_dead_vot
     released = compiled(RELEASES["0.4.1"])
     for node in mesh.nodes:
         node.cwd = released
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     for key in ("deleted", "stays"):
         mesh.redis(dead).set(key, "old")
     dead.kill()

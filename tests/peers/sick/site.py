@@ -100,8 +100,7 @@ class SickSite(MachineNetwork):
                 f"address add {FAR_CLIENT} dev lo",
                 f"route replace {Cable.CLIENTS.address(0)}/24 dev {Cable.CLIENTS} src {FAR_CLIENT}",
             )
-        mesh.start()
-        mesh.wait_for_votes()
+        mesh.start_voting()
         serving = [node for node in self.nodes if node.name != witness]
         holder = None
 

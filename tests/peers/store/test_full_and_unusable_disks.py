@@ -85,8 +85,7 @@ def test_made_up_keys_leave_room_on_the_disk_and_are_reported(
     SmallDisk(node.folder / "state", size="1m").use(node)
     backends = start_backends("nginx", 3)
     node.write_config(Plan(backends=backends, sticky=[HEADER], secret=new_secret(), workers=2), [])
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     for turn in range(250):
         asyncio.run(ask_anybody([node.port], keys(f"made-up-{turn}", 20)))
     users = asyncio.run(ask_anybody([node.port], keys("user", 20)))
@@ -99,8 +98,7 @@ def test_made_up_keys_leave_room_on_the_disk_and_are_reported(
     finding = id_of("limits_reached", "pins before unknown keys give way")
     wait_until(lambda: finding in str(node.ask("/v1/findings")), "a finding with a lasting id")
     node.kill()
-    node.start()
-    wait_until(lambda: node.is_ready, "ready again")
+    node.start_and_wait()
     assert asyncio.run(ask_anybody([node.port], sorted(users))) == users
 
 
@@ -131,8 +129,7 @@ def test_a_disk_that_needs_room_for_each_write_costs_no_client_anything_when_it_
     backends = start_backends("plain", 2)
     plan = Plan(backends=backends, sticky=[HEADER], secret=new_secret(), workers=1)
     node.write_config(plan, [])
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     before = asyncio.run(ask_anybody([node.port], keys("before", 50)))
 
     disk.fill()
@@ -141,8 +138,7 @@ def test_a_disk_that_needs_room_for_each_write_costs_no_client_anything_when_it_
         disk.write_back()
     assert not node.status()["store"]["written"]
     node.kill()
-    node.start()
-    wait_until(lambda: node.is_ready, "ready again on a full disk")
+    node.start_and_wait()
     assert asyncio.run(ask_anybody([node.port], list(before))) == before
 
     disk.free()
@@ -159,8 +155,7 @@ def test_a_disk_that_is_made_read_only_after_an_error_costs_no_client_anything(
     disk.use(node)
     plan = Plan(backends=start_backends("plain", 2), sticky=[HEADER], secret=new_secret())
     node.write_config(plan, [])
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     before = asyncio.run(ask_anybody([node.port], keys("before", 50)))
     disk.write_back()
     disk.fail()
@@ -178,8 +173,7 @@ def test_a_data_dir_that_was_removed_costs_no_client_its_backend_nor_does_a_new_
     backends = start_backends("plain", 2)
     plan = Plan(backends=backends, sticky=[HEADER], secret=new_secret(), workers=2)
     node.write_config(plan, [])
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     before = asyncio.run(ask_anybody([node.port], keys("before", 50)))
     # The node may create a file at any time, which would fail the removal of its folder.
     shutil.rmtree((node.folder / "state").rename(tmp_path / "removed"), ignore_errors=True)
@@ -251,8 +245,7 @@ def test_a_store_of_another_cluster_or_one_that_cannot_be_used_is_a_clear_error(
     node = Node("lb-1", tmp_path / "lb-1")
     state = node.folder / "state"
     node.write_config(plan, [])
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     before = asyncio.run(ask_anybody([node.port], keys("key", 20)))
     assert node.terminate() == 0
 
@@ -262,8 +255,7 @@ def test_a_store_of_another_cluster_or_one_that_cannot_be_used_is_a_clear_error(
     # Another name of a node is no reason to lose its pins, but may be a copied directory.
     renamed = Node("lb-9", node.folder)
     renamed.write_config(plan, [])
-    renamed.start()
-    wait_until(lambda: renamed.is_ready, "ready under another name")
+    renamed.start_and_wait()
     assert "two nodes must not share a data_dir" in renamed.output()
     assert asyncio.run(ask_anybody([renamed.port], list(before))) == before
     node.write_config(plan, [])
@@ -287,8 +279,7 @@ def test_redis_clients_are_served_while_disks_are_full(tmp_path: Path, size: int
     disks = [SmallDisk(node.folder / "state", size="16m") for node in mesh.nodes]
     for node, disk in zip(mesh.nodes, disks, strict=True):
         disk.use(node)
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     full = mesh.nodes[-1]  # Clients of the first node have its address, and count as local.
     here, there = mesh.redis(full), mesh.redis(mesh.nodes[0])
     there.mset({"basket": "tea", "gone": "soon"})
@@ -334,12 +325,10 @@ def test_a_confirmed_unpin_survives_a_crash(tmp_path, start_backends, is_full) -
     node.write_config(plan, [])
     disk = SmallDisk(node.folder / "state", size="4m")
     disk.use(node)
-    node.start()
-    wait_until(lambda: node.is_ready, "ready")
+    node.start_and_wait()
     asyncio.run(ask_anybody([node.port], ["ann"]))
     assert node.terminate() == 0  # The pin is on the disk, so that a lost unpin would show.
-    node.start()
-    wait_until(lambda: node.is_ready, "ready with the pin")
+    node.start_and_wait()
     if is_full:
         disk.fill()
         asyncio.run(ask_anybody([node.port], keys("more", 500)))
@@ -349,6 +338,5 @@ def test_a_confirmed_unpin_survives_a_crash(tmp_path, start_backends, is_full) -
     assert status == (503 if is_full else 200)
     if is_full:
         return
-    node.start()
-    wait_until(lambda: node.is_ready, "ready again")
+    node.start_and_wait()
     assert node.ask("/v1/pins?pool=app&key=ann", method="DELETE")[0] == 404

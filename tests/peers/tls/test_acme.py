@@ -88,8 +88,7 @@ bind = "127.0.0.1:{node.admin_port}"
 {own(node)}
 """
     )
-    node.start()
-    wait_until(lambda: node.is_ready, "the node is ready")
+    node.start_and_wait()
     root = pebble.root()
     wait_until(
         lambda: shown("127.0.0.1", pebble.tls_port, "shop.test", root) is not None,

@@ -100,8 +100,7 @@ def test_a_released_cluster_that_is_upgraded_node_by_node_has_values_in_the_end(
 def test_values_are_shared_with_the_latest_release(release: str, tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, Plan(tables=lambda _: "", secret=new_secret(), redis_port=free_port()))
     mesh.nodes[0].cwd = compiled(RELEASES[release])
-    mesh.start()
-    mesh.wait_for_votes()
+    mesh.start_voting()
     for count, node in enumerate(mesh.nodes * 3, start=1):
         with mesh.redis(node) as redis:
             assert redis.incr("visits") == count

@@ -44,8 +44,7 @@ def filtered(kind, **settings):
 
 async def response_to(rig, request: str):
     line, *fields = request.encode().split(b"|")
-    client = await rig.exchange(head(line + b" HTTP/1.1", b"Host: shop:81", *fields))
-    return await client.message()
+    return await rig.response_to(head(line + b" HTTP/1.1", b"Host: shop:81", *fields))
 
 
 async def check_choices(rig, expected):

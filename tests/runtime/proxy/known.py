@@ -74,8 +74,7 @@ async def known(
     directory: Path, *names: str, sticky: str = BY_COOKIE, **settings: str
 ) -> AsyncIterator[Known]:
     async with scripted(directory, *names, sticky=sticky, **settings) as rig:
-        client = await rig.exchange(get())
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(get())
         await backend.say(ok())
         lines = (await client.message()).all("set-cookie")
         session = Known(rig, client, backend, b"; ".join(line.partition(b";")[0] for line in lines))

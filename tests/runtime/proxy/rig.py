@@ -27,7 +27,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.wire.messages import Rank
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import PATIENCE_S, TEST_S_MAX, patient_reactor
-from tests.runtime.proxy.wire import Origin, Recorder, Wire
+from tests.runtime.proxy.wire import Message, Origin, Recorder, Wire
 
 COOKIE_SECRET = b"c" * 32
 KEY_SECRET = b"k" * 32
@@ -215,6 +215,16 @@ class Rig:
         await backend.message()
         return client, backend
 
+    async def answered(self, request: bytes = ASKED) -> tuple[Wire, Wire]:
+        """Return a new client and its backend, after one whole exchange."""
+        client, backend = await self.asked(request)
+        await backend.answer(client)
+        return client, backend
+
+    async def response_to(self, request: bytes) -> Message:
+        """Send `request` from a new client, and return the response."""
+        return await (await self.exchange(request)).message()
+
     async def accept(self, name: str = "s1", *, talks: bool = True) -> Wire:
         """The next connection to a backend that the test plays."""
         return await self.origins[name].accept(talks=talks)
@@ -223,6 +233,12 @@ class Rig:
         """The next connection to a backend, which has heard a request there."""
         backend = await self.accept(name)
         await backend.message()
+        return backend
+
+    async def accept_head(self, name: str = "s1") -> Wire:
+        """Return the next connection to a backend, which has read a head there, but no body."""
+        backend = await self.accept(name)
+        await backend.head()
         return backend
 
     @contextmanager

@@ -82,8 +82,7 @@ async def test_a_response_is_whole_and_the_next_one_belongs_to_the_next_request(
     rig: Rig, case: dict[str, Any], how: str
 ) -> None:
     method = str(case.get("method", "GET")).encode()
-    client = await rig.exchange(head(method + b" /first HTTP/1.1", b"Host: shop"))
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(head(method + b" /first HTTP/1.1", b"Host: shop"))
     if how == "whole":
         await backend.say_in_vain(raw(case))
     else:

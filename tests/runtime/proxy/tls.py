@@ -69,8 +69,7 @@ def pair(files: Files) -> str:
 async def exchange(rig: Rig, client: Wire, body: bytes = b"hello") -> None:
     """One request, on a backend connection of its own."""
     await client.say(get())
-    backend = await rig.accept()
-    await backend.message()
+    backend = await rig.accept_request()
     await backend.say(ok(body, b"Connection: close"))
     assert (await client.message()).body == body
 

@@ -76,6 +76,16 @@ class Wire:
         for piece in pieces:
             await self.stream.send_all(piece)
 
+    async def pass_to(self, other: "Wire", message: bytes) -> None:
+        """Send `message`, and expect it to arrive unchanged at `other`."""
+        await self.say(message)
+        await other.hear(message)
+
+    async def ask(self, backend: "Wire", request: bytes) -> None:
+        """Send `request`, and wait until `backend` has read it."""
+        await self.say(request)
+        await backend.message()
+
     async def answer(self, client: "Wire", body: bytes = b"", *fields: bytes) -> Message:
         """A response of the backend at this end, which the client gets whole."""
         await self.say(ok(body, *fields))

@@ -100,11 +100,13 @@ class Cluster:
         """Start a machine that is down under another name."""
         self.hosts[place] = self.world.rename(self.hosts[place], name)
 
-    def boot(self, place: int) -> None:
-        self.world.boot(self.hosts[place])
+    def boot(self, *places: int) -> None:
+        for place in places:
+            self.world.boot(self.hosts[place])
 
-    def kill(self, place: int) -> None:
-        self.world.kill(self.hosts[place])
+    def kill(self, *places: int) -> None:
+        for place in places:
+            self.world.kill(self.hosts[place])
 
     def cut(self, places: list[int], for_s: float) -> None:
         self.world.cut_off([self.hosts[place] for place in places], for_s)

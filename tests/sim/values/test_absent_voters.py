@@ -45,8 +45,7 @@ def test_an_outdated_voter_brings_back_no_deleted_value_and_votes_again(
 ) -> None:
     cluster = with_values(count)
     voters, stores = cluster.voters(0), cluster.stores(0)
-    for place in absent:
-        cluster.kill(place)
+    cluster.kill(*absent)
     assert cluster.put(0, b"deleted", None) is True
     churn(cluster)
     assert [list(host.disk.records) for host in cluster.hosts[:2]] == [[b"stays"]] * 2
@@ -61,8 +60,7 @@ def test_an_outdated_voter_brings_back_no_deleted_value_and_votes_again(
 
 def test_an_outdated_voter_counts_for_the_size_of_a_majority() -> None:
     cluster = with_values(5, "strict")
-    cluster.kill(3)
-    cluster.kill(4)
+    cluster.kill(3, 4)
     churn(cluster)
     assert outdated(cluster) == 2
     cluster.kill(2)
@@ -191,8 +189,7 @@ def test_a_key_that_two_outdated_voters_offer_stays_deleted(
     cluster.cut([3, 4], 5.0)
     assert cluster.put(3, b"shared", b"v") is True
     cluster.run(1.0)
-    cluster.kill(3)
-    cluster.kill(4)
+    cluster.kill(3, 4)
     cluster.heal()
     churn(cluster)
     assert outdated(cluster) == 2

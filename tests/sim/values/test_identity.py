@@ -13,8 +13,7 @@ KEYS = [b"k%d" % number for number in range(12)]
 
 
 def stop_all(cluster: Cluster) -> None:
-    for place in range(len(cluster.hosts)):
-        cluster.kill(place)
+    cluster.kill(*range(len(cluster.hosts)))
 
 
 def boot_all(cluster: Cluster, apart_s: float = 0.0) -> None:

@@ -22,8 +22,7 @@ def logged_out_next_to_a_full_disk(size: int = 2) -> Cluster:
 
 
 def lose(cluster: Cluster, *places: int) -> None:
-    for place in places:
-        cluster.kill(place)
+    cluster.kill(*places)
     cluster.hosts[0].disk.is_full = False
     cluster.run(2.0)
 
@@ -45,8 +44,7 @@ def expect_refusal_until_the_peer_returns(cluster: Cluster) -> None:
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_disk_that_gets_room_while_the_peers_are_away(size: int, restarts: bool) -> None:
     cluster = logged_out_next_to_a_full_disk(size)
-    for place in range(1, size):
-        cluster.kill(place)
+    cluster.kill(*range(1, size))
     if restarts:
         restart(cluster, 0)
     lose(cluster)

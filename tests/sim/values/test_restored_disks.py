@@ -32,8 +32,7 @@ def outdated_snapshot(cluster: Cluster, *, has_memory: bool = False) -> Snapshot
 
 
 def start_all(cluster: Cluster) -> None:
-    for place in range(len(cluster.hosts)):
-        cluster.boot(place)
+    cluster.boot(*range(len(cluster.hosts)))
     cluster.run(SETTLED_S)
     assert all(host.machine and host.machine.has_all for host in cluster.hosts)
 
@@ -106,8 +105,7 @@ def test_a_restored_member_that_starts_first_cannot_catch_up_with_its_past() -> 
     snapshot = Snapshot(cluster.hosts[0])
     cluster.put(0, b"new", b"1")
     cluster.run(0.5)
-    cluster.kill(1)
-    cluster.kill(2)
+    cluster.kill(1, 2)
     snapshot.restore()
     cluster.boot(0)
     for _ in range(5):
@@ -120,8 +118,7 @@ def test_a_restored_member_that_starts_first_cannot_catch_up_with_its_past() -> 
 def test_a_deleted_value_that_a_restored_member_changes_while_alone_stays_deleted() -> None:
     cluster = Cluster(3)
     outdated_snapshot(cluster).restore()
-    cluster.kill(1)
-    cluster.kill(2)
+    cluster.kill(1, 2)
     cluster.boot(0)
     cluster.run(2.0)
     assert cluster.put(0, b"ended", b"2") is True
@@ -150,8 +147,7 @@ def test_a_member_that_knows_of_its_restore_serves_nothing_alone_even_after_a_re
     cluster.boot(0)
     cluster.run(2.0)
     assert (cluster.get(2, b"ended"), cluster.get(2, b"kept")) == (None, b"1")
-    cluster.kill(2)
-    cluster.kill(0)
+    cluster.kill(2, 0)
     cluster.boot(0)
     cluster.run(2.0)
     assert isinstance(cluster.get(0, b"ended"), NoMajorityError)
@@ -241,8 +237,7 @@ def test_members_that_are_all_restored_keep_what_they_confirm_before_it_is_notic
     cluster.kill(2)
     for backup in backups:
         backup.restore()
-    cluster.boot(0)
-    cluster.boot(1)
+    cluster.boot(0, 1)
     assert cluster.put(0, b"new", b"1") is True
     assert_recovers(cluster)
     assert sorted(cluster.restored) == ["n0", "n1"]
@@ -254,8 +249,7 @@ def test_a_restored_member_keeps_its_values_if_all_other_disks_are_lost() -> Non
     cluster.kill(2)
     cluster.boot(0)
     cluster.run(1.0)
-    for place in range(3):
-        cluster.kill(place)
+    cluster.kill(*range(3))
     for host in cluster.hosts[1:]:
         host.disk = Disk()
     start_all(cluster)
@@ -265,8 +259,7 @@ def test_a_restored_member_keeps_its_values_if_all_other_disks_are_lost() -> Non
 def test_a_cluster_that_has_begun_again_from_a_backup_is_not_held_to_its_past() -> None:
     cluster = Cluster(3, "strict")
     outdated_snapshot(cluster).restore()
-    cluster.kill(1)
-    cluster.kill(2)
+    cluster.kill(1, 2)
     cluster.boot(0)
     cluster.run(1.0)
     cluster.give_up(0, "n1")

@@ -65,8 +65,7 @@ def test_either_of_two_sites_may_burn_down_where_a_witness_is_in_a_third_place(b
 def test_two_sites_without_a_third_place_are_no_majority_alone() -> None:
     cluster = cluster_of("east", "east", "west", "west")
     assert len(cluster.voters(0)) == 4
-    cluster.kill(2)
-    cluster.kill(3)
+    cluster.kill(2, 3)
     with pytest.raises(NoMajorityError):
         raise cluster.put(0, b"k", b"v")
 
@@ -80,12 +79,10 @@ def test_votes_are_spread_again_once_a_site_is_back() -> None:
         return [at.count("east"), at.count("west"), at.count("")]
 
     assert votes() == [3, 3, 1]
-    for place in range(4, 8):
-        cluster.kill(place)
+    cluster.kill(*range(4, 8))
     cluster.run(60.0)
     assert votes()[0] == 4
-    for place in range(4, 8):
-        cluster.boot(place)
+    cluster.boot(*range(4, 8))
     for _ in range(300):
         cluster.run(0.1)
         assert votes()[0] >= 3, "a site has lost votes that it ought to keep"

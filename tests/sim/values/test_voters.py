@@ -20,8 +20,7 @@ def test_a_member_that_joins_has_every_value_and_a_vote() -> None:
     cluster = Cluster(1, later=2)
     for key in KEYS:
         assert cluster.put(0, key, key) is True
-    cluster.boot(1)
-    cluster.boot(2)
+    cluster.boot(1, 2)
     cluster.run(3.0)
     assert cluster.voters(0) == ["n0", "n1", "n2"]
     assert all(host.machine and host.machine.is_in_sync for host in cluster.hosts)
@@ -59,10 +58,8 @@ def test_a_newcomer_takes_the_place_of_a_voter_that_is_away() -> None:
 def test_a_minority_replaces_nobody_however_many_newcomers_are_with_it() -> None:
     cluster = Cluster(3, mode="strict", later=2)
     assert cluster.put(0, b"k", b"v") is True
-    cluster.kill(1)
-    cluster.kill(2)
-    cluster.boot(3)
-    cluster.boot(4)
+    cluster.kill(1, 2)
+    cluster.boot(3, 4)
     cluster.run(10.0)
     assert cluster.voters(0) == cluster.voters(4) == ["n0", "n1", "n2"]
     assert isinstance(cluster.put(0, b"k", b"w"), NoMajorityError)
@@ -72,8 +69,7 @@ def test_nodes_that_are_started_beside_one_that_is_cut_off_do_not_make_it_the_ma
     cluster = Cluster(3, mode="strict", later=2)
     assert cluster.put(0, b"k", b"v") is True
     cluster.cut([0, 3, 4], 20.0)
-    cluster.boot(3)
-    cluster.boot(4)
+    cluster.boot(3, 4)
     cluster.run(6.0)
     assert cluster.voters(0) == ["n0", "n1", "n2"]
     assert isinstance(cluster.put(0, b"k", b"minority"), NoMajorityError)
@@ -147,11 +143,9 @@ def test_a_voter_that_has_accepted_a_next_list_does_not_go_on_without_it() -> No
     cluster.kill(1)  # It does not hear that the list was agreed on.
     cluster.run(3.0)
     assert cluster.put(0, b"k", b"v") is True
-    cluster.kill(0)
-    cluster.kill(2)
+    cluster.kill(0, 2)
     cluster.hosts[0].disk = Disk()
-    cluster.boot(0)
-    cluster.boot(1)
+    cluster.boot(0, 1)
     cluster.run(8.0)
     assert isinstance(cluster.put(1, b"k", b"w"), NoMajorityError), "n2 may know better"
     cluster.boot(2)
@@ -161,8 +155,7 @@ def test_a_voter_that_has_accepted_a_next_list_does_not_go_on_without_it() -> No
 
 def test_who_comes_back_after_an_operator_has_given_it_up_is_a_voter_as_before() -> None:
     cluster = Cluster(3, mode="strict")
-    cluster.kill(1)
-    cluster.kill(2)
+    cluster.kill(1, 2)
     cluster.run(3.0)
     cluster.give_up(0, "n1")
     cluster.run(3.0)
@@ -193,8 +186,7 @@ def test_those_that_were_given_up_and_live_on_offer_what_the_others_lack_and_say
 def test_those_that_are_left_go_on_once_an_operator_has_given_up_the_others() -> None:
     cluster = Cluster(3, mode="strict")
     assert cluster.put(0, b"k", b"v") is True
-    cluster.kill(1)
-    cluster.kill(2)
+    cluster.kill(1, 2)
     cluster.run(3.0)
     cluster.give_up(0, "n1")
     cluster.run(3.0)
@@ -203,8 +195,7 @@ def test_those_that_are_left_go_on_once_an_operator_has_given_up_the_others() ->
     cluster.run(3.0)
     assert cluster.voters(0) == ["n0"]
     assert cluster.put(0, b"k", b"w") is True
-    cluster.boot(1)
-    cluster.boot(2)
+    cluster.boot(1, 2)
     cluster.run(8.0)
     assert cluster.voters(2) == ["n0", "n1", "n2"]
     assert cluster.get(2, b"k") == b"w"
@@ -213,8 +204,7 @@ def test_those_that_are_left_go_on_once_an_operator_has_given_up_the_others() ->
 def test_two_that_are_left_of_five_go_on_though_only_one_was_told_to() -> None:
     cluster = Cluster(5, mode="strict")
     assert cluster.put(0, b"k", b"v") is True
-    for place in (2, 3, 4):
-        cluster.kill(place)
+    cluster.kill(2, 3, 4)
     cluster.run(3.0)
     for name in ("n2", "n3", "n4"):
         cluster.give_up(1, name)
@@ -268,8 +258,7 @@ def test_of_an_even_number_of_voters_one_that_is_away_is_dropped_so_that_another
     assert cluster.voters(0) == ["n0", "n1", "n2"]
     assert cluster.get(1, b"k") == b"of four"
     assert cluster.put(0, b"k", b"of two") is True
-    for place in (2, 3):
-        cluster.boot(place)
+    cluster.boot(2, 3)
     cluster.run(5.0)
     assert cluster.voters(3) == ["n0", "n1", "n2", "n3"]
     assert cluster.get(3, b"k") == b"of two"
@@ -281,8 +270,7 @@ def test_any_three_of_four_are_a_majority_in_the_morning(missing: int) -> None:
     cluster.kill(0)
     cluster.run(2.0)
     assert cluster.put(1, b"k", b"of the evening") is True
-    for place in (1, 2, 3):
-        cluster.kill(place)
+    cluster.kill(1, 2, 3)
     for place in {0, 1, 2, 3} - {missing}:
         cluster.boot(place)
     cluster.run(5.0)
@@ -385,12 +373,10 @@ def test_members_with_new_disks_do_not_outvote_the_one_that_knows_the_next_list(
     cluster.kill(2)  # It has accepted the list, but not heard that it was agreed on.
     cluster.run(3.0)
     assert cluster.put(0, b"k", b"v") is True
-    for place in (0, 1, 3):
-        cluster.kill(place)
+    cluster.kill(0, 1, 3)
     cluster.hosts[0].disk, cluster.hosts[1].disk = Disk(), Disk()
     cluster.world.loses = lambda source, _, it: source == "n2" and isinstance(it, RecordAnswer)
-    for place in range(3):
-        cluster.boot(place)
+    cluster.boot(*range(3))
     cluster.run(8.0)
     cluster.world.loses = lambda source, target, message: False
     cluster.boot(3)

@@ -34,7 +34,7 @@ from tests.peers.beside.access.samples import (
 )
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, nginx_with
-from tests.peers.harness.child import PATIENCE_S, wait_until
+from tests.peers.harness.child import PATIENCE_S
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.ports import free_port
 from tests.peers.twins.compiled.configurations import as_toml
@@ -185,8 +185,7 @@ class Comparison:
         tables = as_toml({"listener": listeners, "pool": dict(pools.values())})
         admin = f'[admin]\nbind = "127.0.0.1:{node.admin_port}"\n'
         node.config.write_text(f"[node]\nworkers = 0\n{admin}{tables}")
-        node.start()
-        wait_until(lambda: node.is_ready, "the node is ready")
+        node.start_and_wait()
 
     def _judge(
         self,

@@ -170,8 +170,7 @@ async def test_a_long_response_is_cut_only_if_its_password_has_changed(tmp_path,
     async with scripted(tmp_path, listener=route) as rig:
         streams = []
         for user in ("ann", "bob"):
-            client = await rig.exchange(get(b"/events", login(user, "hush")))
-            backend = await rig.accept_request()
+            client, backend = await rig.asked(get(b"/events", login(user, "hush")))
             await backend.say(b"HTTP/1.1 200 OK\r\n\r\ndata: 1\n")
             await client.until(b"data: 1\n")
             streams.append((client, backend))

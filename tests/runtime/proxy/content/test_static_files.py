@@ -96,8 +96,7 @@ async def test_files_that_must_not_be_served_are_reported_as_missing(tmp_path, s
 
 async def test_a_client_that_has_the_file_gets_what_it_lacks(tmp_path, site):
     async with scripted(tmp_path, listener=FILES) as rig:
-        client = await rig.client()
-        await client.say(get(b"/static/large.bin"))
+        client = await rig.exchange(get(b"/static/large.bin"))
         first = await client.message()
         assert first.body == LARGE
         for fields, status, body in (
@@ -122,8 +121,7 @@ async def test_files_are_for_reading_alone(tmp_path, site):
     async with scripted(tmp_path, listener=FILES) as rig:
         answer = await asked(rig, b"/large.bin", method=b"HEAD")
         assert (answer["content-length"], answer.body) == (b"%d" % len(LARGE), b"")
-        client = await rig.exchange(post(b"x" * 300_000, path=b"/static/index.html"))
-        answer = await client.message()
+        answer = await rig.response_to(post(b"x" * 300_000, path=b"/static/index.html"))
         assert (answer.status, answer["allow"]) == (405, b"GET, HEAD")
 
 
@@ -172,8 +170,7 @@ async def test_http2_clients_get_files_too_and_the_log_tells_of_them(tmp_path, s
         client = await Http2Client.at(rig)
         for path, body in (("/static/large.bin", LARGE), ("/static/none", b"lost 404")):
             assert (await client.answer(await client.ask("GET", path))).body == body
-        client, backend = await rig.asked(get(b"/other"))
-        await backend.answer(client)
+        client, _ = await rig.answered(get(b"/other"))
     logged = [(each["route"], each["status"], each["bytes"]) for each in log_lines(tmp_path)]
     assert logged == [("/static", 200, len(LARGE)), ("/static", 404, 8), ("", 200, 0)]
 
@@ -256,8 +253,7 @@ async def test_a_listing_shows_names_as_text_and_nothing_that_is_hidden(tmp_path
     (site / "docs" / "<b>&'.txt").write_text("strange")
     (site / "docs" / "sub").mkdir()
     async with scripted(tmp_path, listener=APPLICATION) as rig:
-        client = await rig.client()
-        await client.say(get(b"/share/docs/"))
+        client = await rig.exchange(get(b"/share/docs/"))
         answer = await client.message()
         assert (answer.status, answer["content-type"]) == (200, b"text/html; charset=utf-8")
         assert b'<li><a href="./sub/">sub/</a></li>' in answer.body

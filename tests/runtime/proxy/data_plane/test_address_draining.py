@@ -19,12 +19,10 @@ PATIENCE_S = 60.0
 
 
 async def test_each_response_is_the_last_one_and_an_idle_client_may_still_ask(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, backend = await rig.answered()
     close_after_response(rig.plane)
     await client.silent()
-    await client.say(get(b"/2"))
-    await backend.message()
+    await client.ask(backend, get(b"/2"))
     await backend.say(ok(b"two"))
     response = await client.message()
     assert (response.body, response["connection"]) == (b"two", b"close")
@@ -66,8 +64,7 @@ async def test_an_address_waits_for_what_takes_long_and_not_for_what_comes_meanw
             await eventually(lambda: len(looks) >= 3)
             assert not rig.plane.clients.has_requests_for(0.0, ["127.0.0.2"])
             await backend.answer(client, b"late")
-    await client.say(get(b"/2"))
-    await backend.message()
+    await client.ask(backend, get(b"/2"))
     assert rig.plane.clients.has_requests_for(0.0, HERE)
     assert not rig.plane.clients.has_requests_for(PATIENCE_S, HERE)
 
@@ -95,8 +92,7 @@ async def test_websockets_are_told(rig: Rig):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(drain_addresses, rig.plane, HERE, timeout_s=PATIENCE_S))
             await client.hear(GOING_AWAY)
-            await client.say(CLOSE_REPLY)
-            await backend.hear(CLOSE_REPLY)
+            await client.pass_to(backend, CLOSE_REPLY)
             await backend.close()
             await client.gone()
             await client.close()

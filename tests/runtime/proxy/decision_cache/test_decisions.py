@@ -9,12 +9,10 @@ from tests.runtime.proxy.sticky import BY_COOKIE
 
 async def come_back(rig: Rig, *fields: bytes) -> None:
     """Two requests of one client, the second with the cookie of the first."""
-    client = await rig.exchange(get(b"/", *fields))
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(get(b"/", *fields))
     await backend.say(ok())
     cookie = (await client.message()).all("set-cookie")[0].partition(b";")[0]
-    await client.say(get(b"/", b"Cookie: " + cookie, *fields))
-    await backend.message()
+    await client.ask(backend, get(b"/", b"Cookie: " + cookie, *fields))
     await backend.answer(client, b"", b"Connection: close")
 
 
@@ -52,8 +50,7 @@ async def test_a_session_with_a_very_long_key_is_served_but_not_remembered(tmp_p
     async with scripted(tmp_path, sticky=sticky) as rig:
         rig.record()
         for key in (b"short", b"k" * (decisions.SESSION_BYTES_MAX + 1)) * 3:
-            client = await rig.exchange(get(b"/", b"X-Key: " + key))
-            assert (await client.message()).status == 200
+            assert (await rig.response_to(get(b"/", b"X-Key: " + key))).status == 200
         assert len(rig.plane.stream_listeners[0].context.cache.decisions.sessions) == 1
 
 

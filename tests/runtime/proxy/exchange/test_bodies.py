@@ -127,8 +127,7 @@ async def test_a_client_that_expects_100_continue_waits_for_the_backends_word(ri
     await client.silent()
     await backend.say(head(b"HTTP/1.1 100 Continue"))
     assert (await client.head()).status == 100
-    await client.say(b"hello")
-    await backend.hear(b"hello")
+    await client.pass_to(backend, b"hello")
     await backend.answer(client, b"thanks")
     await client.say(get())
     assert (await backend.message()).line == b"GET / HTTP/1.1"
@@ -139,10 +138,8 @@ async def test_a_backend_that_answers_without_its_word_gets_no_further_request_t
     rig: Rig, hint
 ):
     client = await rig.exchange(post(b"hello", b"Expect: 100-continue")[:-5])
-    backend = await rig.accept()
-    await backend.head()
-    await client.say(b"hello")
-    await backend.hear(b"hello")
+    backend = await rig.accept_head()
+    await client.pass_to(backend, b"hello")
     await backend.say(hint + ok(b"thanks"))
     if hint:
         assert (await client.head()).status == 103
@@ -155,8 +152,7 @@ async def test_a_backend_that_answers_without_its_word_gets_no_further_request_t
 
 async def test_a_refused_expectation_ends_both_connections(rig: Rig):
     client = await rig.exchange(post(b"", b"Expect: 100-continue").replace(b": 0", b": 5"))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(head(b"HTTP/1.1 417 Expectation Failed", b"Content-Length: 0"))
     response = await client.message()
     assert (response.status, response["connection"]) == (417, b"close")
@@ -165,8 +161,7 @@ async def test_a_refused_expectation_ends_both_connections(rig: Rig):
 
 
 async def test_a_response_without_a_date_gets_one(rig: Rig):
-    client = await rig.exchange(get())
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(get())
     await backend.say(ok(b"undated").replace(DATE + b"\r\n", b""))
     response = await client.message()
     assert parsedate_to_datetime(response["date"].decode()).year >= 2026
@@ -228,8 +223,7 @@ async def test_a_large_upload_reaches_a_slow_backend_whole_and_within_bounds(rig
     pieces = [LARGE[i : i + 100_000] for i in range(0, len(LARGE), 100_000)]
     message = post(LARGE) if frame == "length" else post_chunked(*pieces)
     rig.nursery.start_soon(client.say, message)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await eventually(rig.is_stalled)
     heard, worst = bytearray(), 0
     expected = message[message.index(b"\r\n\r\n") + 4 :]
@@ -308,8 +302,7 @@ async def test_an_early_response_reaches_a_client_that_is_still_sending(rig: Rig
     client = await rig.client()
     await client.say(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 9000000"))
     await client.say(b"x" * 100_000)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.exactly(100_000)
     await backend.say(head(b"HTTP/1.1 413 Content Too Large", b"Content-Length: 0"))
     response = await client.message()
@@ -322,23 +315,19 @@ async def test_an_early_response_reaches_a_client_that_is_still_sending(rig: Rig
 async def test_an_early_response_goes_on_while_the_upload_goes_on(rig: Rig):
     client = await rig.client()
     await client.say(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 6"))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(head(b"HTTP/1.1 200 OK", b"Content-Length: 6"))
     await client.head()
     for letter in (b"a", b"b", b"c"):
-        await client.say(letter * 2)
-        await backend.hear(letter * 2)
-        await backend.say(letter * 2)
-        await client.hear(letter * 2)
+        await client.pass_to(backend, letter * 2)
+        await backend.pass_to(client, letter * 2)
     await client.ended()
 
 
 async def test_an_early_response_and_a_closed_door_still_give_the_client_its_answer(rig: Rig):
     client = await rig.client()
     await client.say(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 900000000"))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(head(b"HTTP/1.1 403 Forbidden", b"Content-Length: 3") + b"no!")
     await backend.close()
     response = await client.message()

@@ -89,8 +89,7 @@ async def test_a_client_that_is_not_logged_in_is_not_asked_for_its_body(tmp_path
 async def test_max_body_is_exact_for_chunks_and_no_backend_sees_the_excess(tmp_path):
     route = '[[listener.routes]]\npool = "app"\npath = "/up"\nmax_body = "1000B"'
     async with scripted(tmp_path, pool=BOTH, listener=route) as rig:
-        client = await rig.exchange(post_chunked(bytes(1_001), path=b"/up"))
-        assert (await client.message()).status == 413
+        assert (await rig.response_to(post_chunked(bytes(1_001), path=b"/up"))).status == 413
         await rig.exchange(post_chunked(bytes(1_000), path=b"/up"))
         assert len((await (await rig.accept()).message()).body) == 1_000
 
@@ -98,8 +97,7 @@ async def test_max_body_is_exact_for_chunks_and_no_backend_sees_the_excess(tmp_p
 async def test_a_request_is_sent_again_only_if_the_backend_cannot_have_all_of_it(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
     client = await rig.exchange(post(LARGE))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     backend.reset()
     backend = await rig.accept()
     is_whole = (await backend.message()).body == LARGE
@@ -112,8 +110,7 @@ async def test_a_request_is_sent_again_only_if_the_backend_cannot_have_all_of_it
 async def test_a_connection_that_has_answered_early_gets_no_other_request(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
     client = await rig.exchange(post(LARGE))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.answer(client, b"enough")
     await rig.settled(clients=1, descriptors=1)
     await freed(rig)
@@ -122,8 +119,7 @@ async def test_a_connection_that_has_answered_early_gets_no_other_request(rig: R
 async def test_a_connection_with_a_login_gets_the_whole_body_after_an_early_answer(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
     client = await rig.exchange(post(LARGE, b"Authorization: NTLM TlRMTVNTUAADAAAA"))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.answer(client, b"enough")
     is_whole = await backend.exactly(len(LARGE)) == LARGE
     assert is_whole
@@ -133,8 +129,7 @@ async def test_a_connection_with_a_login_gets_the_whole_body_after_an_early_answ
 @pytest.mark.parametrize("write", [post, post_chunked])
 async def test_a_body_beyond_the_limit_of_one_file_gets_413(rig: Rig, write):
     await limit(rig, 'body_disk = "1MiB"')
-    client = await rig.exchange(write(MEDIUM + b"!"))
-    assert (await client.message()).status == 413
+    assert (await rig.response_to(write(MEDIUM + b"!"))).status == 413
     assert rig.plane.counters.buffers.refused == {BODY_LIMIT: 1}
     await freed(rig)
 
@@ -144,8 +139,7 @@ async def test_bodies_share_the_memory_and_the_disk_of_the_node(rig: Rig):
     counters = rig.plane.counters.buffers
     await rig.exchange(post(MEDIUM)[:-1])
     await eventually(lambda: (counters.disk_bytes, counters.memory_bytes) == (MIB - 1, 0))
-    client = await rig.exchange(post(b"small")[:-1])
-    answer = await client.message()
+    answer = await rig.response_to(post(b"small")[:-1])
     assert (answer.status, answer["retry-after"]) == (503, b"1")
     assert (counters.refused, counters.memory_bytes) == ({NODE_LIMIT: 1}, 0)
     await rig.leave()
@@ -157,8 +151,7 @@ async def test_a_disk_that_fails_gives_a_request_503_and_the_log_the_reason(rig:
     await limit(rig, 'directory = "gone"')
     shutil.rmtree(tmp_path / "gone")
     with capture_logs() as logs:
-        client = await rig.exchange(post(MEDIUM)[:-1])
-        assert (await client.message()).status == 503
+        assert (await rig.response_to(post(MEDIUM)[:-1])).status == 503
     assert "cannot be buffered in a file: No such file" in str(logs)
     await freed(rig)
     with pytest.raises(ConfigError, match=r"node\.buffers\.directory: expected a directory"):
@@ -192,24 +185,21 @@ async def test_a_guard_that_a_reload_adds_refuses_an_upload_in_progress(
 
 async def test_a_body_that_stalls_gets_408(tmp_path, unhurried):
     async with scripted(tmp_path, pool=BOTH, listener='timeouts = { idle = "200ms" }') as rig:
-        client = await rig.exchange(post(b"ab")[:-1])
-        assert (await client.message()).status == 408
+        assert (await rig.response_to(post(b"ab")[:-1])).status == 408
         await freed(rig)
 
 
 async def test_a_client_is_not_asked_for_a_body_that_no_file_may_hold(rig: Rig):
     await limit(rig, 'body_disk = "1MiB"')
     fields = b"Host: a", b"Expect: 100-continue", b"Content-Length: %d" % (2 * MIB)
-    client = await rig.exchange(head(b"POST / HTTP/1.1", *fields))
-    assert (await client.message()).status == 413
+    assert (await rig.response_to(head(b"POST / HTTP/1.1", *fields))).status == 413
 
 
 async def test_an_upload_that_backends_keep_breaking_off_gets_502(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
     client = await rig.exchange(post(LARGE))
     for _ in range(1 + REFUSALS_MAX):
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         backend.reset()
     await rig.origins["s1"].nobody()
     assert (await client.message()).status == 502

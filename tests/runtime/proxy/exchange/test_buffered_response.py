@@ -70,12 +70,10 @@ async def test_a_fast_backend_exceeds_a_limit_of_memory_by_at_most_one_read(rig:
 async def test_a_response_that_the_c_code_has_begun_is_buffered_too(rig: Rig):
     client, backend = await slow_download(rig)
     await backend.answer(client)
-    await client.say(post(b"small"))
-    await backend.message()
+    await client.ask(backend, post(b"small"))
     await backend.answer(client)
     assert not is_compiled() or rig.plane.stream_listeners[0].context.recorder.served <= 1
-    await client.say(get())
-    await backend.message()
+    await client.ask(backend, get())
     await backend.say(ok(LARGE))
     await eventually(lambda: rig.backend().connections == 0)
     is_whole = (await client.message()).body == LARGE

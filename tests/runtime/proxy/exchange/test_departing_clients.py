@@ -41,8 +41,7 @@ async def test_a_client_that_leaves_within_the_head_leaves_nothing_behind(rig: R
 
 
 async def test_nothing_of_a_client_that_has_left_waits_for_its_time_outs(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, _ = await rig.answered()
     client.close_now()
     await eventually(lambda: rig.tally.connections == 0)
     gc.collect()
@@ -75,8 +74,7 @@ async def test_a_client_that_leaves_before_its_task_runs_leaves_nothing_behind(t
 @pytest.mark.parametrize("body", [b"", b"x" * 400])
 async def test_a_client_that_leaves_within_its_upload_leaves_nothing_behind(rig: Rig, how, body):
     client = await rig.exchange(UPLOAD + body)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.exactly(len(body))
     leave(client, how)
     await backend.gone()
@@ -86,8 +84,7 @@ async def test_a_client_that_leaves_within_its_upload_leaves_nothing_behind(rig:
 @pytest.mark.parametrize("how", LEAVE)
 async def test_a_client_that_leaves_a_stalled_upload_leaves_nothing_behind(rig: Rig, how):
     client = await rig.exchange(UPLOAD.replace(b"1000", b"100000000"))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     rig.nursery.start_soon(client.say_in_vain, b"x" * 100_000_000)
     await eventually(rig.is_stalled)
     leave(client, how)
@@ -218,8 +215,7 @@ async def test_a_half_closed_client_that_is_waited_for_gets_its_download_to_the_
 
 async def test_a_half_closed_client_in_the_middle_of_its_upload_is_gone(rig: Rig):
     client = await rig.exchange(UPLOAD)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await client.fin()
     await backend.gone()
     await client.gone()

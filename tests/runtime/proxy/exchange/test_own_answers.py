@@ -27,8 +27,7 @@ answer = {}
 
 async def test_a_route_answers_by_itself(tmp_path):
     async with scripted(tmp_path, listener=SAID) as rig:
-        client = await rig.client()
-        await client.say(get(b"/robots.txt"))
+        client = await rig.exchange(get(b"/robots.txt"))
         answer = await client.message()
         assert (answer.status, answer.body.decode()) == (
             200,
@@ -59,6 +58,5 @@ async def test_a_long_security_policy_reaches_the_client(tmp_path):
     policy = "script-src " + " ".join(f"https://cdn{number}.shop.example" for number in range(50))
     route = f'{SAID}headers.set_response.Content-Security-Policy = "{policy}"\n'
     async with scripted(tmp_path, listener=route) as rig:
-        client = await rig.client()
-        await client.say(get(b"/plain"))
+        client = await rig.exchange(get(b"/plain"))
         assert (await client.message())["content-security-policy"] == policy.encode()

@@ -33,8 +33,7 @@ def play(rig, path: str) -> None:
     """For `/` have a backend say no as soon as it has the head; others are refused by the node."""
 
     async def refuse() -> None:
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         await backend.say(REFUSAL)
 
     if path == "/":

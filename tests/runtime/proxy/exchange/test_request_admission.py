@@ -51,10 +51,8 @@ async def move(rig: Rig, folder: Path, client: Wire, request: bytes, new: str) -
 
 async def test_a_repeated_request_gets_the_header_rules_of_its_new_route(tmp_path):
     async with two_pools(tmp_path) as rig:
-        client, backend = await rig.asked(REQUEST)
-        await backend.answer(client)
-        await client.say(REQUEST)
-        await backend.message()
+        client, backend = await rig.answered(REQUEST)
+        await client.ask(backend, REQUEST)
         await backend.answer(client)
         new = 'pool = "spare", headers.remove_request = ["X-Role"]'
         await move(rig, tmp_path, client, REQUEST, new)

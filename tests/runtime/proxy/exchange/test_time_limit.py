@@ -64,8 +64,7 @@ async def test_the_limit_replaces_that_of_the_pool(tmp_path, unhurried, limit):
 async def test_the_wait_for_a_connection_is_included(tmp_path, unhurried):
     async with scripted(tmp_path, listener=route('timeout = "500ms"')) as rig:
         with rig.swallowing():
-            client = await rig.exchange(get(b"/a"))
-            assert (await client.message()).status == 504
+            assert (await rig.response_to(get(b"/a"))).status == 504
             assert rig.backend().failures == 0
 
 

@@ -76,8 +76,7 @@ async def test_a_body_by_http2_may_come_slowly(tmp_path, unhurried):
     async with scripted(tmp_path, listener=f"http2 = true\n{SHORT_HEAD}") as rig:
         client = await Http2Client.at(rig)
         stream = await client.ask("POST", "/", ("content-length", "20"), ends=False)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         body = b"a body of twenty byte"[:20]
         await client.stream.send_all(frame(DATA, 1, stream, body)[:-20])
         for byte in body:
@@ -101,8 +100,7 @@ async def test_the_time_for_a_head_begins_with_its_first_byte(tmp_path, unhurrie
 
 async def test_a_slow_head_in_the_pipeline_is_cut_after_the_response_before_it(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_HEAD) as rig:
-        client = await rig.exchange(get() + b"GET / HT")
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(get() + b"GET / HT")
         await client.silent(0.4)
         await backend.answer(client, b"fine")
         assert (await client.message()).status == 408
@@ -112,8 +110,7 @@ async def test_a_slow_head_in_the_pipeline_is_cut_after_the_response_before_it(t
 async def test_an_idle_client_is_sent_away_without_a_word(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
         fresh = await rig.client()
-        client, backend = await rig.asked()
-        await backend.answer(client)
+        client, _ = await rig.answered()
         await client.ended()
         await fresh.ended()
         await rig.settled(idle_upstreams=1, descriptors=1)
@@ -121,8 +118,7 @@ async def test_an_idle_client_is_sent_away_without_a_word(tmp_path, unhurried):
 
 async def test_a_client_that_ends_its_body_with_an_empty_line_is_idle(tmp_path, unhurried):
     async with scripted(tmp_path, listener='timeouts = { head = "100ms", idle = "1s" }') as rig:
-        client, backend = await rig.asked(post(b"body") + b"\r\n")
-        await backend.answer(client)
+        client, backend = await rig.answered(post(b"body") + b"\r\n")
         await client.silent(0.5)
         await client.say(b"\r", b"\n" + get())
         await backend.message()
@@ -135,8 +131,7 @@ async def test_a_stalled_upload_gets_408(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
         client = await rig.exchange(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 9"))
         await client.say(b"abc")
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         answer = await client.message()
         assert (answer.status, answer["connection"]) == (408, b"close")
         await client.ended()
@@ -149,8 +144,7 @@ async def test_an_upload_that_the_backend_does_not_take_gets_504(tmp_path, unhur
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
         client = await rig.client()
         rig.nursery.start_soon(client.say_in_vain, upload)
-        backend = await rig.accept()
-        await backend.head()
+        await rig.accept_head()
         answer = await client.message()
         assert (answer.status, answer["connection"]) == (504, b"close")
 
@@ -251,8 +245,7 @@ async def test_a_backend_is_not_cut_for_taking_an_upload_as_slowly(tmp_path, unh
         rig.origins["s1"].receive_at_most(65_536)
         client = await rig.client()
         rig.nursery.start_soon(client.say_in_vain, post(b"x" * 20_000_000))
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         for _ in range(10):
             await backend.exactly(80_000)
             await trio.sleep(0.1)
@@ -306,8 +299,7 @@ async def test_an_expectation_that_the_backend_never_meets_is_the_backends_fault
 ):
     async with scripted(tmp_path, pool='response_timeout = "100ms"') as rig:
         client = await rig.exchange(post(b"", b"Expect: 100-continue").replace(b": 0", b": 5"))
-        backend = await rig.accept()
-        await backend.head()
+        await rig.accept_head()
         assert (await client.message()).status == 504
 
 
@@ -333,8 +325,7 @@ async def test_a_tunnel_that_is_used_now_and_then_stays(tmp_path, unhurried):
         backend = await rig.accept(talks=False)
         for _ in range(4):
             await trio.sleep(0.4)
-            await client.say(b"ping")
-            await backend.hear(b"ping")
+            await client.pass_to(backend, b"ping")
 
 
 async def test_a_whole_response_that_waits_for_its_window_is_cut(tmp_path, unhurried):

@@ -91,8 +91,7 @@ async def test_a_slow_backend_that_needs_no_body_is_asked_only_once(tmp_path, un
 async def test_a_backend_that_ignores_expect_gets_a_posted_query(tmp_path, unhurried, body):
     async with scripted(tmp_path) as rig:
         client, backend = await announced(rig, body, method=b"POST")
-        await client.say(body)
-        await backend.hear(body)
+        await client.pass_to(backend, body)
 
 
 async def test_any_buffered_body_reaches_a_backend_that_ignores_expect(tmp_path):
@@ -120,8 +119,7 @@ async def test_a_backend_that_refuses_gets_no_body_of_an_http2_client(tmp_path):
         fields = [("expect", "100-continue"), ("content-length", str(len(HIDDEN)))]
         stream = client.begin([*asks("POST"), *fields], ends=False)
         await client.send(stream, HIDDEN, ends=True)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         await backend.say(REFUSAL)
         assert (await client.answer(stream)).status == 417
         await backend.ended()

@@ -97,10 +97,8 @@ async def test_a_request_that_may_have_a_session_id_is_left_to_python(site: Know
 async def test_a_key_of_a_later_rule_is_claimed_and_gets_no_prepared_cookie(tmp_path):
     sticky = BY_COOKIE + '\n[[pool.app.sticky]]\nby = "header"\nname = "X-User"'
     async with scripted(tmp_path, sticky=sticky) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
-        await client.say(get(b"/", b"X-User: ann"))
-        await backend.message()
+        client, backend = await rig.answered()
+        await client.ask(backend, get(b"/", b"X-User: ann"))
         await backend.answer(client)
         assert (begun(rig), len(rig.table.pins)) == (0, 1)
 

@@ -99,8 +99,7 @@ async def test_a_stream_outlasts_its_idle_timeout(unhurried, tmp_path, begun, ac
     async with scripted(tmp_path, listener='timeouts.idle = "12s"') as rig:
         client, backend = await rig.asked(get(b"/", b"Accept: " + accepted))
         for piece in (begun, chunked(b"data: 1\n\n")[:-5]):
-            await backend.say(piece)
-            await client.hear(piece)
+            await backend.pass_to(client, piece)
             await trio.sleep(10)
         assert (by_python(rig), outcomes(rig, "body_stalled")) == (0, stalls)
         await client.broken()
@@ -145,8 +144,7 @@ async def test_a_slow_client_holds_its_backend_up(rig, is_taken_over):
     if is_taken_over:
         take_over(rig)
     assert (await client.message()).body == HUGE
-    await client.say(get())
-    await backend.message()
+    await client.ask(backend, get())
     await backend.answer(client)
     assert by_python(rig) == is_taken_over
 

@@ -95,14 +95,12 @@ async def test_python_can_take_over_at_each_moment_of_an_exchange(tmp_path, has_
         backend = await rig.accept()
         await backend.until(b"\r\n\r\na")
         reach(1)
-        await client.say(b"b")
-        await backend.hear(b"b")
+        await client.pass_to(backend, b"b")
         reach(2)
         await backend.say(ok(b"cd", CLOSE)[:-1])
         await client.until(b"\r\n\r\nc")
         reach(3)
-        await backend.say(b"d")
-        await client.hear(b"d")
+        await backend.pass_to(client, b"d")
         await exchange(rig, client)
 
 

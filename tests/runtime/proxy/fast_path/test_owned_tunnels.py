@@ -124,8 +124,7 @@ async def test_only_a_long_transfer_is_left_to_python_for_splicing(tmp_path):
         client, backend = await tcp_tunnel(rig)
         sent_bytes, piece = 0, bytes(40_000)
         while rig.plane.tunnels.owned.count:
-            await backend.say(piece)
-            await client.hear(piece)
+            await backend.pass_to(client, piece)
             sent_bytes += len(piece)
         assert sent_bytes >= SPLICED_FROM_BYTES
         await part(client, backend)

@@ -87,8 +87,7 @@ async def test_a_decision_from_before_a_reload_is_not_remembered_after_it(tmp_pa
     async with scripted(tmp_path, sticky=BY_COOKIE, listener=listener, pool=pool) as rig:
         first, backend = await rig.asked()
         cookie = b"Cookie: " + (await backend.answer(first)).cookie
-        await first.say(get())
-        await backend.message()
+        await first.ask(backend, get())
         waiting = await rig.exchange(get(b"/admin", cookie))
         await eventually(lambda: bool(rig.backend().capacity.waiting))
         await rig.reload(('"/admin", pool = "app"', '"/admin", refuse = 403'))

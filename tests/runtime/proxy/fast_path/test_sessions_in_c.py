@@ -122,10 +122,8 @@ async def test_a_backend_gets_the_proxy_header_of_a_client_that_has_waited_for_a
 
 async def test_a_repeated_key_is_pinned_again_if_its_pin_has_gone_in_the_meantime(tmp_path):
     async with scripted(tmp_path, **BY_FIELD) as rig:
-        client, backend = await rig.asked(get(b"/", b"X-Key: 1"))
-        await backend.answer(client)
-        await client.say(get(b"/", b"X-Key: 1"))
-        await backend.message()
+        client, backend = await rig.answered(get(b"/", b"X-Key: 1"))
+        await client.ask(backend, get(b"/", b"X-Key: 1"))
         rig.table.pins.clear()
         await backend.answer(client, b"", b"X-Key: 1")
         assert len(rig.table.pins) == 1
@@ -155,8 +153,7 @@ async def test_a_response_waits_for_its_one_claim_while_more_of_it_arrives(tmp_p
     async with scripted(tmp_path, **sticky("app-cookie", "S")) as rig:
         client, backend = await warmed_up(rig, get(), ok())
         rig.table.answers = trio.Event()
-        await client.say(get())
-        await backend.message()
+        await client.ask(backend, get())
         await backend.say(ok(b"hello", b"Set-Cookie: S=1")[:-2])
         await eventually(lambda: bool(rig.table.claims))
         await backend.say(b"lo")

@@ -198,8 +198,7 @@ async def test_a_request_that_waits_in_c_for_too_long_gets_503(tmp_path):
 
 async def test_without_a_queue_a_request_gets_503_and_is_counted_once(tmp_path):
     async with full(tmp_path, pool='max_connections = 1\nqueue_timeout = "0s"') as session:
-        refused = await session.rig.exchange(session.asks())
-        assert (await refused.message()).status == 503
+        assert (await session.rig.response_to(session.asks())).status == 503
         assert session.queue == QueueCounters(0, 1, 1)
 
 

@@ -106,7 +106,5 @@ async def asked(rig: Rig, *fields: bytes, target: bytes = b"/") -> tuple[Wire, W
 
 
 async def talk(client: Wire, backend: Wire) -> None:
-    await client.say(b"up")
-    await backend.hear(b"up")
-    await backend.say(b"down")
-    await client.hear(b"down")
+    await client.pass_to(backend, b"up")
+    await backend.pass_to(client, b"down")

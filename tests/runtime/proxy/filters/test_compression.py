@@ -46,8 +46,7 @@ async def test_text_is_compressed_for_clients_that_accept_it(tmp_path):
         plain = await answered(rig, b"/")
         assert (plain.body, plain["vary"]) == (PAGE, b"Accept-Encoding")
         assert "content-encoding" not in plain
-        client = await rig.exchange(get(b"/files/a.js", ASKED))
-        answer = await client.message()
+        answer = await rig.response_to(get(b"/files/a.js", ASKED))
         assert gzip.decompress(answer.body) == PAGE
         assert "accept-ranges" not in answer
 

@@ -107,8 +107,7 @@ async def test_each_response_has_the_fields_for_its_own_origin(rig):
         (ALLOWED, (own,), [ALLOWED]),
         (OTHER, (own,), [b"*"]),
     ]:
-        await client.say(get(b"/", ALI, b"Origin: " + origin))
-        await backend.message()
+        await client.ask(backend, get(b"/", ALI, b"Origin: " + origin))
         await backend.say(ok(b"", *lines))
         answer = await client.message()
         assert (answer.all(ALLOW_ORIGIN), answer["vary"]) == (expected, b"Origin")

@@ -36,8 +36,7 @@ async def limited(
 
 async def ask(client: Wire, backend: Wire, request: bytes) -> None:
     """A request that is let in, by connections that are there."""
-    await client.say(request)
-    await backend.message()
+    await client.ask(backend, request)
     await backend.answer(client, b"fine")
 
 

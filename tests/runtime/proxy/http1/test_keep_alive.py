@@ -124,8 +124,7 @@ async def test_a_client_that_ends_its_side_late_gets_the_rest_of_its_last_respon
 
 
 async def test_connection_close_of_the_backend_ends_its_connection_and_not_the_clients(rig: Rig):
-    client = await rig.exchange(get(b"/1"))
-    first = await rig.accept_request()
+    client, first = await rig.asked(get(b"/1"))
     await first.say(ok(b"one", b"Connection: close"))
     response = await client.message()
     assert "connection" not in response
@@ -188,8 +187,7 @@ async def test_a_field_that_looks_like_the_framing_is_kept_for_an_http10_client(
 
 
 async def test_an_http10_client_is_told_of_no_chunks_after_head_either(rig: Rig):
-    client = await rig.exchange(head(b"HEAD / HTTP/1.0", b"Host: shop"))
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(head(b"HEAD / HTTP/1.0", b"Host: shop"))
     await backend.say(head(b"HTTP/1.1 200 OK", b"Transfer-Encoding: chunked"))
     assert "transfer-encoding" not in await client.message(bodiless=True)
 
@@ -228,8 +226,7 @@ async def test_bytes_behind_a_response_are_nobodys_and_cost_the_connection(rig: 
 
 
 async def test_a_backend_that_speaks_out_of_turn_loses_its_connection(rig: Rig):
-    client = await rig.exchange(get(b"/1"))
-    first = await rig.accept_request()
+    client, first = await rig.asked(get(b"/1"))
     await first.answer(client, b"one")
     await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
     await first.say(ok(b"nobody asked"))
@@ -262,8 +259,7 @@ async def test_a_client_that_leaves_between_requests_leaves_nothing_behind(rig: 
 
 
 async def test_an_idle_connection_that_the_backend_closes_is_forgotten(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    _, backend = await rig.answered()
     await backend.close()
     await rig.settled(clients=1, descriptors=1)
 
@@ -345,8 +341,7 @@ async def test_a_client_that_asks_as_the_node_begins_to_leave_is_answered_and_to
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: rig.plane.drain(timeout_s=NEVER_S))
         await eventually(lambda: rig.plane.draining)
-        await client.say(post(b"paid"))
-        await backend.message()
+        await client.ask(backend, post(b"paid"))
         await backend.say(ok(b"2"))
         answer = await client.message()
         assert (answer.body, LAST in answer.raw) == (b"2", True)
@@ -355,8 +350,7 @@ async def test_a_client_that_asks_as_the_node_begins_to_leave_is_answered_and_to
 
 
 async def test_an_idle_client_does_not_make_a_short_drain_time_out(rig: Rig, unhurried):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, _ = await rig.answered()
     with capture_logs() as logs:
         await rig.plane.drain(timeout_s=0.9 * ASK_S)
     await client.ended()

@@ -201,8 +201,7 @@ async def test_a_head_may_be_as_long_as_the_limit_and_no_longer(tmp_path):
     async with scripted(tmp_path, listener='max_head = "1KiB"') as rig:
         rig.record()
         padding = 1_024 - len(get(b"/", b"X: "))
-        client = await rig.exchange(get(b"/", b"X: " + b"y" * padding))
-        assert (await client.message()).status == 200
+        assert (await rig.response_to(get(b"/", b"X: " + b"y" * padding))).status == 200
         await refused(rig, get(b"/", b"X: " + b"y" * (padding + 1)), 431)
         await refused(rig, b"GET / HTTP/1.1\r\nX: " + b"y" * 2_000, 431)
 

@@ -662,8 +662,7 @@ async def test_a_websocket_that_is_refused_does_not_look_open(
     fields = [(":method", "CONNECT"), (":protocol", "websocket"), (":path", "/ws")]
     fields += [(":scheme", "http"), (":authority", "shop"), ("sec-websocket-version", "13")]
     stream = await client.send_fields(fields, ends=False)
-    backend = await rig.accept()
-    await backend.message()
+    backend = await rig.accept_request()
     await backend.say(b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % given)
     assert (await client.answer(stream)).status == shown
     await eventually(lambda: bool(log_lines(tmp_path)))

@@ -69,8 +69,7 @@ def connect(rig: Rig, host: str, *fields: bytes) -> bytes:
 
 async def refused(rig: Rig, request: bytes) -> int:
     """The status with which the proxy refuses `request`; nobody else has heard of it."""
-    client = await rig.exchange(request)
-    answer = await client.message()
+    answer = await rig.response_to(request)
     await rig.origins["there"].nobody()
     return answer.status
 

@@ -17,8 +17,7 @@ from tests.runtime.proxy.wire import Origin, Wire
 
 
 async def exchanged(client: Wire, backend: Wire, *fields: bytes) -> None:
-    await client.say(get(b"/", *fields))
-    await backend.message()
+    await client.ask(backend, get(b"/", *fields))
     await backend.answer(client, b"fine")
 
 
@@ -68,8 +67,7 @@ async def test_the_kernel_looks_after_clients_that_say_nothing(rig: Rig):
 
 
 async def test_out_of_descriptors_newcomers_wait_and_those_connected_are_served(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, backend = await rig.answered()
     sock = trio.socket.socket()
     with descriptors_left(0):
         await sock.connect((rig.address.host, rig.address.port))
@@ -133,8 +131,7 @@ async def drained(rig: Rig, timeout_s: float = 2 * PATIENCE_S) -> None:
 
 async def test_drain_sends_idle_clients_away_at_once(rig: Rig):
     fresh = await rig.client()
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, _ = await rig.answered()
     await eventually(lambda: rig.tally.connections == 2)
     await drained(rig)
     await client.ended()
@@ -167,8 +164,7 @@ async def test_drain_lets_a_response_end_that_promised_more(rig: Rig):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(drained, rig)
         await client.silent()
-        await backend.say(b"ole")
-        await client.hear(b"ole")
+        await backend.pass_to(client, b"ole")
         await client.ended()
         await client.close()
 
@@ -205,23 +201,20 @@ async def test_drain_leaves_tunnels_their_time(rig: Rig):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(drained, rig)
         await client.silent()
-        await client.say(b"last words")
-        await backend.hear(b"last words")
+        await client.pass_to(backend, b"last words")
         await client.close()
         await backend.close()
 
 
 async def test_drain_waits_for_an_upgrade_in_progress_and_its_tunnel(rig: Rig):
     client = await rig.exchange(OPENING)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(drained, rig)
         await client.silent()
         await backend.say(ACCEPTING)
         assert (await client.head()).status == 101
-        await client.say(b"hello")
-        await backend.hear(b"hello")
+        await client.pass_to(backend, b"hello")
         await client.silent()
         await client.close()
         await backend.close()
@@ -264,8 +257,7 @@ async def test_a_drain_before_the_listeners_listen_leaves_them_closed(tmp_path):
 async def test_at_the_time_out_of_drain_nothing_unfinished_looks_finished(rig: Rig):
     waiting = await rig.exchange(get())
     await rig.accept_request()
-    reading = await rig.exchange(get())
-    sending = await rig.accept_request()
+    reading, sending = await rig.asked(get())
     await sending.say(head(b"HTTP/1.1 200 OK") + b"no end stated")
     await reading.until(b"no end stated")
     with capture_logs():
@@ -277,8 +269,7 @@ async def test_at_the_time_out_of_drain_nothing_unfinished_looks_finished(rig: R
 
 async def test_drain_cuts_what_is_left_at_its_time_out(rig: Rig):
     client, backend = await tunnel(rig)
-    waiting = await rig.exchange(get())
-    stuck = await rig.accept_request()
+    waiting, stuck = await rig.asked(get())
     with capture_logs() as logs:
         await drained(rig, timeout_s=0.1)
     assert [(line["clients"], line["tunnels"]) for line in logs] == [(1, 1)]
@@ -292,8 +283,7 @@ async def test_the_end_of_the_data_plane_leaves_no_socket_open(tmp_path):
     async with running(tmp_path, {"s1": origin.port}) as rig:
         rig.origins = {"s1": origin}
         client, backend = await tunnel(rig)
-        waiting = await rig.exchange(get())
-        stuck = await rig.accept_request()
+        waiting, stuck = await rig.asked(get())
         partial = await rig.exchange(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 9"))
     for wire in (client, backend, waiting, stuck, partial):
         await wire.gone()

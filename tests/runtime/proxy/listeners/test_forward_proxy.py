@@ -45,8 +45,7 @@ async def test_connect_leads_to_an_allowed_address(tmp_path, names):
     async with forwarding(tmp_path, names, '["127.0.0.1:PORT"]') as rig:
         client, there = await tunnel(rig, connect(rig, "127.0.0.1") + b"early")
         await there.hear(b"early")
-        await there.say(b"hello")
-        await client.hear(b"hello")
+        await there.pass_to(client, b"hello")
         await client.fin()
         await there.ended()
         await there.say(b"late")
@@ -108,8 +107,7 @@ async def test_a_websocket_goes_by_a_whole_url(tmp_path, names):
         await there.say(head(b"HTTP/1.1 101 Switching Protocols", *agreed) + b"frame")
         assert (await client.message()).status == 101
         await client.hear(b"frame")
-        await client.say(b"back")
-        await there.hear(b"back")
+        await client.pass_to(there, b"back")
 
 
 async def test_a_forbidden_request_is_refused_with_the_reason_in_the_log(tmp_path, names):
@@ -200,8 +198,7 @@ async def test_only_users_may_ask_and_nobody_else_learns_their_password(tmp_path
     (tmp_path / "users").write_text(f"# of the proxy\nali:{hashed}\n")
     options = 'users_file = "users"'
     async with forwarding(tmp_path, names, '["127.0.0.1:PORT"]', options=options) as rig:
-        client = await rig.exchange(connect(rig, "127.0.0.1"))
-        answer = await client.message()
+        answer = await rig.response_to(connect(rig, "127.0.0.1"))
         assert (answer.status, answer["proxy-authenticate"][:6]) == (407, b"Basic ")
         for wrong in (b"ali:sesame", b"baba:open sesame", b"ali", b":", b""):
             assert await refused(rig, connect(rig, "127.0.0.1", basic(wrong))) == 407
@@ -272,8 +269,7 @@ async def test_a_reload_ends_tunnels_to_where_no_further_request_may_go(tmp_path
         origin = await rig.accept_request("there")
         path = tmp_path / "rig.toml"
         path.write_text(path.read_text().replace('["127.0.0.1:', '["a.test:'))
-        await client.say(b"still")
-        await there.hear(b"still")
+        await client.pass_to(there, b"still")
         await rig.plane.apply(load(path))
         assert await client.broken() == b""
         assert await there.broken() == b""
@@ -295,8 +291,7 @@ async def test_another_process_goes_on_with_clients_and_tunnels(tmp_path, names)
         await eventually(lambda: rig.tally.connections == 1 and bool(rig.downstreams[0].begun))
         async with heir_of(rig) as heir:
             await eventually(lambda: (move(rig, heir), not rig.plane.tunnels)[1])
-            await client.say(b"on")
-            await there.hear(b"on")
+            await client.pass_to(there, b"on")
             await idle.say(b"st:%d HTTP/1.1\r\n\r\n" % port_of(rig))
             await idle.hear(ESTABLISHED)
             other = await rig.accept("there", talks=False)
@@ -350,8 +345,7 @@ async def test_the_way_to_the_proxy_may_be_encrypted(tmp_path, names):
         await client.say(connect(rig, "127.0.0.1"))
         await client.hear(ESTABLISHED)
         there = await rig.accept("there", talks=False)
-        await client.say(b"secret")
-        await there.hear(b"secret")
+        await client.pass_to(there, b"secret")
 
 
 async def test_a_request_with_no_forwards_left_is_answered_by_the_proxy(tmp_path, names):

@@ -110,8 +110,7 @@ async def test_a_reload_ends_only_the_tunnels_that_have_lost_their_right(tmp_pat
         rule = f'access = [{{ users = ["bob"], deny = ["{denied}"] }}]\n#more'
         await rig.reload(("#more", rule))
         assert await bob.broken() == b""
-        await ann.say(b"still")
-        await there.hear(b"still")
+        await ann.pass_to(there, b"still")
         await rig.reload(("#more", 'not_from = ["127.0.0.0/8"]'))
         assert await ann.broken() == b""
         await (await rig.client()).ended()
@@ -130,8 +129,7 @@ async def test_a_reload_judges_an_upgraded_request_by_its_own_method(tmp_path, n
         assert (await client.message()).status == 101
         await rig.reload(("PUT", "CONNECT"))
         assert await connected.broken() == b""
-        await there.say(b"\x81\x01a")
-        await client.hear(b"\x81\x01a")
+        await there.pass_to(client, b"\x81\x01a")
 
 
 @pytest.mark.parametrize("by", ["client", "user"])

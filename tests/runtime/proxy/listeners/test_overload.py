@@ -58,8 +58,7 @@ async def test_the_request_of_a_client_that_has_left_the_queue_reaches_no_backen
             await eventually(lambda: rig.tally.waiting == 2)
             await leaving.close()
             await eventually(lambda: rig.tally.shed == {LEFT: 1})
-        backend = await rig.accept()
-        await backend.message()
+        backend = await rig.accept_request()
         await backend.say(ok(b"served", b"Connection: close"))
         assert (await staying.message()).body == b"served"
         assert (rig.plane.counters.connects, rig.tally.accepted) == (1, 2)

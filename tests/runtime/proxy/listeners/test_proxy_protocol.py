@@ -179,8 +179,7 @@ async def test_a_tcp_listener_passes_on_what_follows_the_header(tmp_path):
         client = await rig.exchange(write_header(V2, ENDS) + b"\x00first")
         backend = await rig.accept()
         await backend.hear(b"\x00first")
-        await backend.say(b"second")
-        await client.hear(b"second")
+        await backend.pass_to(client, b"second")
         await rig.settled(tunnels=1, exchanges=1, descriptors=2)
 
 
@@ -327,8 +326,7 @@ async def test_a_tunnel_begins_with_the_header(tmp_path):
         await backend.head()
         await backend.say(ACCEPTING)
         assert (await client.head()).status == 101
-        await client.say(b"up")
-        await backend.hear(b"up")
+        await client.pass_to(backend, b"up")
 
 
 async def test_a_tcp_connection_begins_with_the_header(tmp_path):

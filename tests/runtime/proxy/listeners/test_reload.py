@@ -29,8 +29,7 @@ async def test_nothing_that_is_open_notices_a_reload_that_changes_nothing(rig: R
         await rig.reload()
     await backend.answer(client, b"late")
     assert rig.backend() is before
-    await client.say(get())
-    await backend.message()
+    await client.ask(backend, get())
     await backend.answer(client, b"again")
 
 
@@ -127,16 +126,14 @@ async def test_other_health_checks_begin_at_once(tmp_path):
 
 
 async def test_a_listener_that_moves_keeps_its_clients_and_answers_at_the_new_address(rig: Rig):
-    busy = await rig.exchange(get())
-    backend = await rig.accept_request()
+    busy, backend = await rig.asked(get())
     old = rig.address
     waiting = rig.connect_now()
     await rig.reload(("127.0.0.1:0", "127.0.0.2:0"))
     assert rig.address.host == "127.0.0.2"
     await backend.answer(busy)
     for client in (busy, waiting, await rig.client()):
-        await client.say(get())
-        await backend.message()
+        await client.ask(backend, get())
         await backend.answer(client, b"here")
     await refuses(old)
 
@@ -144,8 +141,7 @@ async def test_a_listener_that_moves_keeps_its_clients_and_answers_at_the_new_ad
 async def test_a_removed_listener_lets_its_clients_end_and_refuses_others(rig: Rig):
     address = rig.address
     idle = await rig.client()
-    busy = await rig.exchange(get())
-    backend = await rig.accept_request()
+    busy, backend = await rig.asked(get())
     await eventually(lambda: rig.tally.connections == 2)
     await rig.reload(('name = "web"', 'name = "other"'))
     await idle.ended()
@@ -243,8 +239,7 @@ async def test_a_request_that_nobody_is_left_for_goes_to_the_backends_of_today(t
 
 
 async def test_a_request_in_time_for_a_removed_listener_is_answered_by_a_removed_backend(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, backend = await rig.answered()
     text = rig.config.read_text().replace('name = "web"', 'name = "www"')
     rig.config.write_text(text.replace('name = "s1"', 'name = "s9"'))
     change = await rig.plane.prepare(load(rig.config))

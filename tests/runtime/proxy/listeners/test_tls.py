@@ -385,8 +385,7 @@ async def test_a_websocket_by_tls_passes_both_ways_and_half_closes(rig: Rig, sit
     key = b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ=="
     client = await site.client(rig)
     await client.say(get(b"/", *upgrade, key))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     accept = b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
     await backend.say(head(b"HTTP/1.1 101 Switching Protocols", *upgrade[:2], accept))
     await client.head()
@@ -409,8 +408,7 @@ async def test_tcp_listeners_end_tls_as_well(tmp_path, site):
         await client.say(b"ping")
         backend = await rig.accept()
         await backend.hear(b"ping")
-        await backend.say(b"pong")
-        await client.hear(b"pong")
+        await backend.pass_to(client, b"pong")
         assert client.stream.tls.selected_alpn_protocol() is None
 
 

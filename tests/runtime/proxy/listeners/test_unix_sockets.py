@@ -96,8 +96,7 @@ async def test_a_tunnel_to_a_socket_carries_bulk_and_survives_an_upgrade(tmp_pat
     async with at_socket(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for one, other in ((client, backend), (backend, client)):
-            await one.say(b"hi")
-            await other.hear(b"hi")
+            await one.pass_to(other, b"hi")
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(one.say, BULK)
                 assert await other.exactly(len(BULK)) == BULK
@@ -105,7 +104,6 @@ async def test_a_tunnel_to_a_socket_carries_bulk_and_survives_an_upgrade(tmp_pat
             assert move(rig, heir) == 1
             assert heir.backend().connections == 1
             for one, other in ((client, backend), (backend, client)):
-                await one.say(b"on we go")
-                await other.hear(b"on we go")
+                await one.pass_to(other, b"on we go")
             await backend.close()
             await client.gone()

@@ -57,8 +57,7 @@ async def heard(rig: Rig, request: bytes) -> Message:
 
 async def refusal(rig: Rig, request: bytes) -> Message:
     """The answer of a node that no backend has heard of."""
-    client = await rig.exchange(request)
-    answer = await client.message()
+    answer = await rig.response_to(request)
     await rig.origins["s1"].nobody()
     return answer
 
@@ -197,8 +196,7 @@ async def test_a_request_goes_on_once_the_service_lets_it_in(rig: Rig):
     response = await client.message()
     assert response.all("set-cookie") == [b"own=1", b"login=2; HttpOnly"]
     assert b"max-age=60" in response.all("cache-control")
-    await client.say(get(b"/"))
-    await backend.message()
+    await client.ask(backend, get(b"/"))
     await backend.say(ok())
     assert "set-cookie" not in await client.message()
 
@@ -300,8 +298,7 @@ async def test_a_service_that_has_closed_an_idle_connection_is_asked_again(rig: 
     await service.message()
     await service.close()
     service = await rig.accept_request("l1")
-    await service.say(LETS_IN)
-    await backend.message()
+    await service.ask(backend, LETS_IN)
 
 
 async def test_a_service_is_asked_by_so_many_at_a_time_as_it_takes(rig: Rig):
@@ -326,8 +323,7 @@ async def test_a_websocket_and_a_body_in_pieces_wait_for_the_service(rig: Rig):
     assert (await backend.head())["x-user"] == b"ali"
     await backend.say(ACCEPTING)
     assert (await client.head()).cookie == b"login=2"
-    await client.say(b"hello")
-    await backend.hear(b"hello")
+    await client.pass_to(backend, b"hello")
     request = post_chunked(b"a" * 100_000, b"b", path=b"/app")
     client = await rig.exchange(request[:1_000])
     await service.message()
@@ -374,8 +370,7 @@ async def test_each_client_stays_at_its_own_backend_of_the_service(tmp_path):
         cookie = b"Cookie: " + answer.all("set-cookie")[0].partition(b";")[0]
         await client.say(get(b"/app", cookie))
         assert "cookie" not in await service.message()
-        await service.say(LETS_IN)
-        await backend.message()
+        await service.ask(backend, LETS_IN)
         await backend.say(ok())
         assert (await client.message()).cookie == b"login=2"
 

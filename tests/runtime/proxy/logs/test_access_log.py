@@ -58,8 +58,7 @@ async def test_a_request_keeps_its_client_if_a_reload_ends_the_trust_in_its_prox
         client, backend = await rig.asked(request)
         for _ in range(2):  # Later requests are carried by the C code.
             await backend.answer(client)
-            await client.say(request)
-            await backend.message()
+            await client.ask(backend, request)
         await rig.reload((trust, ""))
         await backend.answer(client)
     assert [line["client"] for line in log_lines(tmp_path)] == ["192.0.2.7"] * 3
@@ -79,14 +78,12 @@ async def test_a_request_beyond_the_limit_names_no_user_whose_password_is_known(
 
 async def test_an_answer_of_this_node_names_no_backend(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
+        client, backend = await rig.answered()
         await client.say(head(b"GET / HTTP/1.1", b"Host: a", b"Host: b"))
         assert (await client.message()).status == 400
         rig.origins["s1"].close()
         await backend.close()
-        refused = await rig.exchange(get(b"/2"))
-        said = await refused.message()
+        said = await rig.response_to(get(b"/2"))
         assert said.status in (502, 503)
     first, malformed, failed = log_lines(tmp_path)
     assert first["backend"] == "s1"
@@ -161,15 +158,13 @@ async def test_a_websocket_is_the_answer_with_which_it_begins(tmp_path):
 
 async def test_a_reload_begins_and_ends_it(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
+        client, backend = await rig.answered()
         for path, changes in (
             (b"/off", [(LOGGED, "")]),
             (b"/on", [('pool = "app"', f'pool = "app"\n{LOGGED}')]),
         ):
             await rig.reload(*changes)
-            await client.say(get(path))
-            await backend.message()
+            await client.ask(backend, get(path))
             await backend.answer(client)
     assert [line["target"] for line in log_lines(tmp_path)] == ["/", "/on"]
 

@@ -44,10 +44,8 @@ async def test_outcomes_name_their_route_pool_and_backend(tmp_path):
     ],
 )
 async def test_a_bad_response_is_not_served(rig: Rig, response, reason):
-    client, backend = await rig.asked()
-    await backend.answer(client)
-    await client.say(get())
-    await backend.message()
+    client, backend = await rig.answered()
+    await client.ask(backend, get())
     await backend.say(response)
     await backend.close()
     await counted(rig, served=1, **{reason: 1})
@@ -67,10 +65,9 @@ async def test_clients_are_counted_while_they_wait_and_when_they_give_up(rig: Ri
 
 
 async def test_a_websocket_is_not_served_by_a_page_or_by_its_upgrade_alone(rig: Rig):
-    client, backend = await tunnel(rig)
+    _, backend = await tunnel(rig)
     backend.reset()
-    client, backend = await rig.asked(OPENING)
-    await backend.answer(client)
+    await rig.answered(OPENING)
     await counted(rig, closed_unanswered=1, upgrade_refused=1)
 
 
@@ -156,8 +153,7 @@ async def test_a_websocket_is_cut_short_only_if_the_backend_begins_to_close(
         }
         for sender, receiver, frame in map(turns.get, senders.split()):
             await trio.sleep(0.01)
-            await sender.say(frame)
-            await receiver.hear(frame)
+            await sender.pass_to(receiver, frame)
             for each in rig.plane.tunnels if rests else ():
                 each.rest()
         await backend.close()
@@ -198,8 +194,7 @@ async def test_a_websocket_is_dropped_if_the_backend_ends_it_unasked(
             await trio.sleep(0.01)
             sender, receiver = reversed(ends) if word.isupper() else ends
             if word in FRAMES:
-                await sender.say(FRAMES[word])
-                await receiver.hear(FRAMES[word])
+                await sender.pass_to(receiver, FRAMES[word])
         await sender.close()
         await receiver.rest()
         await receiver.close()
@@ -216,14 +211,12 @@ async def test_a_busy_websocket_counts_about_once_a_second(tmp_path, has_objects
             each.wake()
         for _ in range(100):
             await trio.sleep(0.5)
-            await backend.say(FRAMES["TEXT"])
-            await client.hear(FRAMES["TEXT"])
+            await backend.pass_to(client, FRAMES["TEXT"])
         assert 35 <= rig.tally.tunnel_use["active_s/app/s1"] <= 55
 
 
 async def test_failures_are_sampled_and_a_slow_body_is_not_the_backends_time(rig: Rig, unhurried):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, backend = await rig.answered()
     for _ in range(2):
         await client.say(head(b"POST / HTTP/1.1", b"Host: a", b"Content-Length: 2") + b"x")
         await trio.sleep(2)

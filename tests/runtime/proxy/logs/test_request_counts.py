@@ -30,10 +30,8 @@ async def test_requests_count_for_the_backend_that_has_answered(tmp_path):
         await served(rig, "s1")
         await served(rig, "a1", b"/api/users")
         await served(rig, "a1", b"/api/users")
-        redirected = await rig.exchange(asks(b"/", b"old.example"))
-        assert (await redirected.message()).status == 308
-        refused = await rig.exchange(asks(b"/closed", b"any.example"))
-        assert (await refused.message()).status == 403
+        assert (await rig.response_to(asks(b"/", b"old.example"))).status == 308
+        assert (await rig.response_to(asks(b"/closed", b"any.example"))).status == 403
         assert statuses(rig) == {"app/s1": {2: 1}, "api/a1": {2: 2}, "/": {3: 1, 4: 1}}
         assert rig.tally.answered[2:5] == [3, 1, 1]
 
@@ -51,8 +49,7 @@ async def test_times_and_both_bodies_count_once_the_response_is_whole(rig: Rig):
     assert counted.first_byte.counts[-1] == counted.duration.counts[-1] == 1
     assert counted.first_byte.sum_us <= counted.duration.sum_us
 
-    await client.say(get())
-    await backend.message()
+    await client.ask(backend, get())
     await backend.say(ok_chunked(b"pieces"))
     await client.message()
     assert at_s1(rig).up_bytes == 8
@@ -76,8 +73,7 @@ async def test_a_request_that_a_backend_fails_to_answer_gets_502(rig: Rig):
     client, backend = await rig.asked(post(b"once"))
     await backend.close()
     assert (await client.message()).status == 502
-    malformed = await rig.exchange(head(b"GET / HTTP/1.1", b"Host: a", b"Host: b"))
-    assert (await malformed.message()).status == 400
+    assert (await rig.response_to(head(b"GET / HTTP/1.1", b"Host: a", b"Host: b"))).status == 400
     assert statuses(rig) == {"app/s1": {5: 1}, "/": {4: 1}}
 
 
@@ -115,8 +111,7 @@ async def test_more_requests_than_are_summed_up_at_a_time_all_count(rig: Rig, mo
     client, backend = await rig.asked()
     for _ in range(4):
         await backend.answer(client)
-        await client.say(get())
-        await backend.message()
+        await client.ask(backend, get())
     latest = rig.plane.stream_listeners[0].context.recorder.requests.latest.values()
     assert [len(each.ended) for each in latest] == [0]
     await backend.answer(client)
@@ -143,8 +138,7 @@ async def test_each_request_counts_in_the_buckets_of_its_time(tmp_path, unhurrie
         for took_s in times_s:
             unhurried.jump(took_s)
             await backend.answer(client)
-            await client.say(get())
-            await backend.message()
+            await client.ask(backend, get())
         unhurried.autojump_threshold = still_s
         expected = [sum(took_s <= bound for took_s in times_s) for bound in BUCKETS_S]
         for histogram in (at_s1(rig).first_byte, at_s1(rig).duration):

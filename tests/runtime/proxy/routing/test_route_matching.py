@@ -127,12 +127,10 @@ async def test_a_request_that_comes_again_after_a_rewritten_one_goes_on_as_it_ca
 
 
 async def test_redirections_keep_path_and_query(rig: Rig):
-    client = await rig.exchange(asks(b"/a?b=c", b"old.example"))
-    response = await client.message()
+    response = await rig.response_to(asks(b"/a?b=c", b"old.example"))
     assert response.line == b"HTTP/1.1 308 Permanent Redirect"
     assert response["location"] == b"https://new.example:8443/a?b=c"
-    client = await rig.exchange(asks(b"/", b"Plain.example:80"))
-    response = await client.message()
+    response = await rig.response_to(asks(b"/", b"Plain.example:80"))
     assert response.line == b"HTTP/1.1 301 Moved Permanently"
     assert response["location"] == b"https://plain.example/"
 
@@ -151,8 +149,7 @@ async def test_a_closed_path_is_refused_whatever_is_asked_there(rig: Rig, method
 async def test_a_closed_path_takes_no_websocket_and_a_closed_site_no_path(rig: Rig):
     upgrade = (b"Connection: Upgrade", b"Upgrade: websocket")
     for target, host, status in ((b"/closed", b"a", 403), (b"/api", b"later.example", 503)):
-        client = await rig.exchange(asks(target, host, *upgrade))
-        assert (await client.message()).status == status
+        assert (await rig.response_to(asks(target, host, *upgrade))).status == status
 
 
 async def test_a_closed_path_is_refused_by_http2_and_leaves_the_connection_to_others(tmp_path):

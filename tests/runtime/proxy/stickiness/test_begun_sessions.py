@@ -57,8 +57,7 @@ async def test_any_final_answer_may_begin_a_session(tmp_path, method, status):
         await backend.say(head(b"HTTP/1.1 " + status, BEGUN, deletion, b"Content-Length: 0"))
         assert (await client.message(bodiless=True)).status == int(status[:3])
         assert len(rig.table.claims) == 1
-        await client.say(COME_BACK)
-        await backend.message()
+        await client.ask(backend, COME_BACK)
 
 
 async def test_an_interim_answer_may_begin_a_session_too(tmp_path):
@@ -69,8 +68,7 @@ async def test_an_interim_answer_may_begin_a_session_too(tmp_path):
         assert (await client.head()).status == 103
         assert (await client.message()).status == 200
         await eventually(lambda: bool(rig.table.pins))  # No response waits for this claim.
-        await client.say(COME_BACK)
-        await backend.message()
+        await client.ask(backend, COME_BACK)
         assert [claim.backend for claim in rig.table.claims] == ["s1"]
 
 
@@ -80,8 +78,7 @@ async def test_a_response_waits_until_the_session_that_it_begins_is_agreed_on(tm
         rig.table.answers.set()
         assert (await client.message()).body == b"s1"
         assert len(rig.table.claims) == sticky.count("by =")
-        await client.say(COME_BACK)
-        await backend.message()
+        await client.ask(backend, COME_BACK)
 
 
 async def test_a_tunnel_waits_as_well(tmp_path):
@@ -97,8 +94,7 @@ async def test_a_tunnel_waits_as_well(tmp_path):
         rig.table.answers.set()
         assert (await client.head()).status == 101
         await client.hear(b"first")
-        await client.say(b"second")
-        await backend.hear(b"second")
+        await client.pass_to(backend, b"second")
 
 
 async def test_a_session_that_the_cluster_does_not_agree_on_is_answered_all_the_same(tmp_path):

@@ -15,8 +15,7 @@ async def test_requests_are_counted_and_sampled_without_the_values_of_cookies(tm
         backend = await rig.accept_request("s1")
         await backend.answer(client, b"s1", b"Set-Cookie: SID=top-secret; Secure")
         for value in (b"top-secret", b"top-secret", b"top-secret", b"made-up"):
-            await client.say(get(b"/", b"Cookie: SID=" + value))
-            await backend.message()
+            await client.ask(backend, get(b"/", b"Cookie: SID=" + value))
             await backend.answer(client, b"s1")
         assert rig.plane.counters.sessions == {"app/known": 3, "app/new": 1, "app/keyless": 1}
         first, second, *_ = samples = rig.plane.samples.take()

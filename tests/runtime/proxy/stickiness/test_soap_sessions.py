@@ -106,8 +106,7 @@ async def test_a_rule_before_it_decides_without_the_body(tmp_path):
         assert (await backend.head())["expect"] == b"100-continue"
         await backend.say(head(b"HTTP/1.1 100 Continue"))
         await client.head()
-        await client.say(ASKED)
-        await backend.hear(ASKED)
+        await client.pass_to(backend, ASKED)
         await backend.answer(client)
         (claim,) = rig.table.claims
         assert claim.by == "header"
@@ -134,10 +133,8 @@ async def test_a_rule_behind_it_decides_where_the_header_says_nothing(tmp_path):
 async def test_a_body_that_can_have_no_header_is_not_waited_for(tmp_path, fields):
     async with scripted(tmp_path, sticky=BY_CLIENT) as rig:
         client = await rig.exchange(post(ASKED, *fields)[: -len(ASKED)])
-        backend = await rig.accept()
-        await backend.head()
-        await client.say(ASKED)
-        await backend.hear(ASKED)
+        backend = await rig.accept_head()
+        await client.pass_to(backend, ASKED)
         await backend.answer(client)
         assert rig.table.claims == []
 
@@ -254,8 +251,7 @@ async def test_a_response_that_begins_no_session_passes_as_it_came(tmp_path, ans
             rig.nursery.start_soon(backend.say, answer)
             response = await client.message()
             assert response.raw.partition(b"\r\n\r\n")[2] == answer.partition(b"\r\n\r\n")[2]
-            await client.say(get())
-            await backend.message()
+            await client.ask(backend, get())
         assert rig.table.claims == []
 
 

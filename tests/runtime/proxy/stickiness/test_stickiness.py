@@ -117,8 +117,7 @@ async def test_a_response_that_caches_may_share_says_that_they_must_not_share_th
         response = await client.message()
         guard = b'no-cache="Set-Cookie"'
         assert (guard in response.all("cache-control")) == is_guarded
-        await client.say(get(b"/", with_cookie(response.cookie)))
-        await backend.message()
+        await client.ask(backend, get(b"/", with_cookie(response.cookie)))
         await backend.say(ok(b"", *lines))
         assert guard not in (await client.message()).all("cache-control")
 

@@ -57,10 +57,8 @@ async def test_a_backend_that_never_accepts_is_told(tmp_path, collector, unhurri
 @pytest.mark.parametrize("listener", [RECORDED, LOGGED], ids=["sampled", "only logged"])
 async def test_a_wait_in_the_queue_is_told(tmp_path, collector, unhurried, listener):
     async with scripted(tmp_path, listener=listener, pool="max_connections = 1") as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
-        await client.say(get())
-        await backend.message()
+        client, backend = await rig.answered()
+        await client.ask(backend, get())
         waiting = await rig.exchange(get())
         await trio.sleep(2)
         await backend.answer(client)
@@ -92,8 +90,7 @@ async def test_a_slow_claim_a_dead_backend_and_a_moved_pin_are_told(tmp_path, co
         rig.table.answers.set()
         backend = await rig.accept_request()
         await backend.answer(client)
-        await client.say(KEYED)
-        await backend.message()
+        await client.ask(backend, KEYED)
         await backend.answer(client)
         rig.origins["s1"].close()
         await backend.close()
@@ -101,8 +98,7 @@ async def test_a_slow_claim_a_dead_backend_and_a_moved_pin_are_told(tmp_path, co
         await client.say(KEYED)
         backend = await rig.accept_request("s2")
         await backend.answer(client)
-        await client.say(KEYED)
-        await backend.message()
+        await client.ask(backend, KEYED)
         await backend.answer(client)
     first, second, moved, last = told(tmp_path, collector)
     assert first == {"backend": "s1", "pin": "new", "waits": ["pin_ms"]}
@@ -136,16 +132,13 @@ async def test_other_bad_ends_have_their_words(tmp_path, collector, unhurried):
 async def test_a_log_can_be_limited_to_errors_and_slow_requests(tmp_path, unhurried):
     listener = f'{LOGGED}\naccess_log_only = {{ slower_than = "1s" }}'
     async with scripted(tmp_path, listener=listener) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
+        client, backend = await rig.answered()
         for target, status, wait_s in (("/a", 404, 0), ("/slow", 200, 2), ("/failed", 500, 0)):
-            await client.say(get(target.encode()))
-            await backend.message()
+            await client.ask(backend, get(target.encode()))
             await trio.sleep(wait_s)
             await backend.say(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status)
             await client.message()
-        await client.say(get(b"/left"))
-        await backend.message()
+        await client.ask(backend, get(b"/left"))
         await client.close()
         await eventually(lambda: not rig.backend().connections)
     assert [line["target"] for line in log_lines(tmp_path)] == ["/slow", "/failed", "/left"]

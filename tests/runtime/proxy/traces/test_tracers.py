@@ -154,8 +154,7 @@ async def test_a_share_is_sampled_whatever_trace_id_a_client_chooses(
     monkeypatch.setenv("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", "0.25")
     async with scripted(tmp_path, listener="tracing = {}") as rig:
-        client, backend = await rig.asked(traced(SAMPLED))
-        await backend.answer(client)
+        client, backend = await rig.answered(traced(SAMPLED))
         for _ in range(200):
             await exchange(client, backend, traced(SAMPLED))
     assert 12 < len(collector.spans) < 95  # Chance alone fails this once in billions of runs.
@@ -180,8 +179,7 @@ async def test_a_reload_turns_tracing_on_and_off(tmp_path, collector):
         client, backend = await warmed_up(rig, get(), ok())
         await rig.reload(("compress = false", tracing))
         await exchange(client, backend, get(b"/on"))
-        await client.say(get(b"/meanwhile"))
-        await backend.message()
+        await client.ask(backend, get(b"/meanwhile"))
         await rig.reload((tracing, ""))
         await backend.answer(client)
         forwarded, _ = await exchange(client, backend, get())

@@ -61,7 +61,5 @@ async def goes_on(client: Wire, backend: Wire) -> bool:
 
 async def chat(client, backend) -> None:
     for number in range(20):  # With these it gets into the kernel, where it can.
-        await backend.say(b"fro %d" % number)
-        await client.hear(b"fro %d" % number)
-        await client.say(b"to %d" % number)
-        await backend.hear(b"to %d" % number)
+        await backend.pass_to(client, b"fro %d" % number)
+        await client.pass_to(backend, b"to %d" % number)

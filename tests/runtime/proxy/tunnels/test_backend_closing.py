@@ -38,8 +38,7 @@ async def test_an_order_lapses_if_the_backend_does_not_pause(tmp_path, unhurried
         (only,) = rig.plane.tunnels
         only.key = SessionKey(bytes(16))
         for number in range(round(1.2 * ORDER_S / 0.02)):
-            await backend.say(b"x")
-            await client.hear(b"x")
+            await backend.pass_to(client, b"x")
             if not number:
                 rig.plane.backend_closing.close(only.terms.backend, 1)
             await trio.sleep(0.02)

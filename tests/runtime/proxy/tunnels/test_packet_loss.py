@@ -34,14 +34,11 @@ async def test_a_message_whose_acknowledgement_was_lost_arrives_once(tmp_path, p
         ends = await (tunnel(rig) if protocol == "http" else rig.asked())
         sender, receiver = ends if lossy == "client" else reversed(ends)
         for _ in range(20):
-            await sender.say(b"ping")
-            await receiver.hear(b"ping")
-            await receiver.say(b"pong")
-            await sender.hear(b"pong")
+            await sender.pass_to(receiver, b"ping")
+            await receiver.pass_to(sender, b"pong")
         sock = sender.stream.socket
         with far_end(sock) as at_proxy, losing_packets(sock):
-            await sender.say(b"one")
-            await receiver.hear(b"one")
+            await sender.pass_to(receiver, b"one")
             with losing_packets(at_proxy):
                 await sender.say(b"two")
                 await eventually(lambda: timeouts(sock) > 0)  # TCP has merged both messages.

@@ -53,8 +53,7 @@ async def test_a_drain_closes_a_busy_websocket_between_two_messages(tmp_path, wi
             await backend.say(MESSAGE[:4])
             if (heard := await client.exactly(4)) != MESSAGE[:4]:
                 break
-            await backend.say(MESSAGE[4:])
-            await client.hear(MESSAGE[4:])
+            await backend.pass_to(client, MESSAGE[4:])
             await trio.sleep(0.01)
         assert heard == COME_BACK
         await backend.close()
@@ -64,8 +63,7 @@ async def test_a_drain_closes_a_busy_websocket_between_two_messages(tmp_path, wi
 async def test_a_websocket_that_stays_within_a_frame_is_cut(tmp_path, without_pauses):
     async with scripted(tmp_path, sticky=BY_HOST) as rig:
         client, backend = await tunnel(rig)
-        await backend.say(MESSAGE[:3])
-        await client.hear(MESSAGE[:3])
+        await backend.pass_to(client, MESSAGE[:3])
         while rig.plane.tunnels:
             close_all_rooms(rig)
             await trio.sleep(0.1)
@@ -92,8 +90,7 @@ async def test_an_event_stream_of_a_room_is_ended(tmp_path, is_known, rest):
         client, backend = await rig.asked(get())
         for _ in range(2 * is_known):
             await backend.answer(client)
-            await client.say(get())
-            await backend.message()
+            await client.ask(backend, get())
         await backend.say(EVENTS_START + CHUNKS + b"data: 1" + rest)
         await client.until(b"data: 1")
         await eventually(lambda: len(rig.plane.tunnels.rooms.places) == 1)

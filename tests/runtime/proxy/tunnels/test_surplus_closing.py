@@ -72,8 +72,7 @@ async def test_of_tcp_tunnels_only_a_silent_one_is_closed(tmp_path, unhurried):
                 await trio.sleep(0.02)
         assert rig.plane.counters.tunnels_rebalanced == {"tcp": 1}
         await chat(*busy)
-        await its_backend.say(b"late")
-        await half_closed.hear(b"late")
+        await its_backend.pass_to(half_closed, b"late")
 
 
 async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path):
@@ -84,15 +83,12 @@ async def test_a_client_that_waits_for_an_answer_goes_last(tmp_path):
             await chat(client, backend)
         (oldest, slow), (idle, fast) = pairs
         await trio.sleep(0.05)  # The kernel's clock is coarse.
-        await oldest.say(b"query")
-        await slow.hear(b"query")
-        await fast.say(b"answer")
-        await idle.hear(b"answer")
+        await oldest.pass_to(slow, b"query")
+        await fast.pass_to(idle, b"answer")
         await trio.sleep(2 * websocket_closing.QUIET_S)
         rig.plane.surplus.close(1, ConnectionKind.TCP)
         await eventually(lambda: len(rig.plane.tunnels) == 1)
-        await oldest.say(b"more")
-        await slow.hear(b"more")
+        await oldest.pass_to(slow, b"more")
         await trio.sleep(2 * websocket_closing.QUIET_S)
         rig.plane.surplus.close(1, ConnectionKind.TCP)  # Some backends never answer.
         await eventually(lambda: len(rig.plane.tunnels) == 0)

@@ -26,14 +26,11 @@ async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unh
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for number in range(20):
-            await backend.say(b"fro %d" % number)
-            await client.hear(b"fro %d" % number)
-            await client.say(b"to %d" % number)
-            await backend.hear(b"to %d" % number)
+            await backend.pass_to(client, b"fro %d" % number)
+            await client.pass_to(backend, b"to %d" % number)
         async with draining(rig):
             await client.hear(GOING_AWAY)
-            await client.say(b"the last words" + CLOSE_REPLY)
-            await backend.hear(b"the last words" + CLOSE_REPLY)
+            await client.pass_to(backend, b"the last words" + CLOSE_REPLY)
             await backend.say(GOING_AWAY)
             await backend.close()
             await client.ended()  # Nothing follows the Close frame.

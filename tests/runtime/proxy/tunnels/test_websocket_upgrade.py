@@ -27,26 +27,22 @@ async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path):
         assert (response["upgrade"], response["connection"]) == (b"websocket", b"Upgrade")
         assert response["sec-websocket-accept"] == b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
         for word in (b"\x81\x05hello", b"GET /not-a-request HTTP/1.1\r\n\r\n", bytes(range(256))):
-            await client.say(word)
-            await backend.hear(word)
-            await backend.say(word)
-            await client.hear(word)
+            await client.pass_to(backend, word)
+            await backend.pass_to(client, word)
         await rig.settled(tunnels=1, exchanges=1, descriptors=2)
 
 
 async def test_frames_that_come_with_the_handshake_reach_the_other_end_in_order(tmp_path):
     async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING + b"early ")
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         await client.say(b"bird")
         await backend.silent(0.02)
         await backend.say(ACCEPTING + b"worm")
         assert (await client.head()).status == 101
         await client.hear(b"worm")
         await backend.hear(b"early bird")
-        await client.say(b"!")
-        await backend.hear(b"!")
+        await client.pass_to(backend, b"!")
 
 
 async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path):
@@ -54,8 +50,7 @@ async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path):
     async with scripted(tmp_path) as rig:
         client = await rig.client(receive_bytes=4_096)
         await client.say(OPENING)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         rig.nursery.start_soon(backend.say, ACCEPTING + frame)
         assert (await client.head()).status == 101
         assert await client.exactly(len(frame)) == frame
@@ -64,8 +59,7 @@ async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path):
 @pytest.mark.parametrize("early", [b"", get(b"/evil")])
 async def test_a_refused_upgrade_is_passed_on_and_nothing_behind_it_is_a_request(rig: Rig, early):
     client = await rig.exchange(OPENING + early)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(head(b"HTTP/1.1 403 Forbidden", b"Content-Length: 3") + b"no!")
     response = await client.message()
     assert (response.status, response.body) == (403, b"no!")
@@ -96,8 +90,7 @@ async def test_a_switch_that_nobody_asked_for_becomes_502(rig: Rig, answer):
 async def test_a_switch_to_another_protocol_than_asked_for_becomes_502(tmp_path):
     async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         await backend.say(ACCEPTING.replace(b"websocket", b"chat"))
         assert (await client.message()).status == 502
         await backend.gone()
@@ -154,12 +147,10 @@ async def test_whatever_both_ends_agree_on_becomes_a_tunnel(tmp_path, request_, 
         response = await client.head()
         assert (response.status, response["upgrade"]) == (101, answered)
         await client.hear(b"\0")
-        await client.say(get())
-        await backend.hear(get())
+        await client.pass_to(backend, get())
         await client.fin()
         await backend.ended()
-        await backend.say(b"the rest")
-        await client.hear(b"the rest")
+        await backend.pass_to(client, b"the rest")
 
 
 async def test_a_websocket_is_opened_though_h2c_was_offered_too_and_the_101_names_neither(rig: Rig):
@@ -169,14 +160,12 @@ async def test_a_websocket_is_opened_though_h2c_was_offered_too_and_the_101_name
     await backend.say(ACCEPTING.replace(b"Upgrade: websocket\r\n", b""))
     response = await client.head()
     assert (response.status, response["upgrade"]) == (101, b"websocket")
-    await client.say(b"frame")
-    await backend.hear(b"frame")
+    await client.pass_to(backend, b"frame")
 
 
 async def test_only_websocket_tunnels_get_a_close_frame(tmp_path):
     async with scripted(tmp_path) as rig:
-        client = await rig.exchange(OPENING.replace(b"websocket", b"tcp"))
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(OPENING.replace(b"websocket", b"tcp"))
         await backend.say(ACCEPTING.replace(b"websocket", b"tcp"))
         await client.head()
         await rig.plane.drain(timeout_s=0.5)
@@ -186,8 +175,7 @@ async def test_only_websocket_tunnels_get_a_close_frame(tmp_path):
 
 async def test_bytes_after_a_refused_upgrade_with_a_body_are_not_taken_for_a_request(rig: Rig):
     request = post(b"{}", b"Connection: Upgrade", b"Upgrade: tcp")
-    client = await rig.exchange(request + get(b"/evil"))
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(request + get(b"/evil"))
     await backend.say(head(b"HTTP/1.1 404 Not Found", b"Content-Length: 0"))
     assert (await client.message())["connection"] == b"close"
     await backend.silent()
@@ -196,8 +184,7 @@ async def test_bytes_after_a_refused_upgrade_with_a_body_are_not_taken_for_a_req
 async def test_the_switch_carries_the_cookie(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE_20M) as rig:
         client = await rig.exchange(OPENING)
-        backend = await rig.accept("s1")
-        await backend.head()
+        backend = await rig.accept_head("s1")
         await backend.say(ACCEPTING)
         cookie = (await client.head()).cookie
         again = await rig.exchange(OPENING[:-2] + b"Cookie: " + cookie + b"\r\n\r\n")
@@ -213,8 +200,7 @@ async def test_the_switch_keeps_a_backends_cookie_that_has_the_name_of_ours(tmp_
     two_cookies = '[[pool.app.sticky]]\nby = "cookie"\nname = "ID"\nsame_site = "none"'
     async with scripted(tmp_path, sticky=two_cookies) as rig:
         client = await rig.exchange(OPENING + early)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         await backend.say(ACCEPTING[:-2] + b"Set-Cookie: ID=theirs\r\n\r\n")
         theirs, *ours = (await client.head()).all("set-cookie")
         assert theirs == b"ID=theirs"
@@ -228,8 +214,7 @@ async def test_a_living_tunnel_keeps_its_pin_alive(tmp_path, unhurried):
         (key,) = rig.table.pins
         for _ in range(5):
             await trio.sleep(0.3)
-            await client.say(b"ping")
-            await backend.hear(b"ping")
+            await client.pass_to(backend, b"ping")
         assert rig.table.pins[key].is_live(rig.table.now())
         assert rig.table.touched
 
@@ -263,8 +248,7 @@ async def test_a_reset_goes_through_a_tunnel_in_either_direction(tmp_path):
 async def test_a_client_that_leaves_before_the_switch_leaves_nothing_behind(tmp_path):
     async with scripted(tmp_path) as rig:
         client = await rig.exchange(OPENING)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         backend.say_now(ACCEPTING)
         client.reset()
         await backend.gone()
@@ -275,8 +259,7 @@ async def test_a_half_closed_client_of_a_tunnel_still_hears_the_backend(tmp_path
     async with scripted(tmp_path, listener="abort_on_close = false") as rig:
         client = await rig.exchange(OPENING + b"all I say")
         await client.fin()
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         await backend.say(ACCEPTING)
         assert await backend.rest() == b"all I say"
         await client.head()
@@ -290,8 +273,7 @@ async def test_a_tcp_listener_passes_bytes_of_any_kind(tmp_path):
         client = await rig.exchange(b"\x00\xffnot HTTP\n")
         backend = await rig.accept()
         await backend.hear(b"\x00\xffnot HTTP\n")
-        await backend.say(b"220 ready\r\n")
-        await client.hear(b"220 ready\r\n")
+        await backend.pass_to(client, b"220 ready\r\n")
         await client.fin()
         await backend.ended()
         await backend.say(b"bye")
@@ -304,8 +286,7 @@ async def test_a_backend_may_speak_first_on_a_tcp_listener(tmp_path):
         await rig.origins["s1"].skip_probes()
         client = await rig.client()
         backend = await rig.accept(talks=False)
-        await backend.say(b"220 welcome\r\n")
-        await client.hear(b"220 welcome\r\n")
+        await backend.pass_to(client, b"220 welcome\r\n")
 
 
 async def test_a_tcp_client_is_pinned_by_its_address(tmp_path):

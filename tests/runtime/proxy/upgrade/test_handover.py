@@ -22,8 +22,7 @@ from tests.runtime.proxy.wire import Wire
 
 
 async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client)
+    client, _ = await rig.answered()
     async with heir_of(rig) as heir:
         await client.say(get(b"/next"))  # Nobody has taken it up yet.
         assert move(rig, heir) == 1
@@ -36,9 +35,7 @@ async def test_an_idle_client_goes_on_in_the_other_plane(rig: Rig):
 
 async def test_a_client_that_is_announced_as_one_of_tls_is_that_in_the_other_plane(tmp_path):
     async with scripted(tmp_path, listener=EXPECTED) as rig:
-        client = await rig.exchange(BY_TLS + get())
-        backend = await rig.accept_request()
-        await backend.answer(client)
+        client, _ = await rig.answered(BY_TLS + get())
         async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             await client.say(get())
@@ -124,8 +121,7 @@ async def test_a_tunnel_that_is_closed_on_one_side_stays_half_open(tmp_path, sid
         await other.ended()
         async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
-            await other.say(b"still here")
-            await ended.hear(b"still here")
+            await other.pass_to(ended, b"still here")
             await other.fin()
             await ended.ended()
             await eventually(lambda: not len(heir.plane.tunnels))
@@ -136,19 +132,15 @@ async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
         for number in range(20):
-            await client.say(b"to %d" % number)
-            await backend.hear(b"to %d" % number)
-            await backend.say(b"fro %d" % number)
-            await client.hear(b"fro %d" % number)
+            await client.pass_to(backend, b"to %d" % number)
+            await backend.pass_to(client, b"fro %d" % number)
         async with heir_of(rig) as heir:
             await client.say(b"under way")
             await eventually(lambda: move(rig, heir) == 1)
             await backend.hear(b"under way")
             for number in range(20):
-                await client.say(b"to %d" % number)
-                await backend.hear(b"to %d" % number)
-                await backend.say(b"fro %d" % number)
-                await client.hear(b"fro %d" % number)
+                await client.pass_to(backend, b"to %d" % number)
+                await backend.pass_to(client, b"fro %d" % number)
             await client.close()
             await backend.gone()
 
@@ -185,8 +177,7 @@ async def test_connections_that_are_put_back_work_as_before(tmp_path):
         await backend.hear(b"meanwhile")
         other = await rig.accept_request()
         await other.answer(idle)
-        await backend.say(b"back")
-        await client.hear(b"back")
+        await backend.pass_to(client, b"back")
 
 
 async def test_connections_of_removed_listeners_and_backends_are_closed_or_only_counted(rig: Rig):
@@ -196,8 +187,7 @@ async def test_connections_of_removed_listeners_and_backends_are_closed_or_only_
     async with heir_of(rig, 'name = "web"', 'name = "other"') as heir:
         assert move(rig, heir) == 2
         await idle.ended()
-        await client.say(b"on")
-        await backend.hear(b"on")
+        await client.pass_to(backend, b"on")
 
 
 async def test_a_claim_that_is_open_at_the_pause_is_made_again_if_the_upgrade_fails(tmp_path):
@@ -257,8 +247,7 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         await client.head()
         async with heir_of(rig) as heir:
             assert move(rig, heir) == 0
-            await client.say(b"last")
-            await backend.hear(b"last")
+            await client.pass_to(backend, b"last")
             line, there = ParcelService.pair()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(migration.receive_connections, heir.plane, ParcelService(there))
@@ -266,8 +255,7 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
                     partial(migration.send_connections, rig.plane, [line], timeout_s=NEVER_S)
                 )
                 await client.hear(b"\x88\x02\x03\xf4")
-                await client.say(b"its answer")
-                await backend.hear(b"its answer")
+                await client.pass_to(backend, b"its answer")
                 await backend.close()
                 await client.gone()
 

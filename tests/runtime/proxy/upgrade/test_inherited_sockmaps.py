@@ -78,8 +78,7 @@ async def test_a_tunnel_stays_in_the_old_process_if_its_sockmap_is_unusable(rig:
     client, backend = await tunnel(rig)
     async with heir_of(rig) as heir:
         await send_tunnels(rig, heir, Path("/dev/null"))
-        await client.say(b"still here")
-        await backend.hear(b"still here")
+        await client.pass_to(backend, b"still here")
         assert (len(rig.plane.tunnels), len(heir.plane.tunnels)) == (1, 0)
 
 

@@ -17,8 +17,7 @@ from tests.unit.upstream.discovery.resolvers import FakeResolver
 
 async def answered(rig: Rig, request: bytes, *responses: bytes) -> tuple[Wire, Wire]:
     """A new client whose `request` is at the backend, which has said `responses`."""
-    client = await rig.exchange(request)
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(request)
     await backend.say(*responses)
     return client, backend
 
@@ -240,8 +239,7 @@ async def test_an_existing_session_goes_on_where_no_new_one_may_begin(tmp_path, 
         for forget in (False, True):
             if forget and cookie:  # the client brings back what the table has lost
                 rig.table.pins.clear()
-            await client.say(get(b"/", b"X-Key: k", b"Cookie: " + cookie))
-            await backend.message()
+            await client.ask(backend, get(b"/", b"X-Key: k", b"Cookie: " + cookie))
             await backend.answer(client)
 
 
@@ -324,8 +322,7 @@ async def test_an_unrepeatable_request_avoids_a_connection_that_is_known_to_be_c
 async def test_a_backend_that_closes_while_it_is_sent_to_may_still_answer(rig: Rig):
     client = await rig.client()
     await client.say(head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 50000000"))
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(head(b"HTTP/1.1 403 Forbidden", b"Content-Length: 3") + b"no!")
     await backend.close()
     response = await client.message()
@@ -362,8 +359,7 @@ async def test_one_request_tries_only_a_few_of_many_dead_backends(tmp_path, unhu
     async with scripted(tmp_path, *names) as rig:
         for origin in rig.origins.values():
             origin.close()
-        client = await rig.exchange(get())
-        assert (await client.message()).status in (502, 503)
+        assert (await rig.response_to(get())).status in (502, 503)
         assert 0 < sum(bool(rig.backend(name).failures) for name in names) <= ATTEMPTS_MAX + 1
 
 
@@ -383,8 +379,7 @@ async def test_one_request_tries_only_a_few_addresses_of_a_dead_backend(tmp_path
     async with with_addresses(tmp_path, 3 * ATTEMPTS_MAX) as rig:
         for origin in rig.origins.values():
             origin.close()
-        client = await rig.exchange(get())
-        assert (await client.message()).status in (502, 503)
+        assert (await rig.response_to(get())).status in (502, 503)
         assert 0 < sum(bool(each.failures) for each in rig.backend().endpoints) <= ATTEMPTS_MAX + 1
 
 

@@ -86,16 +86,14 @@ async def test_the_next_connection_resumes_the_session(tmp_path, site, version):
 async def test_a_backend_that_is_not_believed_is_down_and_says_why(tmp_path, site, options, reason):
     async with farm(tmp_path, site, pool=pool(site, **options)) as (rig, _):
         assert reason in rig.backend().reason
-        client = await rig.exchange(get())
-        assert (await client.message()).status == 503
+        assert (await rig.response_to(get())).status == 503
 
 
 async def test_a_backend_that_is_not_believed_any_more_costs_a_502(tmp_path, site):
     async with farm(tmp_path, site) as (rig, backends):
         stranger = site.authority.sign("stranger", names=("other.example",))
         backends.context = backend_context(stranger)
-        client = await rig.exchange(get())
-        assert (await client.message()).status == 502
+        assert (await rig.response_to(get())).status == 502
         assert rig.plane.counters.connect_failures == 1
 
 
@@ -206,8 +204,7 @@ async def test_a_backend_that_goes_in_the_handshake_costs_a_502(tmp_path, site, 
             raw.stream.socket.close()
 
         backends.greet = go
-        client = await rig.exchange(get())
-        assert (await client.message()).status == 502
+        assert (await rig.response_to(get())).status == 502
 
 
 async def test_a_backend_that_stalls_in_the_handshake_costs_a_504(tmp_path, site):
@@ -218,8 +215,7 @@ async def test_a_backend_that_stalls_in_the_handshake_costs_a_504(tmp_path, site
             await trio.sleep_forever()
 
         backends.greet = stall
-        client = await rig.exchange(get())
-        assert (await client.message()).status == 504
+        assert (await rig.response_to(get())).status == 504
 
 
 async def test_a_tunnel_of_tls_on_both_sides_half_closes(tmp_path, site):
@@ -239,8 +235,7 @@ async def test_a_tunnel_of_tls_on_both_sides_half_closes(tmp_path, site):
             await client.hear(sent)
         client.stream.socket.shutdown(trio.socket.SHUT_WR)
         await backend.ended()
-        await backend.say(b"still here")
-        await client.hear(b"still here")
+        await backend.pass_to(client, b"still here")
         backend.stream.socket.close()
         await client.ended()
 
@@ -277,8 +272,7 @@ async def test_a_backend_whose_tls_offers_no_http2_is_down(tmp_path, site):
     settings = f'protocol = "h2"\n{pool(site)}'
     async with farm(tmp_path, site, pool=settings) as (rig, _):
         assert rig.backend().reason.endswith("speaks TLS but does not offer HTTP/2 (ALPN)")
-        client = await rig.exchange(get())
-        assert (await client.message()).status == 503
+        assert (await rig.response_to(get())).status == 503
 
 
 async def test_a_connection_has_the_host_of_its_requests_as_its_server_name(tmp_path, site):

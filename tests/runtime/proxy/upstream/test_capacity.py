@@ -28,14 +28,12 @@ async def test_requests_beyond_the_limit_wait_for_their_turn(tmp_path):
 async def test_a_request_that_waits_too_long_behind_a_tunnel_gets_503(tmp_path):
     async with scripted(tmp_path, pool=f'{ONE}"50ms"') as rig:
         client, backend = await tunnel(rig)
-        waiting = await rig.exchange(get())
-        refused = await waiting.message()
+        refused = await rig.response_to(get())
         assert refused.status == 503
         assert refused["Retry-After"]
         await client.close()
         await backend.close()
-        client, backend = await rig.asked(get())
-        await backend.answer(client)
+        client, backend = await rig.answered(get())
 
 
 async def test_a_known_session_waits_at_its_backend(tmp_path):

@@ -26,8 +26,7 @@ async def exchange(client: Wire, backend: Wire, request: bytes, answer: bytes) -
 async def has_its_own(rig: Rig, client: Wire, backend: Wire) -> None:
     """Another client gets another connection, and `client` the same one again, for as long as
     it is there."""
-    stranger, other = await rig.asked(get(b"/stranger"))
-    await other.answer(stranger)
+    await rig.answered(get(b"/stranger"))
     await exchange(client, backend, get(b"/again"), ok())
     await exchange(client, backend, post(b"again"), ok())
     client.close_now()
@@ -54,8 +53,7 @@ async def test_a_connection_that_has_carried_a_challenge_is_its_clients_alone(ri
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 async def test_so_is_one_by_which_a_client_has_logged_in_without_a_challenge(rig: Rig, scheme):
-    client, backend = await rig.asked(get(b"/", b"authorization:  " + scheme + b" YIIG"))
-    await backend.answer(client)
+    client, backend = await rig.answered(get(b"/", b"authorization:  " + scheme + b" YIIG"))
     await has_its_own(rig, client, backend)
 
 
@@ -71,8 +69,7 @@ async def test_a_login_that_is_said_again_on_another_connection_counts_there_too
 
 @pytest.mark.parametrize("field", [b"Basic YTpi", b"Bearer NTLM", b"Digest username=ntlm"])
 async def test_clients_that_log_in_with_each_request_share_connections(rig: Rig, field):
-    client, backend = await rig.asked(get(b"/", b"Authorization: " + field))
-    await backend.answer(client)
+    await rig.answered(get(b"/", b"Authorization: " + field))
     await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
 
 
@@ -88,14 +85,12 @@ async def test_a_client_that_is_logging_in_stays_at_its_backend_without_a_cookie
 
 async def test_a_websocket_is_opened_by_the_connection_that_is_logged_in(rig: Rig):
     client = await rig.exchange(OPENING)
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(asks(b"NTLM"))
     assert "connection" not in await client.message()
     await exchange(client, backend, OPENING, asks(b"NTLM TlRM"))
     await exchange(client, backend, OPENING, ACCEPTING)
-    await client.say(b"frame")
-    await backend.hear(b"frame")
+    await client.pass_to(backend, b"frame")
     await rig.settled(tunnels=1, exchanges=1, descriptors=2)
 
 
@@ -130,8 +125,7 @@ async def test_a_login_goes_on_though_each_step_is_answered_before_the_end_of_it
 async def test_a_login_whose_backend_breaks_off_within_an_answered_upload_ends(rig: Rig):
     upload = post(bytes(9_000_000), b"Authorization: NTLM TlRM")
     client = await rig.exchange(upload[:-8_999_000])
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(asks(b"NTLM TlRM"))
     assert (await client.message()).status == 401
     backend.reset()
@@ -146,8 +140,7 @@ async def test_a_backend_that_breaks_off_before_the_last_piece_of_an_answered_up
 ):
     upload = post(b"body", b"Authorization: NTLM TlRM")
     client = await rig.exchange(upload[:-1])
-    backend = await rig.accept()
-    await backend.head()
+    backend = await rig.accept_head()
     await backend.say(asks(b"NTLM TlRM"))
     assert (await client.message()).status == 401
     backend.reset()

@@ -63,10 +63,8 @@ async def test_no_buffered_byte_reaches_a_backend_that_is_down(tmp_path, kind):
 
 async def test_a_request_on_the_fast_path_gets_502(tmp_path):
     async with scripted(tmp_path, pool=DOWN) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
-        await client.say(get())
-        await backend.message()
+        client, backend = await rig.answered()
+        await client.ask(backend, get())
         rig.backend().set_healthy(False)
         assert (await client.message()).status == 502
         await backend.broken()

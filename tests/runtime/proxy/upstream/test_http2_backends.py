@@ -576,8 +576,7 @@ async def test_a_websocket_has_a_connection_of_its_own_by_http1(rig: Rig):
 
 
 async def test_a_refused_upgrade_leaves_no_connection_by_http1_behind(rig: Rig):
-    client = await rig.exchange(get(b"/chat", *WEBSOCKET))
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(get(b"/chat", *WEBSOCKET))
     await backend.answer(client, b"no")
     await backend.ended()
     other = await rig.exchange(get(b"/2"))

@@ -67,8 +67,7 @@ async def test_any_answer_from_200_to_399_is_good(rig: Rig, answer):
 
 async def test_an_answer_is_good_although_a_reset_follows_it(rig: Rig):
     async def answer() -> None:
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         backend.say_now(ok(b"well"))
         backend.reset()
 
@@ -111,8 +110,7 @@ async def test_a_backend_is_not_blamed_for_the_time_in_which_this_node_stands_st
 
     async with scripted(tmp_path) as rig, trio.open_nursery() as nursery:
         nursery.start_soon(ask, rig)
-        backend = await rig.accept()
-        await backend.head()
+        backend = await rig.accept_head()
         for _ in range(2):
             time.sleep(2 * HURRIED.timeout_s)  # noqa: ASYNC251 - the whole process, that is
             await trio.lowlevel.checkpoint()
@@ -163,11 +161,9 @@ async def test_a_failed_connection_brings_the_next_probe_forward(tmp_path):
     async with scripted(tmp_path, health=health) as rig:
         rig.origins["s1"].close()
         with capture_logs():
-            client = await rig.exchange(get())
-            assert (await client.message()).status == 502
+            assert (await rig.response_to(get())).status == 502
             await eventually(lambda: rig.backend().state is BackendState.DOWN)
-            client = await rig.exchange(get())
-            assert (await client.message()).status == 503
+            assert (await rig.response_to(get())).status == 503
 
 
 async def test_a_backend_that_dies_and_returns_is_down_and_up_again(tmp_path):

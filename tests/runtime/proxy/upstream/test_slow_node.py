@@ -43,8 +43,7 @@ async def test_a_queued_request_gets_the_place_that_was_freed_while_the_node_sto
     tmp_path: Path, unhurried: MockClock
 ):
     async with scripted(tmp_path, pool="max_connections = 1") as rig:
-        first = await rig.exchange(get())
-        backend = await rig.accept_request()
+        first, backend = await rig.asked(get())
         second = await rig.exchange(get())
         await trio.sleep(0.5)
         unhurried.jump(20.0)
@@ -57,8 +56,7 @@ async def test_a_backend_gets_a_moment_to_answer_after_the_node_stood_still(
     tmp_path: Path, unhurried: MockClock
 ):
     async with scripted(tmp_path, pool='response_timeout = "5s"') as rig:
-        client = await rig.exchange(get())
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(get())
         unhurried.jump(20.0)
         await trio.sleep(0.2)
         await backend.answer(client)

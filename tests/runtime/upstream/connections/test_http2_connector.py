@@ -27,5 +27,4 @@ async def test_a_backend_that_speaks_http1_fails_all_waiting_requests_at_once(tm
 
 async def test_a_backend_that_does_not_answer_the_greeting_is_too_late(tmp_path: Path):
     async with before_http2(tmp_path, pool='connect_timeout = "50ms"') as rig:
-        client = await rig.exchange(get())
-        assert (await client.message()).status == 504
+        assert (await rig.response_to(get())).status == 504

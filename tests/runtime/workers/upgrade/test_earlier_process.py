@@ -84,8 +84,7 @@ async def test_it_reports_what_it_holds_and_obeys_a_verdict(tmp_path):
         await node.send(Parcel("review", {"unknown": 1}))
         ((listener, admission),) = (await heard(node, "judge"))["admissions"]
         assert (listener, admission[0]) == ("web", b"127.0.0.1")
-        await client.say(b"still here")
-        await backend.hear(b"still here")
+        await client.pass_to(backend, b"still here")
         await node.send(Parcel("verdicts", {"verdicts": [[True, False]]}))
         await client.gone()
 
@@ -111,10 +110,8 @@ async def test_it_follows_the_node_to_its_next_process_and_leaves_an_address(tmp
 
 async def test_the_next_process_learns_of_all_counts_and_open_requests_at_the_pause(tmp_path):
     async with scripted(tmp_path) as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client)
-        await client.say(get())
-        await backend.message()
+        client, backend = await rig.answered()
+        await client.ask(backend, get())
         async with during_pause(rig) as node:
             web = (await heard(node, "counted"))["counts"]["proxy"]["listeners"]["web"]
             assert (web["accepted"], web["answered"][2]) == (1, 1)
