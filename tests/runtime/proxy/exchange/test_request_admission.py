@@ -17,16 +17,17 @@ from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.plain
 
-FIRST, SPLIT = "split = { app = 1, spare = 0 }", "split = { app = 1, spare = 1 }"
+ONLY_APP, SPLIT = "split = { app = 1, spare = 0 }", "split = { app = 1, spare = 1 }"
 REQUEST = get(b"/a", KEYED, b"X-Role: admin")
 
 
 @asynccontextmanager
 async def two_pools(folder: Path, listener: str = "") -> AsyncIterator[Rig]:
+    """Run a route that sends /a to the pool app, and nothing to the pool spare."""
     spare = Origin()
     tables = f"""
         {listener}
-        routes = [{{ path = "/a", {FIRST} }}]
+        routes = [{{ path = "/a", {ONLY_APP} }}]
         [pool.spare]
         sticky = [{{ by = "header", name = "X-Key" }}]
         health = {{ interval = "10m", timeout = "1m" }}
@@ -37,14 +38,14 @@ async def two_pools(folder: Path, listener: str = "") -> AsyncIterator[Rig]:
         yield rig
 
 
-async def move(rig: Rig, folder: Path, client: Wire, request: bytes, new: str) -> None:
-    """While `request` waits for its pin, replace its route and let the pool app fail."""
+async def reroute_while_waiting(rig: Rig, client: Wire, new: str) -> None:
+    """While `REQUEST` waits for its pin, replace its route and let the pool app fail."""
     rig.table.pins.clear()
     rig.table.claims.clear()
-    rig.table.answers = trio.Event()
-    await client.say(request)
+    rig.table.answers = trio.Event()  # Claims of pins wait until it is set.
+    await client.say(REQUEST)
     await eventually(lambda: bool(rig.table.claims))
-    await rig.reload((f'"/a", {FIRST}', f'"/a", {new}'))
+    await rig.reload((f'"/a", {ONLY_APP}', f'"/a", {new}'))
     rig.origins["s1"].close()
     rig.table.answers.set()
 
@@ -55,7 +56,7 @@ async def test_a_repeated_request_gets_the_header_rules_of_its_new_route(tmp_pat
         await client.ask(backend, REQUEST)
         await backend.answer(client)
         new = 'pool = "spare", headers.remove_request = ["X-Role"]'
-        await move(rig, tmp_path, client, REQUEST, new)
+        await reroute_while_waiting(rig, client, new)
         assert "x-role" not in await (await rig.accept("spare")).message()
 
 
@@ -64,15 +65,14 @@ async def test_a_repeated_request_gets_the_header_rules_of_its_new_route(tmp_pat
 )
 async def test_a_new_login_guards_the_next_pool_of_a_split(tmp_path, fields, status):
     (tmp_path / "users").write_text("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n")
-    async with ingress_hosts(
-        tmp_path
-    ) as hosts:  # Unlike a reload, a change of sites keeps the pools.
+    # Unlike a reload, a change of sites keeps the pools.
+    async with ingress_hosts(tmp_path) as hosts:
         rig, sticky = hosts.rig, (StickySettings(by="header", name="X-Key"),)
         for name in ("one", "two"):
             hosts.pools[name] = hosts.pools[name].model_copy(update={"sticky": sticky})
         await hosts.put("shop", pool="one")
         rig.record("s2")
-        rig.table.answers = trio.Event()
+        rig.table.answers = trio.Event()  # Claims of pins wait until it is set.
         client = await rig.exchange(get(b"/", KEYED, *fields))
         await eventually(lambda: bool(rig.table.claims))
         await hosts.put("shop", split={"one": 1, "two": 1}, users_file=str(tmp_path / "users"))
@@ -85,5 +85,5 @@ async def test_a_new_login_guards_the_next_pool_of_a_split(tmp_path, fields, sta
 async def test_a_trace_goes_on_although_the_new_route_begins_none(tmp_path, action):
     with collecting() as collector:
         async with two_pools(tmp_path, f'tracing.endpoint = "{collector.url}"') as rig:
-            await move(rig, tmp_path, await rig.client(), REQUEST, f"{action}, trace = false")
+            await reroute_while_waiting(rig, await rig.client(), f"{action}, trace = false")
             assert "traceparent" in await (await rig.accept("spare")).message()
