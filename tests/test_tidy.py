@@ -282,8 +282,8 @@ def source(path: Path) -> Source:
                 long[node.name] = lines
         elif isinstance(node, ast.Import):
             imports += [(alias.name, []) for alias in node.names]
-        elif isinstance(node, ast.ImportFrom) and node.module:
-            imports.append((node.module, [alias.name for alias in node.names]))
+        elif isinstance(node, ast.ImportFrom):
+            imports.append((node.module or "", [alias.name for alias in node.names]))
     return Source(ast.get_docstring(tree) is not None, silent_limits(tree), long, imports)
 
 
@@ -426,6 +426,21 @@ def imports_of(path: Path, modules: set[str]) -> set[str]:
     for module, names in source(path).imports:
         found |= ({f"{module}.{name}" for name in names} & modules) or {module}
     return {name.removeprefix("meshlb.") for name in found & modules}
+
+
+def test_nothing_imports_a_test_file() -> None:
+    """A test can then be read, moved and deleted without opening other tests."""
+    found = [
+        f"{module_name(path)} imports from {module}"
+        for path in TESTS
+        for module, names in source(path).imports
+        if any(part.startswith("test_") for part in (*module.split("."), *names))
+    ]
+    assert found == [], "move what is shared into a module of its own; see tests/README.md"
+
+
+def test_each_test_with_real_processes_is_in_the_folder_of_a_subject() -> None:
+    assert [path.name for path in ROOT.glob("tests/peers/test_*.py")] == []
 
 
 def test_no_two_modules_import_each_other_in_a_circle() -> None:
