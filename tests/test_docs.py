@@ -288,7 +288,7 @@ def test_every_message_that_a_page_quotes_is_in_the_source(page: Path) -> None:
 
 PAGES = sorted(
     page.relative_to(TESTS.parent)
-    for folder in (".", "docs", "docs/*", "docker", "protocol", "protocol/*", "tests/bench")
+    for folder in (".", "docs", "docs/*", "docker", "protocol", "protocol/*", "tests", "tests/*")
     for page in TESTS.parent.glob(f"{folder}/*.md")
 )
 LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)\s]+))?\)")

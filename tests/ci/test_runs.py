@@ -128,17 +128,19 @@ def project(tmp_path: Path) -> Project:
 
 
 def test_a_submission_runs_its_turn_and_the_cheap_new_and_concerned_tests(project: Project) -> None:
-    turns = {"cheap": 0, "due": 3, "edited": 1, "new": None, "versions": 2, "waiting": 1}
+    turns = {"cheap": 0, "due": 3, "edited": 1, "new": None, "waiting": 1}
     for name, turn in turns.items():
         project.add_test(name, turn=turn)
     project.add_test("importing_it", "from tests.peers import aid", turn=1)
+    project.add_test("mixed_releases", turn=2, place="peers/upgrade")  # `turns.toml` names it.
     base = project.commit()
     project.add_test("edited", "pass")
     project.write("tests/peers/aid.py", "")
     project.write("meshlb/wire/codec.py", "")
     project.commit()
     output = project.run(CI_BASE=base)
-    assert project.take("ran") == ["cheap", "due", "edited", "importing_it", "new", "versions"]
+    ran = project.take("ran")
+    assert ran == ["cheap", "due", "edited", "importing_it", "new", "mixed_releases"]
     assert output.endswith("\n6 passed, 0 failed, 0 skipped\n")
 
 
@@ -277,7 +279,7 @@ def test_a_full_run_continues_and_says_where_each_part_last_passed(project: Proj
 
 
 def test_a_full_run_needs_the_image(project: Project) -> None:
-    project.add_test("image", turn=2)
+    project.add_test("image", turn=2, place="peers/packaging")
     parts = rows(project.run(ALL, status=1, BROKEN="image"))
     assert parts["packages"] == parts["turn 2"] == ["left out", "never"]
 
