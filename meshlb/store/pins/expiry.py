@@ -56,37 +56,37 @@ def find_expired(
         now: table time.
     """
     now_ms = round(now * MS_PER_S)
-    gone_ms = round((now - GRACE_S_MAX) * MS_PER_S)
-    fading_ms = round((now + TOMBSTONE_FADES_S) * MS_PER_S)
-    swept, due_ms = SweepResult(), round((now + REST_S_MAX) * MS_PER_S)
+    grace_ms = now_ms - round((now - GRACE_S_MAX) * MS_PER_S)
+    prolong_within_ms = round((now + TOMBSTONE_FADES_S) * MS_PER_S) - now_ms
+    swept, next_sweep_ms = SweepResult(), round((now + REST_S_MAX) * MS_PER_S)
     for key, value in stored:
         if not is_whole(value):
             swept.removed[SessionKey(key)] = value
         else:
-            _, expiry, _, backend, flags = VALUE.unpack_from(value)
-            expired_ms = expiry >> 16
+            _, expiry_and_pool, _, backend, flags = VALUE.unpack_from(value)
+            expiry_ms = expiry_and_pool >> 16
             if backend == TOMBSTONE:
-                due_ms = min(due_ms, expired_ms - (fading_ms - now_ms))
-                if expired_ms > fading_ms or prolongs(SessionKey(key)) or expired_ms > now_ms:
-                    continue
-                swept.removed[SessionKey(key)] = value
-            elif expired_ms > now_ms:
-                if not flags & RANK_BITS:
+                next_sweep_ms = min(next_sweep_ms, expiry_ms - prolong_within_ms)
+                expires_soon = expiry_ms - prolong_within_ms <= now_ms
+                if expires_soon and not prolongs(SessionKey(key)) and expiry_ms <= now_ms:
+                    swept.removed[SessionKey(key)] = value
+            elif expiry_ms > now_ms:
+                if not flags & RANK_BITS:  # Only an agreed pin has a rank.
                     swept.provisional.append(SessionKey(key))
-                    due_ms = now_ms
-                elif expired_ms < due_ms:
-                    due_ms = expired_ms
+                    next_sweep_ms = now_ms
+                elif expiry_ms < next_sweep_ms:
+                    next_sweep_ms = expiry_ms
                 continue
             else:
-                due_ms = min(due_ms, expired_ms + (now_ms - gone_ms))
-                if flags < RETIRED:
+                next_sweep_ms = min(next_sweep_ms, expiry_ms + grace_ms)
+                if not flags & RETIRED:
                     swept.uncounted.append(value)
-                if expired_ms <= gone_ms:
+                if expiry_ms + grace_ms <= now_ms:
                     swept.removed[SessionKey(key)] = value
-                elif flags < RETIRED:
+                elif not flags & RETIRED:
                     swept.retiring.append((SessionKey(key), retired(value)))
         if len(swept) >= SWEEP_DEAD_MAX:
             swept.stopped_after = SessionKey(key)
             break
-    swept.due_at = now if swept else due_ms / MS_PER_S
+    swept.due_at = now if swept else next_sweep_ms / MS_PER_S
     return swept
