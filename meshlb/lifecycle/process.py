@@ -268,14 +268,14 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
         parts.reload_failure = node.reloader.last_failure
         if successor is None:
             return None, False
-        parcel, line = parts.supervision.lend()
+        parcel, channel = parts.supervision.begin_handover()
         if await _hand_over(successor, parcel, settings, parts):
             parcel.close()
             if not successor.keeps_watchdog:
                 await turn_watchdog_off()
-            heir = await parts.supervision.finish_handover(successor.program, line)
+            heir = await parts.supervision.finish_handover(successor.program, channel)
             return heir, successor.knows_earlier
-        parts.supervision.take_back()
+        parts.supervision.abort_handover()
 
 
 async def _wind_down(parts: ProcessParts, heir: SuccessorProcess | None, *, lingers: bool) -> None:

@@ -741,7 +741,7 @@ class Node:
             self.voting.settle()
 
     async def _handle_signals(self, nursery: trio.Nursery) -> None:
-        async for number in self.parts.supervision.orders:
+        async for number in self.parts.supervision.queue:
             if number == signal.SIGUSR2:
                 nursery.start_soon(run_once, "upgrades", self._upgrade_by_signal)
             elif number == signal.SIGHUP:

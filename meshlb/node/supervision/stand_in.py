@@ -8,7 +8,7 @@ child. A node that a script or a release up to 0.2.0.dev0 has started becomes sy
 once its parent has ended. Until then this program is the unit's main process; it forks to become a
 child of systemd.
 
-It forwards the number of each signal to the node over a socket, the *line*. The node may get the
+It forwards the number of each signal to the node over a socket, the *channel*. The node may get the
 same signal directly too, and must not take that for a second one.
 
 It runs from a copy of its source text, because an upgrade may have replaced this file. So it may
@@ -24,7 +24,7 @@ import sys
 import time
 from types import FrameType
 
-PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
+FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 STOPS = (signal.SIGTERM, signal.SIGINT)
 
 LOOK_S = 0.05
@@ -42,10 +42,9 @@ PR_SET_CHILD_SUBREAPER = 36
 STATE, PARENT, EXIT_CODE = 3, 4, 52
 """Fields of /proc/PID/stat."""
 
-SETTLED, HOLD, RESUME, LEAVE, STOPPING = b"settled", b"hold", b"resume", b"leave", b"stopping"
-"""Messages from the node to its stand-in. `SETTLED`: the previous process can no longer resume.
-`HOLD`, `RESUME`, `LEAVE`: an upgrade has begun, failed, succeeded. `STOPPING`: a deliberate stop.
-"""
+UPGRADE_BEGUN, UPGRADE_FAILED, UPGRADE_DONE = b"hold", b"resume", b"leave"
+SETTLED, STOPPING = b"settled", b"stopping"
+"""Messages from the node to its stand-in. `SETTLED`: the previous process can no longer resume."""
 
 
 def adopt_orphans(*, wanted: bool = True) -> None:
@@ -56,19 +55,19 @@ def adopt_orphans(*, wanted: bool = True) -> None:
 class StandIn:
     """Forwards signals to the node, and waits for it. A process has only one instance."""
 
-    def __init__(self, line: socket.socket, node: int) -> None:
-        """`line` leads to the process `node`, unless that is of a release up to 0.2.0.dev0."""
-        line.setblocking(True)
-        self._line, self._node = line, node
+    def __init__(self, channel: socket.socket, node: int) -> None:
+        """`channel` leads to the process `node`, unless that is of a release up to 0.2.0.dev0."""
+        channel.setblocking(True)
+        self._channel, self._node = channel, node
         self._is_to_stop = False
-        for number in PASSED_ON:
-            signal.signal(number, self._pass_on)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
+        for number in FORWARDED:
+            signal.signal(number, self._forward)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
 
-    def _pass_on(self, number: int, frame: FrameType | None) -> None:
+    def _forward(self, number: int, frame: FrameType | None) -> None:
         self._is_to_stop = self._is_to_stop or number in STOPS
         try:
-            self._line.send(bytes([number]))
+            self._channel.send(bytes([number]))
         except OSError:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._node, number)
@@ -88,8 +87,8 @@ class StandIn:
 
         signal.signal(signal.SIGCHLD, reap)
         reap(signal.SIGCHLD, None)
-        while word := self._next_word():
-            self._node = int.from_bytes(word, "big")
+        while message := self._next_message():
+            self._node = int.from_bytes(message, "big")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         found = ended[self._node] if self._node in ended else _wait_status(self._node)
         if found is None:
@@ -97,10 +96,10 @@ class StandIn:
         status = os.waitstatus_to_exitcode(found)
         return status if status >= 0 else 128 - status
 
-    def be_main(self, before: int) -> int:
+    def become_main(self, fallback_pid: int) -> int:
         """Be the main process of the unit until the node can be, or has ended.
 
-        If the node ends before it has taken over, the PID `before` (unless 0) gets that role back.
+        If the node ends before it has taken over, `fallback_pid` (unless 0) gets that role back.
         """
         starter = os.getpid()
         if os.fork():
@@ -108,44 +107,44 @@ class StandIn:
         while os.getppid() == starter:
             time.sleep(0.001)
         supervisor = os.getppid()
-        _name(os.getpid())
-        self._line.send(b"named")
-        is_held = False
+        _set_main_pid(os.getpid())
+        self._channel.send(b"named")
+        is_upgrading = False
         while True:
             parent = _parent(self._node)
-            while word := self._next_word(socket.MSG_DONTWAIT):
-                if word == LEAVE:
+            while message := self._next_message(socket.MSG_DONTWAIT):
+                if message == UPGRADE_DONE:
                     return 0
-                if word == SETTLED:
-                    before = 0
-                elif word == STOPPING:
+                if message == SETTLED:
+                    fallback_pid = 0
+                elif message == STOPPING:
                     self._is_to_stop = True
-                elif word == RESUME:
+                elif message == UPGRADE_FAILED:
                     time.sleep(LATE_S)  # The stand-in of the failed process names the node first.
-                    _name(os.getpid())
-                is_held = word == HOLD
+                    _set_main_pid(os.getpid())
+                is_upgrading = message == UPGRADE_BEGUN
             if not parent:
                 break
-            if parent == supervisor and not (self._is_to_stop or is_held):
-                _name(self._node)
+            if parent == supervisor and not (self._is_to_stop or is_upgrading):
+                _set_main_pid(self._node)
                 time.sleep(LATE_S)
                 if not self._is_to_stop:
                     return 0
             time.sleep(LOOK_S)
-        if before:
-            _name(before)
+        if fallback_pid:
+            _set_main_pid(fallback_pid)
         return 0 if self._is_to_stop else 1  # Makes systemd restart a node that has died.
 
-    def _next_word(self, flags: int = 0) -> bytes:
+    def _next_message(self, flags: int = 0) -> bytes:
         """Return the next message of the node; empty if there is none.
 
         If the node has ended without reading a signal, the kernel reports a reset once, and only
         then the messages that are left.
         """
         try:
-            return self._line.recv(16, flags)
+            return self._channel.recv(16, flags)
         except ConnectionResetError:
-            return self._next_word(flags)
+            return self._next_message(flags)
         except OSError:
             return b""
 
@@ -192,7 +191,7 @@ def _may_inspect(pid: int) -> bool:
     return True
 
 
-def _name(pid: int) -> None:
+def _set_main_pid(pid: int) -> None:
     """Send `MAINPID` to systemd; this blocks while its socket is full."""
     place = os.environ["NOTIFY_SOCKET"]
     address = "\0" + place[1:] if place[0] == "@" else place
@@ -200,10 +199,10 @@ def _name(pid: int) -> None:
         sock.sendto(f"MAINPID={pid}".encode(), address)
 
 
-def main(line: str, node: str, before: str = "") -> int:
-    """Stand in for the PID `node`; if `before` is given, do so as systemd's main process."""
-    stand_in = StandIn(socket.socket(fileno=int(line)), int(node))
-    return stand_in.be_main(int(before)) if before else stand_in.wait()
+def main(channel: str, node: str, fallback_pid: str = "") -> int:
+    """Stand in for the PID `node`; if `fallback_pid` is given, do so as systemd's main process."""
+    stand_in = StandIn(socket.socket(fileno=int(channel)), int(node))
+    return stand_in.become_main(int(fallback_pid)) if fallback_pid else stand_in.wait()
 
 
 if __name__ == "__main__":

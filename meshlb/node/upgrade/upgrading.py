@@ -479,9 +479,9 @@ class NodeHandoff:
         """Report that this process serves, and take over connections until the old one is done."""
         is_known = trio.Event()
 
-        async def be_main() -> None:
+        async def become_main() -> None:
             if not self._will_be_named:
-                await supervision.be_main(os.getppid())
+                await supervision.become_main(os.getppid())
             is_known.set()
 
         def inherit(watched: Parcel) -> None:
@@ -491,7 +491,7 @@ class NodeHandoff:
         if self._watched is not None:
             inherit(self._watched)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(be_main)
+            nursery.start_soon(become_main)
             try:
                 await self._service.send(Parcel("ready", {"hands": serving.accepting_processes}))
                 while (parcel := await self._service.receive()).what != "done":
@@ -520,7 +520,7 @@ class NodeHandoff:
             finally:
                 self._service.close()
             directory.own()
-            supervision.settle()
+            supervision.note_takeover_final()
 
 
 def parcel_of(clients: "Sequence[ParkedClient]") -> Parcel:

@@ -12,11 +12,11 @@ import trio
 
 from meshlb.net.fd_passing import Parcel
 from meshlb.node.supervision import stand_in
-from meshlb.node.supervision.signals import ORDERS_MAX, SuccessorProcess, Supervision
+from meshlb.node.supervision.signals import QUEUED_MAX, SuccessorProcess, Supervision
 
 
 @pytest.fixture
-def line() -> Iterator[tuple[socket.socket, socket.socket]]:
+def channel() -> Iterator[tuple[socket.socket, socket.socket]]:
     """To the process that is watched: this end of it, and that of the node."""
     here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     there.setblocking(False)
@@ -43,48 +43,48 @@ async def supervised(
 
 
 async def test_a_stop_signal_from_two_sources_is_delivered_once_and_a_repeat_again(
-    line: tuple[socket.socket, socket.socket],
+    channel: tuple[socket.socket, socket.socket],
 ) -> None:
-    here, there = line
+    here, there = channel
     async with supervised(there, stays=True) as (signals, supervision):
         assert int.from_bytes(here.recv(4), "big") == os.getpid()
         here.send(bytes([signal.SIGTERM]))
-        assert await supervision.orders.receive() == signal.SIGTERM
+        assert await supervision.queue.receive() == signal.SIGTERM
         await signals.send(signal.SIGTERM)
         await signals.send(signal.SIGHUP)
-        assert await supervision.orders.receive() == signal.SIGHUP
+        assert await supervision.queue.receive() == signal.SIGHUP
         here.send(bytes([signal.SIGINT]))
-        assert await supervision.orders.receive() == signal.SIGINT
+        assert await supervision.queue.receive() == signal.SIGINT
 
 
 async def test_the_node_stops_at_once_when_its_waiting_parent_exits(
-    line: tuple[socket.socket, socket.socket],
+    channel: tuple[socket.socket, socket.socket],
 ) -> None:
-    here, there = line
+    here, there = channel
     async with supervised(there, stays=True) as (_, supervision):
         here.close()
-        heard = [await supervision.orders.receive() for _ in range(2)]
+        heard = [await supervision.queue.receive() for _ in range(2)]
         assert heard == [signal.SIGINT] * 2
 
 
 async def test_the_exit_of_a_parent_that_does_not_stay_is_ignored(
-    line: tuple[socket.socket, socket.socket],
+    channel: tuple[socket.socket, socket.socket],
 ) -> None:
-    here, there = line
+    here, there = channel
     async with supervised(there, stays=False) as (signals, supervision):
         here.close()
         await trio.testing.wait_all_tasks_blocked()
         await signals.send(signal.SIGHUP)
-        assert await supervision.orders.receive() == signal.SIGHUP
+        assert await supervision.queue.receive() == signal.SIGHUP
 
 
 @pytest.mark.parametrize("turns", range(4))
-@pytest.mark.parametrize("number", stand_in.PASSED_ON)
+@pytest.mark.parametrize("number", stand_in.FORWARDED)
 async def test_no_signal_is_lost_while_a_process_becomes_the_stand_in(
-    line: tuple[socket.socket, socket.socket], number: int, turns: int
+    channel: tuple[socket.socket, socket.socket], number: int, turns: int
 ) -> None:
-    here, there = line
-    with trio.open_signal_receiver(*stand_in.PASSED_ON) as signals:
+    here, there = channel
+    with trio.open_signal_receiver(*stand_in.FORWARDED) as signals:
         supervision = Supervision(signals)
         async with trio.open_nursery() as nursery:
             await nursery.start(partial(supervision.run, is_first=False))
@@ -100,9 +100,9 @@ async def test_no_signal_is_lost_while_a_process_becomes_the_stand_in(
 
 async def test_signals_beyond_the_limit_are_dropped_while_none_is_handled() -> None:
     async def flood():
-        for _ in range(ORDERS_MAX + 1):
+        for _ in range(QUEUED_MAX + 1):
             yield signal.SIGHUP
 
     supervision = Supervision(flood())
     await supervision.run(is_first=False)
-    assert supervision.orders.statistics().current_buffer_used == ORDERS_MAX
+    assert supervision.queue.statistics().current_buffer_used == QUEUED_MAX
