@@ -9,5 +9,5 @@ Each node has its own watches, and `node.kubernetes` passes the results to the d
 docs/adr/0055-each-node-watches-kubernetes.md.
 
 In this package, a *site* is the routes and certificates of one host name. A *guard* is an access
-rule, such as a login or an address list. `kept` is an object as `kinds` has trimmed it.
+rule, such as a login or an address list. `obj` is an object as `kinds` has trimmed it.
 """

@@ -41,11 +41,11 @@ class IngressCertificates:
 
     @classmethod
     def of(
-        cls, name: Name, kept: Object, files: SecretFiles, read: Callable[[Name], Object | None]
+        cls, name: Name, obj: Object, files: SecretFiles, read: Callable[[Name], Object | None]
     ) -> "IngressCertificates":
         """Write the files of an object's Secrets, which `read` returns; raises `OSError`."""
         made = cls()
-        for entry in kept["spec"].get("tls", ()):
+        for entry in obj["spec"].get("tls", ()):
             if entry.get("secretName"):
                 secret, hosts = Name(name.namespace, entry["secretName"]), entry.get("hosts", ())
                 shown = ", ".join(hosts[:3]) + " and others" * (len(hosts) > 3) or "its hosts"

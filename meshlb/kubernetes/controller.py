@@ -42,7 +42,7 @@ from meshlb.kubernetes.kinds import (
     Kind,
     Name,
     config_map_named,
-    gateway_places,
+    gateway_scopes,
     without_status,
 )
 from meshlb.kubernetes.mirror import Mirror, WatchScope, summarize
@@ -66,32 +66,34 @@ ROUND_CERTIFICATES_MAX: Final = 50
 SEARCH_STEPS_MAX: Final = 32
 """The most attempts in one round to apply held-back sites; that finds one faulty site in 30,000."""
 
+_Apply = Callable[[], Awaitable[None]]
+
 log = structlog.get_logger()
 
 
-def _places(settings: KubernetesSettings) -> list[WatchScope]:
+def _watch_scopes(settings: KubernetesSettings) -> list[WatchScope]:
     """Return the collections that a controller needs."""
     kinds = (INGRESSES, SERVICES, SLICES, SECRETS)
-    places = [(kind, namespace) for namespace in settings.namespaces or [""] for kind in kinds]
+    scopes = [(kind, namespace) for namespace in settings.namespaces or [""] for kind in kinds]
     if settings.default_certificate is not None:
-        places.append((SECRETS, settings.default_certificate.partition("/")[0]))
+        scopes.append((SECRETS, settings.default_certificate.partition("/")[0]))
     if settings.config_map is not None:
         namespace, name = settings.config_map.split("/")
-        places.append((config_map_named(name), namespace))
-    places.append((INGRESS_CLASSES, ""))
+        scopes.append((config_map_named(name), namespace))
+    scopes.append((INGRESS_CLASSES, ""))
     if settings.gateway_controller is not None:
-        places += gateway_places(settings.namespaces)
+        scopes += gateway_scopes(settings.namespaces)
         if settings.gateway_service is not None:
-            places.append((SERVICES, settings.gateway_service.partition("/")[0]))
-    return places
+            scopes.append((SERVICES, settings.gateway_service.partition("/")[0]))
+    return scopes
 
 
-def _without_addresses(kept: Object | None) -> Object | None:
-    return kept and {**kept, "addresses": None}
+def _without_addresses(obj: Object | None) -> Object | None:
+    return obj and {**obj, "addresses": None}
 
 
-def _is_served(kind: Kind, kept: Object, classes: Collection[str | None]) -> bool:
-    return kind is not INGRESSES or kept.get("class") in classes
+def _is_served(kind: Kind, obj: Object, classes: Collection[str | None]) -> bool:
+    return kind is not INGRESSES or obj.get("class") in classes
 
 
 class IngressController:
@@ -124,8 +126,8 @@ class IngressController:
             settings=self._settings,
         )
         self.certificates = self._translator.checks
-        self._noted = ChangedObjects()
-        self._noted_for_gateways: set[tuple[Kind, Name]] = set()
+        self._dirty = ChangedObjects()
+        self._dirty_gateway_objects: set[tuple[Kind, Name]] = set()
         self._unlisted_policies: set[str] = set()
         self._config = ControllerConfig()
         self._file_pools = frozenset(settings.pools)
@@ -133,32 +135,32 @@ class IngressController:
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
         self.routes, self.findings = self._translator.routes, self._translator.findings
         self.gateway_summary = GatewaySummary()
-        self.applied, self._changed = trio.Event(), trio.Event()
-        self._fault = self._default_fault = self._refusal = ""
+        self.applied, self._wakeup = trio.Event(), trio.Event()
+        self._fault = self._certificate_fault = self._config_error = ""
         self._in_force: IngressRoutes | None = None
         self._pending: dict[tuple[Kind, Name], Object | None] = {}
         """The objects that have changed since the last round that applied or held back all."""
-        self._held: set[str] = set()
+        self._translation_failed: set[str] = set()
         """The sites that are held back because of their translation."""
-        self._unappliable: set[str] = set()
+        self._apply_failed: set[str] = set()
         """The sites that are held back because the data plane has failed on them."""
         mirror.listeners.append(self._note_change)
         mirror.on_unlisted = self._note_unlisted
-        places = _places(self._settings)
+        scopes = _watch_scopes(self._settings)
         if (service := self._settings.status_service) is not None:
-            places.append((SERVICES, service.partition("/")[0]))
+            scopes.append((SERVICES, service.partition("/")[0]))
         # The IngressClass and the ConfigMap may vanish when the old controller is uninstalled.
         mirror.retained.add((INGRESS_CLASSES, Name("", self._settings.ingress_class or "")))
         if self._settings.config_map is not None:
             name = Name(*self._settings.config_map.split("/"))
             mirror.retained.add((config_map_named(name.name), name))
-        mirror.lasting.update(places)
-        mirror.follow(places)
+        mirror.lasting.update(scopes)
+        mirror.follow(scopes)
 
     @property
     def fault(self) -> str:
         """Why the routes, or the reports about them, may be outdated; empty if they are not."""
-        fault = self._fault or self._reports.fault or self._default_fault
+        fault = self._fault or self._reports.fault or self._certificate_fault
         return "; ".join(filter(None, (fault, self._deletion_fault())))
 
     def _deletion_fault(self) -> str:
@@ -181,33 +183,33 @@ class IngressController:
         """Return the file's `settings` plus `routes`; retranslate if its pool names changed."""
         if (names := frozenset(settings.pools)) != self._file_pools:
             self._file_pools = names
-            self._changed.set()
+            self._wakeup.set()
         return self.routes.add_to(settings)
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
         if GATEWAY_KINDS.get(kind.name) is kind and without_status(old) != without_status(new):
-            self._noted_for_gateways.add((kind, name))
+            self._dirty_gateway_objects.add((kind, name))
         elif kind is SERVICES and old != new:  # Its addresses may be those of a Gateway.
-            self._noted.services.add(name)
+            self._dirty.services.add(name)
         elif kind is SECRETS:
-            self._noted.secrets.add(name)
+            self._dirty.secrets.add(name)
         elif kind is INGRESSES and _without_addresses(old) != _without_addresses(new):
-            self._noted.ingresses.add(name)
+            self._dirty.ingresses.add(name)
         elif kind is INGRESS_CLASSES:
-            for ingress, kept in self._mirror.all(INGRESSES):
-                self._noted.ingresses.add(ingress)
+            for ingress, obj in self._mirror.all(INGRESSES):
+                self._dirty.ingresses.add(ingress)
                 if ingress not in self._translator.objects.ingresses:  # It may be ours now.
-                    self._pending[INGRESSES, ingress] = kept
+                    self._pending[INGRESSES, ingress] = obj
         elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
             return
         self._pending[kind, name] = new
-        self._changed.set()
+        self._wakeup.set()
 
     def _note_unlisted(self) -> None:
         if self._mirror.unlisted(BACKEND_TLS_POLICIES) != self._unlisted_policies:
-            self._changed.set()
+            self._wakeup.set()
 
-    def _take_unlisted(self) -> None:
+    def _feed_unlisted(self) -> None:
         """Tell the translator in which namespaces a BackendTLSPolicy may exist unseen."""
         unlisted = self._mirror.unlisted(BACKEND_TLS_POLICIES)
         for each in unlisted ^ self._unlisted_policies:
@@ -224,37 +226,37 @@ class IngressController:
     def _own_classes(self) -> set[str | None]:
         return {self._settings.ingress_class, *([""] if self._is_default_class() else [])}
 
-    def _take_changes(self) -> None:
+    def _feed_changes(self) -> None:
         """Give the translator the objects that have changed; its thread is not running."""
-        noted, self._changed = self._noted, trio.Event()
+        dirty, self._wakeup = self._dirty, trio.Event()
         objects, changed = self._translator.objects, self._translator.changed
         classes = self._own_classes()
 
-        def take(kind: Kind, name: Name, known: dict[Name, Object], names: set[Name]) -> None:
-            kept = self._mirror.get(kind, name)
-            if kept is None or not _is_served(kind, kept, classes):
+        def feed(kind: Kind, name: Name, known: dict[Name, Object], names: set[Name]) -> None:
+            obj = self._mirror.get(kind, name)
+            if obj is None or not _is_served(kind, obj, classes):
                 if known.pop(name, None) is not None:
                     names.add(name)
-            elif known.get(name) is not kept:
-                known[name] = kept
+            elif known.get(name) is not obj:
+                known[name] = obj
                 names.add(name)
 
-        for name in noted.ingresses:
-            take(INGRESSES, name, objects.ingresses, changed.ingresses)
-        for name in noted.services:
-            take(SERVICES, name, objects.services, changed.services)
-        for name in noted.secrets:
-            take(SECRETS, name, objects.secrets, changed.secrets)
-        self._noted = ChangedObjects()
-        for kind, name in list(self._noted_for_gateways):
-            about, kept = ObjectId(kind.name, name), self._mirror.get(kind, name)
-            retry = partial(self._noted_for_gateways.add, (kind, name))
-            sites = partial(self._translator.sites_named_by, {about: kept} if kept else {})
-            with self._translator.failed.contained(("take", about), retry, sites):
-                self._translator.gateway.put(about, kept)
-        self._noted_for_gateways.clear()
+        for name in dirty.ingresses:
+            feed(INGRESSES, name, objects.ingresses, changed.ingresses)
+        for name in dirty.services:
+            feed(SERVICES, name, objects.services, changed.services)
+        for name in dirty.secrets:
+            feed(SECRETS, name, objects.secrets, changed.secrets)
+        self._dirty = ChangedObjects()
+        for kind, name in list(self._dirty_gateway_objects):
+            object_id, obj = ObjectId(kind.name, name), self._mirror.get(kind, name)
+            retry = partial(self._dirty_gateway_objects.add, (kind, name))
+            sites = partial(self._translator.sites_named_by, {object_id: obj} if obj else {})
+            with self._translator.failed.contained(("take", object_id), retry, sites):
+                self._translator.gateway.put(object_id, obj)
+        self._dirty_gateway_objects.clear()
 
-    def _take_config(self) -> None:
+    def _feed_config(self) -> None:
         """Give the translator the controller's ConfigMap, and log what is not applied of it."""
         if self._settings.config_map is None:
             return
@@ -271,21 +273,21 @@ class IngressController:
         Raises:
             OSError: the file for a Secret cannot be written.
         """
-        await self._mirror.wait_for(_places(self._settings))
-        self._take_changes()
-        self._take_unlisted()
-        self._take_config()
+        await self._mirror.wait_for(_watch_scopes(self._settings))
+        self._feed_changes()
+        self._feed_unlisted()
+        self._feed_config()
         self._translator.use_file_pools(self._file_pools)
         await in_own_thread(self._translator.translate, routes_max)
         with self._translator.failed.contained(("take", "the findings"), retry=lambda: None):
-            self._take_findings()
+            self._collect_findings()
         if (secrets := self._translator.secrets) != self._secrets:
             self._secrets = secrets
             self._mirror.use_secrets(secrets)
 
-    def _take_findings(self) -> None:
+    def _collect_findings(self) -> None:
         if (findings := self._translator.findings) is not self.findings:
-            self._log(findings)
+            self._log_changes(findings)
             if findings.gateway is not self.findings.gateway:
                 summary = GatewaySummary.of(findings.gateway)
                 summary.log_changes(self.gateway_summary)
@@ -293,13 +295,11 @@ class IngressController:
             self.findings = findings
         fault = self._translator.default_fault
         fault = fault and f"kubernetes.default_certificate: {fault}"
-        if fault and fault != self._default_fault:
+        if fault and fault != self._certificate_fault:
             log.warning("cannot use the default certificate", reason=fault)
-        self._default_fault = fault
+        self._certificate_fault = fault
 
-    async def run(
-        self, apply: Callable[[], Awaitable[None]], is_writer: Callable[[], bool]
-    ) -> None:
+    async def run(self, apply: _Apply, is_writer: Callable[[], bool]) -> None:
         """Keep the routes current until cancelled.
 
         Args:
@@ -313,105 +313,105 @@ class IngressController:
                 if (began_at := trio.current_time()) >= retry_at:
                     self._translator.failed.retry()
                     pause_s, retry_at = min(2 * pause_s, PAUSE_S_MAX), math.inf
-                self._changed = trio.Event()
+                self._wakeup = trio.Event()
                 try:
-                    is_complete = await self._round(apply)
+                    succeeded = await self._round(apply)
                 except OSError as error:
-                    self._fail(f"cannot apply the Ingress objects: {error}")
+                    self._set_fault(f"cannot apply the Ingress objects: {error}")
                     await trio.sleep(RETRY_S)
                     continue
-                if is_complete and self._translator.is_behind:
+                if succeeded and self._translator.is_behind:
                     await pause_after_step(began_at)
-                    self._changed.set()
+                    self._wakeup.set()
                 with Contained(PART) as tidying:
-                    if is_complete and not self._translator.is_behind:
+                    if succeeded and not self._translator.is_behind:
                         await self._tidy_up()
                 if self._fault or tidying.has_failed:
                     retry_at = min(retry_at, trio.current_time() + pause_s)
                 else:
                     pause_s, retry_at = PAUSE_S_MIN, math.inf
                 with trio.move_on_at(retry_at):
-                    await self._changed.wait()
+                    await self._wakeup.wait()
 
-    async def _round(self, apply: Callable[[], Awaitable[None]]) -> bool:
+    async def _round(self, apply: _Apply) -> bool:
         """Translate and apply the changes; return False if the whole round has failed."""
         translator, failed = self._translator, self._translator.failed
         # A site that is released must not be served from a half-done translation.
-        is_whole = self._in_force is None or bool(self._held)
+        all_at_once = self._in_force is None or bool(self._translation_failed)
         step = "translate", "the latest changes"
-        with failed.contained(step, retry=lambda: None, sites=self._changed_sites):
-            await self.translate(math.inf if is_whole else ROUND_ROUTES_MAX)
-        is_complete = not failed.has_failed(step)
-        self._held = failed.held if is_complete else failed.held | self._held
-        if is_complete or self.applied.is_set():
-            is_complete &= await self._apply_usable(translator.routes, apply)
-        if is_complete:
+        with failed.contained(step, retry=lambda: None, sites=self._pending_sites):
+            await self.translate(math.inf if all_at_once else ROUND_ROUTES_MAX)
+        succeeded = not failed.has_failed(step)
+        self._translation_failed = failed.held | (set() if succeeded else self._translation_failed)
+        if succeeded or self.applied.is_set():
+            succeeded &= await self._apply_usable(translator.routes, apply)
+        if succeeded:
             self._reports.in_force = self.findings.gateway
             self.applied.set()
-            if not translator.is_behind and not self._changed.is_set():
+            if not translator.is_behind and not self._wakeup.is_set():
                 self._pending.clear()  # A site that they have closed stays so while it is held.
-        if is_complete and not failed and not self._unappliable:
-            self._fault = self._refusal = ""
+        if succeeded and not failed and not self._apply_failed:
+            self._fault = self._config_error = ""
         else:
-            names = summarize(sorted(failed.subjects | self._unappliable)) or "the latest changes"
-            self._fail(f"cannot apply {names}: {self._refusal or 'a bug in meshlb'}")
-        return is_complete
+            culprits = sorted(failed.subjects | self._apply_failed)
+            names = summarize(culprits) or "the latest changes"
+            self._set_fault(f"cannot apply {names}: {self._config_error or 'a bug in meshlb'}")
+        return succeeded
 
-    def _changed_objects(self) -> dict[ObjectId, Object]:
+    def _pending_objects(self) -> dict[ObjectId, Object]:
         """Return the pending routes and Ingresses, and the Ingresses whose logins are pending."""
         known, classes = self._translator.objects.ingresses, self._own_classes()
         found = {
-            ObjectId(INGRESSES.name, name): kept
-            for name, kept in known.items()
-            for secret in login_secrets(kept["annotations"])
+            ObjectId(INGRESSES.name, name): obj
+            for name, obj in known.items()
+            for secret in login_secrets(obj["annotations"])
             if (SECRETS, Name(name.namespace, secret)) in self._pending
         }
-        for (kind, name), kept in self._pending.items():
-            is_own = kind is INGRESSES and kept and (name in known or kept["class"] in classes)
-            if kept and (is_own or kind.name in ROUTE_KINDS):
-                found[ObjectId(kind.name, name)] = kept
+        for (kind, name), obj in self._pending.items():
+            is_own = kind is INGRESSES and obj and (name in known or obj["class"] in classes)
+            if obj and (is_own or kind.name in ROUTE_KINDS):
+                found[ObjectId(kind.name, name)] = obj
         return found
 
     def _may_restrict_all(self) -> bool:
         """Return whether the controller's ConfigMap is pending, and has an access rule."""
         return any(
-            kind is config_map_named(name.name) and bypassed_guard((), ControllerConfig.of(kept))
-            for (kind, name), kept in self._pending.items()
+            kind is config_map_named(name.name) and bypassed_guard((), ControllerConfig.of(obj))
+            for (kind, name), obj in self._pending.items()
             if str(name) == self._settings.config_map
         )
 
-    def _changed_sites(self) -> set[str]:
+    def _pending_sites(self) -> set[str]:
         """Return the sites that the pending objects may restrict or add; if in doubt, all."""
         with Contained(PART):
             if not self._may_restrict_all():
-                return self._translator.sites_named_by(self._changed_objects())
+                return self._translator.sites_named_by(self._pending_objects())
         return set(self.routes.sites.hosts)
 
     async def _restricted_among(self, keys: set[str]) -> set[str]:
         """Return those of the sites that may have got a stricter access rule; if in doubt, all."""
         with Contained(PART), suppress(OSError):
             if keys and not self._may_restrict_all():
-                changed = self._changed_objects()
+                changed = self._pending_objects()
                 return await in_own_thread(self._translator.guarded_among, keys, changed)
         return keys
 
-    async def _apply_usable(
-        self, wanted: IngressRoutes, apply: Callable[[], Awaitable[None]]
-    ) -> bool:
+    async def _apply_usable(self, wanted: IngressRoutes, apply: _Apply) -> bool:
         """Apply `wanted` but for its faulty sites; return False if even that fails."""
-        good = self.routes
+        last_good = self.routes
 
         async def apply_without(keys: set[str]) -> bool:
-            return await self._try(wanted.holding_back(self._held | keys, good, guarded), apply)
+            routes = wanted.holding_back(self._translation_failed | keys, last_good, restricted)
+            return await self._try_apply(routes, apply)
 
-        suspects = {key for key in self._unappliable if key in wanted.sites.hosts}
-        guarded = await self._restricted_among(self._held | suspects)
+        suspects = {key for key in self._apply_failed if key in wanted.sites.hosts}
+        restricted = await self._restricted_among(self._translation_failed | suspects)
         if not await apply_without(suspects):
-            suspects |= wanted.changed_since(good)
-            guarded = await self._restricted_among(self._held | suspects)
+            suspects |= wanted.changed_since(last_good)
+            restricted = await self._restricted_among(self._translation_failed | suspects)
             if not await apply_without(suspects):
                 return False
-        self._unappliable = suspects
+        self._apply_failed = suspects
         # In a fixed order, many faulty sites could use up the attempts of every round.
         groups = [random.sample([*suspects], len(suspects))] if suspects else []
         for _ in range(SEARCH_STEPS_MAX):
@@ -424,42 +424,42 @@ class IngressController:
                 groups += group[::2], group[1::2]
         return True
 
-    async def _try(self, routes: IngressRoutes, apply: Callable[[], Awaitable[None]]) -> bool:
+    async def _try_apply(self, routes: IngressRoutes, apply: _Apply) -> bool:
         """Put `routes` in force; if that fails, keep the good ones, which reloads use too."""
         if routes is self._in_force:
             return True
-        good, self.routes = self.routes, routes
+        last_good, self.routes = self.routes, routes
         with Contained(PART):
             try:
                 await apply()
             except ConfigError as error:
-                self._refusal = str(error)
+                self._config_error = str(error)
             else:
                 self._in_force = routes
                 return True
-        self.routes = good
+        self.routes = last_good
         return False
 
     async def _tidy_up(self) -> None:
         """Remove old files, and check at least some certificates, until objects change."""
-        if not self._unappliable:  # Their last good versions may need the old files.
+        if not self._apply_failed:  # Their last good versions may need the old files.
             await in_own_thread(self._translator.remove_leftovers)
         while self.certificates.is_behind:
             await in_own_thread(self._translator.check_certificates, ROUND_CERTIFICATES_MAX)
-            self._take_findings()
-            if self._changed.is_set():
+            self._collect_findings()
+            if self._wakeup.is_set():
                 return
 
     async def _keep_reporting(self, is_writer: Callable[[], bool]) -> None:
         await self.applied.wait()
         await self._reports.run(lambda: self.findings if is_writer() else None)
 
-    def _fail(self, fault: str) -> None:
+    def _set_fault(self, fault: str) -> None:
         if fault != self._fault:
             log.error("cannot apply Ingress objects; keeping the previous routes", reason=fault)
         self._fault = fault
 
-    def _log(self, new: IngressFindings) -> None:
+    def _log_changes(self, new: IngressFindings) -> None:
         old = self.findings
         for name, reason in new.rejected.items():
             if old.rejected.get(name) != reason:

@@ -402,18 +402,18 @@ class NamedObjects(Protocol):
         """The Secrets."""
 
 
-def parts_of(name: Name, kept: Object, objects: NamedObjects) -> Iterator[tuple[str, HostIngress]]:
+def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[str, HostIngress]]:
     """Yield each host of an Ingress, with the part that is about it.
 
     Only an object without rules has a part for any host because of its default backend.
     """
-    spec, namespace = kept["spec"], name.namespace
+    spec, namespace = obj["spec"], name.namespace
     rules: dict[str, list[Object]] = {}
     for rule in spec.get("rules", ()):
         rules.setdefault(rule.get("host", ""), []).append(rule)
     if not rules and "defaultBackend" in spec:
         rules[""] = []
-    annotations, fault = _annotations_of(kept, len(rules))
+    annotations, fault = _annotations_of(obj, len(rules))
     logins = login_secrets(annotations)
     tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).of
     for host, own in rules.items():
@@ -463,10 +463,10 @@ class _TlsEntries:
         return found
 
 
-def _annotations_of(kept: Object, hosts: int) -> tuple[Mapping[str, str], str]:
+def _annotations_of(obj: Object, hosts: int) -> tuple[Mapping[str, str], str]:
     """Return the annotations that can matter, and the fault if they exceed a limit."""
-    annotations = kept["annotations"]
-    if "nginx" in kept["class"]:  # It has always ignored the annotations for other controllers.
+    annotations = obj["annotations"]
+    if "nginx" in obj["class"]:  # It has always ignored the annotations for other controllers.
         annotations = {k: v for k, v in annotations.items() if "nginx" in k or k == SHARED_KEY}
     if len(annotations) > ANNOTATIONS_MAX:
         fault = (

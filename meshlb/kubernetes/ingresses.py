@@ -133,7 +133,7 @@ class _Ingress:
     """An object that is served, with its part for each host."""
 
     age: Age
-    kept: Object
+    obj: Object
     parts: Mapping[str, HostIngress]
     certificates: IngressCertificates
     missing: Sequence[str]
@@ -283,19 +283,19 @@ class IngressTranslator:
     def sites_named_by(self, objects: Mapping[ObjectId, Object]) -> set[str]:
         """Return the sites that Ingress objects and routes ask for, without translating them."""
         keys = set[str]()
-        for name, kept in objects.items():
+        for name, obj in objects.items():
             is_ingress = name.kind == _INGRESS
-            keys |= _hosts_in(kept) if is_ingress else self.gateway.sites_asked_by(name, kept)
+            keys |= _hosts_in(obj) if is_ingress else self.gateway.sites_asked_by(name, obj)
         return keys
 
     def guarded_among(self, keys: set[str], objects: Mapping[ObjectId, Object]) -> set[str]:
         """Return those of the sites at which one of the objects may have an access rule."""
         guards_all = gateway_sites.bypassed_guard((), self._translator.config)
         guarding = {
-            name: kept
-            for name, kept in objects.items()
+            name: obj
+            for name, obj in objects.items()
             if guards_all
-            or (_may_restrict(name.name, kept) if name.kind == _INGRESS else may_restrict(kept))
+            or (_may_restrict(name.name, obj) if name.kind == _INGRESS else may_restrict(obj))
         }
         sites = self.sites_named_by(guarding)
         return keys & sites.union(map(hostname_of, sites))
@@ -329,9 +329,9 @@ class IngressTranslator:
                 self._read_default(self._default)
         for name in changed.ingresses:
             with self.failed.contained(("survey", name), partial(changed.ingresses.add, name)):
-                kept = self.objects.ingresses.get(name)
-                self._count_paths(ObjectId(_INGRESS, name), _paths_in(kept))
-                self._affinities.read(name, kept)
+                obj = self.objects.ingresses.get(name)
+                self._count_paths(ObjectId(_INGRESS, name), _paths_in(obj))
+                self._affinities.read(name, obj)
         sticky = self._affinities.update()
         changed.ingresses.update(self._services.keys_of(sticky))
         changed.ingresses.update(self._secrets.keys_of(changed.secrets))
@@ -399,16 +399,16 @@ class IngressTranslator:
 
     def _read_ingress(self, name: Name) -> None:
         """Split an Ingress into one part per host, and queue its old and new hosts."""
-        kept, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
+        obj, old, new = self.objects.ingresses.get(name), self._ingresses.get(name), None
         services, secrets = _Reading(self.objects.services), _Reading(self.objects.secrets)
         step = "split", name
-        if kept is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
+        if obj is not None and not self._is_left_out(ObjectId(_INGRESS, name)):
             with self.failed.contained(step, partial(self.changed.ingresses.add, name)):
-                new = self._split(name, kept, ClusterObjects({}, services, secrets))
+                new = self._split(name, obj, ClusterObjects({}, services, secrets))
             if new is None:
                 services.asked.update(self._services.values.get(name, ()))
                 secrets.asked.update(self._secrets.values.get(name, ()))
-                new = _substitute(name, kept, old, self.objects.secrets)
+                new = _substitute(name, obj, old, self.objects.secrets)
             self._ingresses[name] = new
         else:
             self._ingresses.pop(name, None)
@@ -420,18 +420,16 @@ class IngressTranslator:
         for host in self._hosts_of.relate(name, () if new is None else new.parts.keys()):
             self._note_new_objects(host, name.namespace)
 
-    def _split(self, name: Name, kept: Object, objects: ClusterObjects) -> _Ingress:
+    def _split(self, name: Name, obj: Object, objects: ClusterObjects) -> _Ingress:
         parts = {
-            host: self._affinities.added_to(host, part, kept["created"])
-            for host, part in parts_of(name, kept, objects)
+            host: self._affinities.added_to(host, part, obj["created"])
+            for host, part in parts_of(name, obj, objects)
         }
         files = self._translator.files
-        certificates = IngressCertificates.of(name, kept, files, objects.secrets.get)
+        certificates = IngressCertificates.of(name, obj, files, objects.secrets.get)
         for path, (secret, _) in certificates.files.items():
             self.checks.add(path, secret)
-        return _Ingress(
-            (kept["created"], name), kept, parts, certificates, _missing(parts.values())
-        )
+        return _Ingress((obj["created"], name), obj, parts, certificates, _missing(parts.values()))
 
     def _make_due(self, host: str, namespace: str) -> None:
         self._due.add(namespace, self._translate_host, host)
@@ -901,23 +899,23 @@ def _aliases_in(ingress: Object) -> list[str]:
     return " ".join(texts).lower().replace(",", " ").split()
 
 
-def _may_restrict(name: Name, kept: Object) -> bool:
-    return gateway_sites.has_guard(HostIngress(name, kept["annotations"], kept["spec"], {}, {}))
+def _may_restrict(name: Name, obj: Object) -> bool:
+    return gateway_sites.has_guard(HostIngress(name, obj["annotations"], obj["spec"], {}, {}))
 
 
 def _substitute(
-    name: Name, kept: Object, old: _Ingress | None, secrets: Mapping[Name, Object]
+    name: Name, obj: Object, old: _Ingress | None, secrets: Mapping[Name, Object]
 ) -> _Ingress:
     """Return the last good version of an Ingress if that is safe, or else a rejected version."""
     if old is not None:
         used = (each for part in old.parts.values() for each in part.secrets.items())
         has_same_secrets = all(secrets.get(Name(name.namespace, n)) is was for n, was in used)
-        if (kept is old.kept and has_same_secrets) or not _may_restrict(name, kept):
+        if (obj is old.obj and has_same_secrets) or not _may_restrict(name, obj):
             return old
-    parts = parts_of(name, kept, ClusterObjects())
+    parts = parts_of(name, obj, ClusterObjects())
     rejected = {host: replace(part, fault=BUG_REASON) for host, part in parts}
     certificates = old.certificates if old else IngressCertificates()
-    return _Ingress((kept["created"], name), kept, rejected, certificates, ())
+    return _Ingress((obj["created"], name), obj, rejected, certificates, ())
 
 
 def _missing(parts: Iterable[HostIngress]) -> list[str]:

@@ -72,9 +72,9 @@ class Kind:
         return f"{group or self.group}{within}/{self.plural}"
 
 
-def without_status(kept: Object | None) -> Object | None:
+def without_status(obj: Object | None) -> Object | None:
     """Return the part of an object that stays the same when its status is written."""
-    return kept and {key: value for key, value in kept.items() if key not in _STATUS_KEYS}
+    return obj and {key: value for key, value in obj.items() if key not in _STATUS_KEYS}
 
 
 def _addresses(whole: Object) -> list[str]:
@@ -225,7 +225,7 @@ CA_CONFIG_MAPS: Final = Kind(
 )
 
 
-def gateway_places(namespaces: Sequence[str]) -> list[tuple[Kind, str]]:
+def gateway_scopes(namespaces: Sequence[str]) -> list[tuple[Kind, str]]:
     """Return the collections that the Gateway API needs; no `namespaces` means all."""
     kinds = (GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, REFERENCE_GRANTS, CA_CONFIG_MAPS)
     policies = (BACKEND_TLS_POLICIES, BACKEND_TRAFFIC_POLICIES)
@@ -234,7 +234,7 @@ def gateway_places(namespaces: Sequence[str]) -> list[tuple[Kind, str]]:
 
 
 GATEWAY_KINDS: Final[Mapping[str, Kind]] = MappingProxyType(
-    {kind.name: kind for kind, _ in gateway_places(())}
+    {kind.name: kind for kind, _ in gateway_scopes(())}
 )
 
 

@@ -163,7 +163,7 @@ class Snapshot:
         """Write the objects; see `SavedCopy.save`."""
         objects = self.objects
         if self.only is not None:
-            objects = {name: kept for name, kept in objects.items() if name in self.only}
+            objects = {name: obj for name, obj in objects.items() if name in self.only}
         self.saved.save(objects, self.heard_at, as_whole=self.as_whole)
 
 
@@ -241,10 +241,10 @@ class Mirror:
             if collection.kind is kind:
                 yield from collection.objects.items()
 
-    def follow(self, places: Iterable[WatchScope]) -> list[MirroredCollection]:
+    def follow(self, scopes: Iterable[WatchScope]) -> list[MirroredCollection]:
         """Follow these collections too, and return them."""
         found = {}
-        for kind, namespace in places:
+        for kind, namespace in scopes:
             collection = self.covering(kind, namespace)
             if collection is None:
                 collection = self._collections[kind, namespace] = MirroredCollection(
@@ -257,17 +257,17 @@ class Mirror:
             found[id(collection)] = collection
         return list(found.values())
 
-    def forget(self, places: Iterable[WatchScope]) -> None:
+    def forget(self, scopes: Iterable[WatchScope]) -> None:
         """Stop following these collections, unless they are `lasting`."""
-        for place in set(places) - self.lasting:
-            if (collection := self._collections.pop(place, None)) is not None:
+        for scope in set(scopes) - self.lasting:
+            if (collection := self._collections.pop(scope, None)) is not None:
                 collection.scope.cancel()
                 self._replace(collection, {})
                 self._unsaved.discard(collection)
 
-    async def wait_for(self, places: Iterable[WatchScope]) -> None:
+    async def wait_for(self, scopes: Iterable[WatchScope]) -> None:
         """Follow these collections, and wait for their lists, or else for their saved copies."""
-        collections = self.follow(places)
+        collections = self.follow(scopes)
         with trio.move_on_after(FRESH_S_MAX):
             for each in collections:
                 await each.tried.wait()
@@ -390,7 +390,7 @@ class Mirror:
                     self._set_heard_at(each, None)
         if collection.watching.deadline == math.inf:
             collection.reread_s = RETRY_S_MIN
-        objects = {name: kept for name, kept in listed if kept is not None}
+        objects = {name: obj for name, obj in listed if obj is not None}
         self._take_list(collection, objects, asked_at)
 
     def _take_list(
@@ -455,7 +455,7 @@ class Mirror:
         """Return whether a refused list means that the node does without an optional kind."""
         now = trio.current_time()
         if error.status != HTTPStatus.NOT_FOUND or not any(
-            self.is_current(*place) for place in self._collections
+            self.is_current(*scope) for scope in self._collections
         ):
             collection.undefined_at = None
         elif collection.undefined_at is None:

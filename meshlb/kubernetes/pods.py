@@ -73,16 +73,16 @@ class ServicePods:
 
     async def wait_for(self, sources: Iterable[ServicePort]) -> None:
         """Wait until the pods of these Services are known."""
-        places = _places(sources)
-        self._followed |= places
-        await self.mirror.wait_for(places)
+        scopes = _watch_scopes(sources)
+        self._followed |= scopes
+        await self.mirror.wait_for(scopes)
 
     def follow(self, sources: Iterable[ServicePort]) -> None:
         """Watch the namespaces of these Services, and no others."""
-        places = _places(sources)
-        self.mirror.forget(self._followed - places)
-        self._followed = places
-        self.mirror.follow(places)
+        scopes = _watch_scopes(sources)
+        self.mirror.forget(self._followed - scopes)
+        self._followed = scopes
+        self.mirror.follow(scopes)
 
     def pods(self, source: ServicePort) -> Collection[Pod]:
         """Return the pods behind a port of a Service, as far as they are known."""
@@ -91,7 +91,7 @@ class ServicePods:
 
     def standing(self, source: ServicePort) -> tuple[float | None, str]:
         """Return (seconds since the pods were last known to be current, or None; fault or "")."""
-        both = self.mirror.follow(_places([source]))
+        both = self.mirror.follow(_watch_scopes([source]))
         fault = next((each.fault for each in both if each.fault), "")
         times = [each.heard_at for each in both if each.heard_at is not None]
         if len(times) < len(both):
@@ -172,6 +172,6 @@ def _is_ip(text: str) -> bool:
     return True
 
 
-def _places(sources: Iterable[ServicePort]) -> set[WatchScope]:
+def _watch_scopes(sources: Iterable[ServicePort]) -> set[WatchScope]:
     namespaces = {source.namespace for source in sources}
     return {(kind, namespace) for namespace in namespaces for kind in (SERVICES, SLICES)}

@@ -153,8 +153,8 @@ class IngressReports:
         yield from (each for each in self._events if each not in self._sent)
         addresses = self._addresses()
         for name in findings.objects if addresses else ():
-            kept = self._mirror.get(INGRESSES, name)
-            if kept is not None and kept["addresses"] != addresses:
+            obj = self._mirror.get(INGRESSES, name)
+            if obj is not None and obj["addresses"] != addresses:
                 yield Write(ObjectId(INGRESSES.name, name), addresses=tuple(addresses))
 
     async def _write_all(self, namespace: str, writes: Sequence[Write]) -> None:

@@ -69,7 +69,7 @@ class SavedCopy:
         if as_whole or not self._can_add(changes):
             self._save_whole(objects, heard_at, changes)
         else:
-            encoded = [_encode(name, kept) for name, kept in changes.items()]
+            encoded = [_encode(name, obj) for name, obj in changes.items()]
             write_private(self._changes_path, self._content(self._id, heard_at, encoded))
             self.has_changes = True
 
@@ -84,7 +84,7 @@ class SavedCopy:
     def _save_whole(
         self, objects: Mapping[Name, Object], heard_at: float, changes: Mapping[Name, Object | None]
     ) -> None:
-        changed = {n: None if kept is None else _encode(n, kept) for n, kept in changes.items()}
+        changed = {n: None if obj is None else _encode(n, obj) for n, obj in changes.items()}
         encoded, new_id = patched(self._encoded, changed), secrets.token_hex(8)
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(self._path, self._content(new_id, heard_at, encoded.values()))
@@ -101,7 +101,7 @@ class SavedCopy:
         try:
             saved = json.loads(path.read_bytes())
             if (saved["format"], saved["api"]) == (FORMAT, self._api_url):
-                objects = {Name(space, name): kept for space, name, kept in saved["objects"]}
+                objects = {Name(space, name): obj for space, name, obj in saved["objects"]}
                 return saved.get("id", ""), objects, float(saved["heard_at"])
         except OSError:
             pass
@@ -111,8 +111,8 @@ class SavedCopy:
         return None
 
 
-def _encode(name: Name, kept: Object | None) -> bytes:
-    return json.dumps((*name, kept)).encode()
+def _encode(name: Name, obj: Object | None) -> bytes:
+    return json.dumps((*name, obj)).encode()
 
 
 def _stamp_of(path: Path) -> tuple[int, int] | None:

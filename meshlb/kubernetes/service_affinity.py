@@ -17,20 +17,22 @@ from meshlb.kubernetes.translation.objects import HostIngress, Options, Rejected
 from meshlb.kubernetes.translation.pools import pool_of
 from meshlb.kubernetes.translation.shared_affinity import affinity_in
 
-_KEYS: Final = [
+_SHARING_ANNOTATIONS: Final = [
     SHARED_KEY,
     *(p + name for p in PREFIXES for name in ("session-cookie-domain", "upstream-hash-by")),
 ]
+_ServicePort = tuple[Name, str]
+_Creation = tuple[str, Name]  # The timestamp of an Ingress, and its name to break ties.
 
 
 class _Affinity(NamedTuple):
-    age: tuple[str, Name]
+    created: _Creation
     options: Options
 
-    def applies_to(self, host: str, age: tuple[str, Name]) -> bool:
+    def applies_to(self, host: str, created: _Creation) -> bool:
         rule = self.options["sticky"][0]
         if rule["by"] != "cookie":
-            return self.age < age or "shared" in rule
+            return self.created < created or "shared" in rule
         return "domain" in rule and f".{host}".endswith(f".{rule['domain'].lower()}")
 
 
@@ -39,55 +41,55 @@ class ServiceAffinities:
 
     def __init__(self) -> None:
         """Begin without objects."""
-        self._ports_of: dict[Name, set[tuple[Name, str]]] = {}
-        self._all: dict[tuple[Name, str], dict[Name, _Affinity]] = {}
-        self._oldest: dict[tuple[Name, str], _Affinity] = {}
-        self._touched: set[tuple[Name, str]] = set()
+        self._ports_of: dict[Name, set[_ServicePort]] = {}
+        self._candidates: dict[_ServicePort, dict[Name, _Affinity]] = {}
+        self._oldest: dict[_ServicePort, _Affinity] = {}
+        self._touched: set[_ServicePort] = set()
 
-    def read(self, name: Name, kept: Object | None) -> None:
+    def read(self, name: Name, obj: Object | None) -> None:
         """Read an object that has changed, for the next `update`; None if it was deleted."""
-        asked: dict[tuple[Name, str], _Affinity] = {}
-        if kept is not None and (options := _asked_by(kept)):
-            ports = ((Name(name.namespace, s), p) for s, p in services_in(kept["spec"]))
-            asked = dict.fromkeys(ports, _Affinity((kept["created"], name), options))
+        new: dict[_ServicePort, _Affinity] = {}
+        if obj is not None and (options := _affinity_of(obj)):
+            ports = ((Name(name.namespace, s), p) for s, p in services_in(obj["spec"]))
+            new = dict.fromkeys(ports, _Affinity((obj["created"], name), options))
         for port in self._ports_of.pop(name, ()):
-            del self._all[port][name]
+            del self._candidates[port][name]
             self._touched.add(port)
-        for port, affinity in asked.items():
+        for port, affinity in new.items():
             self._ports_of.setdefault(name, set()).add(port)
-            self._all.setdefault(port, {})[name] = affinity
+            self._candidates.setdefault(port, {})[name] = affinity
             self._touched.add(port)
 
     def update(self) -> set[Name]:
-        """Return the Services whose affinity the objects that were read have changed."""
+        """Apply the objects that were read, and return the Services whose affinity has changed."""
         touched, self._touched = self._touched, set()
         before = {port: self._oldest.pop(port, None) for port in touched}
         for port in touched:
-            if self._all[port]:
-                self._oldest[port] = min(self._all[port].values())
+            if self._candidates[port]:
+                self._oldest[port] = min(self._candidates[port].values())
             else:
-                del self._all[port]
+                del self._candidates[port]
         return {port[0] for port in touched if self._oldest.get(port) != before[port]}
 
-    def added_to(self, host: str, part: HostIngress, created: str) -> HostIngress:
-        """Return the part of an object with the affinity that its Services have at `host`."""
+    def added_to(self, host: str, ingress: HostIngress, created: str) -> HostIngress:
+        """Return `ingress` with the affinity that its Services have at `host`."""
         found: dict[tuple[str, str], Options] = {}
-        for name, port in set(services_in(part.spec)) if self._oldest else ():
-            service = Name(part.name.namespace, name)
-            ports = spellings_of(part.services.get(name, {}), port)
+        for name, port in set(services_in(ingress.spec)) if self._oldest else ():
+            service = Name(ingress.name.namespace, name)
+            ports = spellings_of(ingress.services.get(name, {}), port)
             for each in sorted(filter(None, (self._oldest.get((service, p)) for p in ports))):
-                if each.applies_to(host, (created, part.name)):
+                if each.applies_to(host, (created, ingress.name)):
                     found.setdefault((name, port), each.options)
-        return replace(part, affinity=found) if found else part
+        return replace(ingress, affinity=found) if found else ingress
 
 
-def _asked_by(kept: Object) -> Options:
-    annotations = kept["annotations"]
-    if len(annotations) > ANNOTATIONS_MAX or annotations.keys().isdisjoint(_KEYS):
+def _affinity_of(obj: Object) -> Options:
+    raw = obj["annotations"]
+    if len(raw) > ANNOTATIONS_MAX or raw.keys().isdisjoint(_SHARING_ANNOTATIONS):
         return {}
-    asked = Annotations(annotations, {})
+    annotations = Annotations(raw, {})
     try:
-        pool = pool_of(asked)
+        pool = pool_of(annotations)
     except RejectedError:
         return {}
-    return affinity_in(pool) if "sticky" in pool and not asked.flag("canary") else {}
+    return affinity_in(pool) if "sticky" in pool and not annotations.flag("canary") else {}

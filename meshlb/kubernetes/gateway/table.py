@@ -75,7 +75,7 @@ def _covers(match: Options, route: RouteEntry, start: str) -> bool:
     if "*" in text:
         return start.startswith(text.rstrip("*"))
     if route.is_exact:
-        return locations.takes(match, start)
+        return locations.matches(match, start)
     if "path_regex" in match:
         plain = _plain_expression(match["path_regex"])
         return plain is not None and start.lower().startswith(plain[1].lower())

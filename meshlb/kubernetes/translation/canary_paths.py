@@ -29,7 +29,7 @@ def add_canaries(host: Host) -> None:
         by_service.setdefault(each.service, []).append(each)
     taken: dict[object, Name] = {}
     for canary in host.canaries:
-        wishes, paths, unused = canary_of(canary.asked), canary.paths, []
+        wishes, paths, unused = canary_of(canary.annotations), canary.paths, []
         if not paths and (default := canary.ingress.spec.get("defaultBackend")):
             paths = [IngressPath("/", PREFIX, default)]
         for path in paths:
@@ -42,10 +42,10 @@ def add_canaries(host: Host) -> None:
                 fault = _merge(host, canary, wishes, path, by_service[primary.service])
             if fault:
                 unused.append(Finding(f"path {path.text}", f"{fault}; the canary is left out"))
-                canary.asked.add(unused[-1])
+                canary.annotations.add(unused[-1])
         if unused and len(unused) == len(paths):
             host.draft.rejected[canary.name] = unused[0]
-        host.draft.findings[canary.name] = canary.asked.findings
+        host.draft.findings[canary.name] = canary.annotations.findings
 
 
 def _fault_of_canary(
@@ -84,7 +84,7 @@ def _merge(
                 return str(error)
         if pools[owner.name] != each.target["pool"]:
             each.canary = wishes, pools[owner.name]
-    for name in canary.asked.differing(primaries[0].owner.asked):
+    for name in canary.annotations.differing(primaries[0].owner.annotations):
         if "canary" not in name:
-            canary.asked.note(name, f"a canary has the settings of {primaries[0].owner.name}")
+            canary.annotations.note(name, f"a canary has the settings of {primaries[0].owner.name}")
     return ""

@@ -83,7 +83,8 @@ class HostObject:
         is_reviewed: bool = False,
     ) -> None:
         """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty."""
-        self.ingress, self.name, self.asked, self.rejected = ingress, ingress.name, asked, rejected
+        self.ingress, self.name = ingress, ingress.name
+        self.annotations, self.rejected = asked, rejected
         self.paths = list(locations.paths_in(ingress.spec))
         self.policy = Policy()
         self.service: LoginService | None = None
@@ -95,7 +96,7 @@ class HostObject:
 
     def rewrites(self, text: str) -> bool:
         """Return whether the object rewrites the requests for a path."""
-        return self.asked.text("rewrite-target") not in ("", text)
+        return self.annotations.text("rewrite-target") not in ("", text)
 
     def wants_expression(self, text: str) -> bool:
         """Return whether the object asks for a path to be a regular expression."""
@@ -104,7 +105,7 @@ class HostObject:
     @cached_property
     def pool(self) -> Options:
         """The options of its pools."""
-        return pool_of(self.asked, is_reviewed=self._is_reviewed)
+        return pool_of(self.annotations, is_reviewed=self._is_reviewed)
 
     def pool_at(self, path: IngressPath) -> Options:
         """Return the options of the pool for one of its paths."""
@@ -114,16 +115,16 @@ class HostObject:
     def guards(self) -> bool:
         """Whether ingress-nginx refuses some clients at its paths."""
         return bool(
-            any(map(self.asked.text, _GUARDS))
-            or may_refuse(self.asked.text("configuration-snippet"))
-            or self.asked.unenforced
+            any(map(self.annotations.text, _GUARDS))
+            or may_refuse(self.annotations.text("configuration-snippet"))
+            or self.annotations.unenforced
             or self.service
         )
 
     @cached_property
     def guards_host(self) -> bool:
         """Whether ingress-nginx applies a restriction of this object to the whole host."""
-        text = self.asked.text
+        text = self.annotations.text
         return bool(text("auth-tls-secret") or may_refuse(text("server-snippet")))
 
 
@@ -179,10 +180,10 @@ class Host:
 
     def first_with(self, name: str) -> HostObject | None:
         """Return the oldest object with an annotation for the whole host; others get a note."""
-        having = [each for each in self.objects if each.asked.has(name)]
+        having = [each for each in self.objects if each.annotations.has(name)]
         for each in having[1:]:
-            if each.asked.text(name) != having[0].asked.text(name):
-                each.asked.add(Finding(name, f"that of {having[0].name} applies to the host"))
+            if each.annotations.text(name) != having[0].annotations.text(name):
+                each.annotations.add(Finding(name, f"that of {having[0].name} applies to the host"))
         return having[0] if having else None
 
     def is_exempt(self, location: Location, key: str) -> bool:

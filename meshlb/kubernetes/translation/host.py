@@ -80,8 +80,8 @@ def translate_host(
         pass
     for each in host.objects:
         if each.rejected is None and each.paths:
-            each.asked.note_unused()
-        host.draft.findings[each.name] = each.asked.findings
+            each.annotations.note_unused()
+        host.draft.findings[each.name] = each.annotations.findings
         if each.rejected is not None:
             host.draft.rejected[each.name] = each.rejected
     return host.draft
@@ -108,7 +108,7 @@ def _read(host: Host, ingress: HostIngress, rejected: Finding | None) -> None:
 
 
 def _read_annotations(host: Host, each: HostObject) -> None:
-    ingress, asked, surroundings = each.ingress, each.asked, host.surroundings
+    ingress, asked, surroundings = each.ingress, each.annotations, host.surroundings
     if ingress.fault:
         raise RejectedError("the object", ingress.fault)
     if host.config.fault:
@@ -144,13 +144,13 @@ def _read_tls(host: Host) -> None:
         policy = each.policy
         if each.ingress.spec.get(OTHER_TLS) and policy.wants_https and not policy.forces_https:
             advice = "is not in `tls`, so its clients are not redirected to HTTPS"
-            each.asked.add(Finding(f"host {host.name}", advice))
+            each.annotations.add(Finding(f"host {host.name}", advice))
 
 
 def _read_client_certificates(host: Host) -> None:
     """Read `auth-tls-*` from the oldest object that has it, in the host's first namespace."""
     oldest, owner = host.objects[0].name, None
-    for each in (each for each in host.objects if each.asked.has(SECRET)):
+    for each in (each for each in host.objects if each.annotations.has(SECRET)):
         if each.name.namespace != oldest.namespace and not host.surroundings.is_reviewed:
             advice = f"would apply to the whole host, but {oldest} is older; use another host"
             each.rejected = each.rejected or Finding(SECRET, advice)
@@ -159,37 +159,37 @@ def _read_client_certificates(host: Host) -> None:
     if owner is None or owner.rejected is not None:
         return
     for each in host.objects:
-        for name in each.asked.differing(owner.asked):
+        for name in each.annotations.differing(owner.annotations):
             if name.startswith("auth-tls-"):
                 advice = (
                     f"ignored, because {owner.name} decides about the host's client certificates"
                 )
-                each.asked.add(Finding(name, advice))
+                each.annotations.add(Finding(name, advice))
     try:
-        demands = ClientCertificates(owner.ingress, owner.asked, host.surroundings)
+        demands = ClientCertificates(owner.ingress, owner.annotations, host.surroundings)
     except RejectedError as error:
         owner.rejected = error.finding
         return
     host.certificates, host.draft.client_check = demands, demands.check
     if demands.for_tls and not (host.draft.has_tls or owner.policy.forces_https):
         advice = "the host is not in `tls`, so clients get in by plain HTTP without one"
-        owner.asked.note(SECRET, advice)
+        owner.annotations.note(SECRET, advice)
 
 
 def _read_aliases(host: Host) -> None:
     if (owner := host.first_with("server-alias")) is None:
         return
-    names = dict.fromkeys(owner.asked.text("server-alias").lower().replace(",", " ").split())
+    names = dict.fromkeys(owner.annotations.text("server-alias").lower().replace(",", " ").split())
     older = host.objects[: host.objects.index(owner) + 1]
     most = ALIASED_PATHS_MAX // max(1, sum(len(each.paths) for each in older)) - 1
     if len(names) > most:
-        owner.asked.add(Finding("server-alias", f"expected at most {max(most, 0)}; ignored"))
+        owner.annotations.add(Finding("server-alias", f"expected at most {max(most, 0)}; ignored"))
         return
     host.aliased_by = owner
     for name in names:
         if "*" in name.removeprefix("*.") or fault_of(RouteSettings, "host", name):
             advice = "expected a host name, or `*.` and a name; ignored"
-            owner.asked.add(Finding("server-alias", advice, name))
+            owner.annotations.add(Finding("server-alias", advice, name))
         elif name != host.name:
             host.aliases.append(name)
 

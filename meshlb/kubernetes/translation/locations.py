@@ -122,7 +122,7 @@ def order_of(text: str, match: Options, *, has_expressions: bool) -> tuple[bool,
     return is_exact, len(match.get("path", "")), ""
 
 
-def takes(match: Options, path: str) -> bool:
+def matches(match: Options, path: str) -> bool:
     """Return whether the options of `plain_match` or `regex_match` match a requested path."""
     if "path_regex" in match:
         return bool(path_expression_of(match["path_regex"]).matches(path.encode()))

@@ -22,17 +22,17 @@ def add_passthrough(host: Host) -> None:
     namespace = root.owner.name.namespace if root and host.name else None
     asking = []
     for each in host.objects:
-        if each.asked.flag("ssl-passthrough") and each.name.namespace != namespace:
+        if each.annotations.flag("ssl-passthrough") and each.name.namespace != namespace:
             advice = "needs a host, and a Service of this namespace at its path /; ignored"
-            each.asked.add(Finding("ssl-passthrough", advice))
-        elif each.asked.flag("ssl-passthrough") and each.rejected is None:
+            each.annotations.add(Finding("ssl-passthrough", advice))
+        elif each.annotations.flag("ssl-passthrough") and each.rejected is None:
             asking.append(each)
     if not (asking and root):
         return
     if obstacle := _obstacle_to_passthrough(host, root.owner.name.namespace):
         advice = f"{obstacle}, so the nodes terminate TLS and encrypt again"
         for each in asking:
-            each.asked.add(Finding("ssl-passthrough", advice))
+            each.annotations.add(Finding("ssl-passthrough", advice))
         _encrypt_again(host, root.owner)
     elif key := service_of(root.path):
         host.passed_to = root.owner
@@ -45,10 +45,10 @@ def _note_passthrough(host: Host, root: Location) -> None:
     advice = f"{root.owner.name} gets all TLS for the host, so only plain HTTP gets here"
     for each in host.locations:
         if each.target != root.target and not host.is_exempt(each, "no-tls-redirect-locations"):
-            each.owner.asked.add(Finding(f"path {each.path.text}", advice))
+            each.owner.annotations.add(Finding(f"path {each.path.text}", advice))
     if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool:
         advice = "limits, headers and sticky sessions apply only to plain HTTP"
-        root.owner.asked.add(Finding("ssl-passthrough", advice))
+        root.owner.annotations.add(Finding("ssl-passthrough", advice))
 
 
 def _obstacle_to_passthrough(host: Host, namespace: str) -> str:

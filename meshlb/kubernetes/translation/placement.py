@@ -36,7 +36,7 @@ def add_locations(host: Host) -> None:
             is_same = known.owner is each and known.target == location.target
             if known is not location and not is_same:
                 advice = f"{known.owner.name} already has this path; left out"
-                each.asked.add(Finding(f"path {location.path.text}", advice))
+                each.annotations.add(Finding(f"path {location.path.text}", advice))
     if () not in taken and (default := _default_location(host)):
         taken[()] = default
     host.locations = sorted(taken.values(), key=partial(_order_of, host), reverse=True)
@@ -88,7 +88,7 @@ def _default_location(host: Host) -> Location | None:
     for each in having:
         if each is not first:
             advice = f"{first.name} is older, and gets the other paths of the host; left out"
-            each.asked.add(Finding("defaultBackend", advice))
+            each.annotations.add(Finding("defaultBackend", advice))
     has_rules = bool(first.ingress.spec["rules"])
     if first not in having and not (host.name and first.policy.redirect):
         return None
@@ -113,12 +113,12 @@ def target_of(
     if "options" in path.backend and host.surroundings.is_reviewed:
         return dict(path.backend["options"])
     if (key := service_of(path)) is None:
-        each.asked.add(Finding(f"path {path.text}", _NOT_A_SERVICE))
+        each.annotations.add(Finding(f"path {path.text}", _NOT_A_SERVICE))
         return CLOSED
     try:
         target = {}
         if rewrites and each.rewrites(path.text):
-            target = locations.rewriting(each.asked.text("rewrite-target"), match)
+            target = locations.rewriting(each.annotations.text("rewrite-target"), match)
         if "redirect" not in target and key not in pools:
             pools[key] = host.surroundings.service_pool(each.ingress, *key, each.pool_at(path))
     except RejectedError as error:
@@ -148,7 +148,7 @@ def _settle_wildcards(host: Host) -> None:
             continue
         else:
             advice = "has no `use-regex`, so each `*` stands for any characters"
-        owner.asked.add(Finding(f"path {path.text}", advice))
+        owner.annotations.add(Finding(f"path {path.text}", advice))
 
 
 def _widen_guards(host: Host) -> None:
@@ -171,7 +171,7 @@ def _widen_guards(host: Host) -> None:
             wider = Location(owner, location.path, {"path": f"{text}*"}, broader.target)
             host.locations.insert(index + 1, wider)
             advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
-            owner.asked.add(Finding(f"path {text}", advice))
+            owner.annotations.add(Finding(f"path {text}", advice))
 
 
 def find_login_services(host: Host) -> None:
@@ -188,7 +188,7 @@ def _auth_of(host: Host, each: HostObject, service: LoginService) -> Options:
     """Return the `auth` for a service; one at a path of this host is asked directly."""
     if service.site == host.name:
         path = service.options["path"].replace("{target}", "/").partition("?")[0]
-        there = next((e for e in host.locations if locations.takes(e.match, path)), None)
+        there = next((e for e in host.locations if locations.matches(e.match, path)), None)
         is_exempt = there is not None and host.is_exempt(there, "no-auth-locations")
         if there is None or there.owner.rejected or (there.owner.service and not is_exempt):
             # The application itself might answer, and so let everybody in.

@@ -74,7 +74,7 @@ def _steps(
     earlier: list[RouteDraft] = []
     host.first_with(snippets.SERVER)
     if server := next((each for each in served if snippets.SERVER in each.snippets), None):
-        own, around = snippets.parted(server.snippets[snippets.SERVER])
+        own, around = snippets.split_at_pods(server.snippets[snippets.SERVER])
         waiting = [RouteDraft(server.name, "/", each) for each in own]
         rewritten = [*rewritten_locations(host, server)]
     by_patterns = server is not None and _opens_by_patterns(host, server)
@@ -88,7 +88,7 @@ def _steps(
             kept = [*_kept_refusals(server, waiting, location, by_patterns=by_patterns)]
             if kept or (location.match and any(snippets.hides(e.options, text) for e in earlier)):
                 advice = f"the `server-snippet` of {server.name} matches it too, and comes first"
-                owner.asked.add(Finding(f"path {text}", advice))
+                owner.annotations.add(Finding(f"path {text}", advice))
             yield None, ahead + kept
         try:
             routes = _routes_at(host, location, around)
@@ -124,7 +124,7 @@ def _opens_by_patterns(host: Host, server: HostObject) -> bool:
     nginx does not try them below a prefix with `^~`.
     """
     own = (each for each in host.objects if each.name.namespace == server.name.namespace)
-    return "^~" not in server.asked.text(snippets.SERVER) and any(
+    return "^~" not in server.annotations.text(snippets.SERVER) and any(
         each.wants_expression(path.text) for each in own for path in each.paths
     )
 
@@ -151,18 +151,18 @@ def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraf
     if (demands := host.certificates) is not None:
         yield from (RouteDraft(demands.owner, "/", each) for each in demands.for_all)
     for each in served:
-        if not (root := each.asked.text("app-root")) or root == "/":
+        if not (root := each.annotations.text("app-root")) or root == "/":
             continue
         try:
             options = redirect_to("app-root", root if root.startswith("/") else "$")
         except RejectedError:
-            each.asked.note("app-root", "expected a path without variables; ignored")
+            each.annotations.note("app-root", "expected a path without variables; ignored")
         else:
             options |= {"path": "/", "exact": True, "redirect_status": 302}
             yield RouteDraft(each.name, "/", options)
             for other in served[served.index(each) :]:
-                if other.asked.text("app-root") not in ("", root):
-                    other.asked.note("app-root", f"that of {each.name} applies to the host")
+                if other.annotations.text("app-root") not in ("", root):
+                    other.annotations.note("app-root", f"that of {each.name} applies to the host")
             break
 
 
@@ -200,13 +200,13 @@ def _at_all_names(host: Host, routes: Sequence[RouteDraft]) -> Iterator[RouteDra
 def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
     """Yield the route that redirects to the host from its name with or without `www.`."""
     name = host.name
-    owner = next((e for e in host.objects if not e.rejected and e.asked.flag(_TWIN)), None)
+    owner = next((e for e in host.objects if not e.rejected and e.annotations.flag(_TWIN)), None)
     twin = name.removeprefix("www.") if name.startswith("www.") else f"www.{name}"
     if owner and name and "*" not in name and not fault_of(RouteSettings, "host", twin):
         options = {**_to_https(host), "host": twin, "redirect": f"{scheme}://{name}"}
         yield RouteDraft(owner.name, "/", options)
     elif owner:
-        owner.asked.note(_TWIN, "needs a host without a wildcard; ignored")
+        owner.annotations.note(_TWIN, "needs a host without a wildcard; ignored")
 
 
 def _close_neighbours(host: Host) -> None:

@@ -32,7 +32,7 @@ def share_affinity(host: Host) -> None:
                 continue
             if host.surroundings.is_reviewed:
                 advice = f"has sticky sessions in {first.name}; use its pool to follow them here"
-                each.asked.add(Finding(f"service {key[0]}", advice))
+                each.annotations.add(Finding(f"service {key[0]}", advice))
             else:
                 each.inherited[key] = affinity_in(first.pool)
     for each in others:
@@ -45,7 +45,7 @@ def _keep_replaced_pools(host: Host, each: HostObject) -> None:
         if host.surroundings.is_replaced(each.ingress, *key, each.pool):
             del each.inherited[key]
             advice = "its pool is in the nodes' file, so it follows no other object's affinity"
-            each.asked.add(Finding(f"service {key[0]}", advice))
+            each.annotations.add(Finding(f"service {key[0]}", advice))
 
 
 def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:

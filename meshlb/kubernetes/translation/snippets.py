@@ -25,7 +25,7 @@ from meshlb.foreign_config.nginx.syntax import Directive, Files
 from meshlb.foreign_config.source import SourceLine, UnreadableError, printable
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.drafts import Location, services_in
-from meshlb.kubernetes.translation.locations import plain_beginning, takes
+from meshlb.kubernetes.translation.locations import matches, plain_beginning
 from meshlb.kubernetes.translation.objects import (
     Finding,
     HostIngress,
@@ -89,7 +89,7 @@ def routes_of(
     secure = _routes_for("https", name, ingress, asked, surroundings)
     if secure == plain:
         return plain
-    halves = {"http": parted(plain), "https": parted(secure)}
+    halves = {"http": split_at_pods(plain), "https": split_at_pods(secure)}
     return [
         {**route, "scheme": scheme}
         for half in (0, 1)
@@ -230,7 +230,7 @@ def _leads_to_pods(route: Options) -> bool:
     return route.get("pool") == _PODS
 
 
-def parted(snippet: list[Options]) -> tuple[list[Options], list[Options]]:
+def split_at_pods(snippet: list[Options]) -> tuple[list[Options], list[Options]]:
     """Split a `server-snippet`'s routes just before the first one that leads to the pods."""
     first = next((n for n, route in enumerate(snippet) if _leads_to_pods(route)), len(snippet))
     return snippet[:first], snippet[first:]
@@ -276,7 +276,7 @@ def overlaps(route: Options, location: Location) -> bool:
 def hides(route: Options, path: str) -> bool:
     """Return whether a `server-snippet` route matches by path, and would capture `path`."""
     is_by_path = "path_regex" in route or "*" not in route.get("path", "**/")[:-1]
-    return is_by_path and route.keys().isdisjoint(("also", "unless")) and takes(route, path)
+    return is_by_path and route.keys().isdisjoint(("also", "unless")) and matches(route, path)
 
 
 def combined(

@@ -51,21 +51,21 @@ VERDICT_PREFIX: Final = b"\xff"
 """The first byte of the keys of verdicts; no database has this number."""
 
 CLAIM_S_MAX: Final = 3.0
-"""How long a node waits for the verdict on a claim before it calls off the commit."""
+"""How long a node waits for the verdict on a claim before it aborts the commit."""
 
-CALLED_OFF_S: Final = 3600
-"""How long the verdict on a commit that was called off is kept.
+ABORTED_TTL_S: Final = 3600
+"""How long the verdict on a commit that was aborted is kept.
 
 The committing node may only be stalled, and must find the verdict when it resumes.
 """
 
-AT_A_TIME: Final = 512
+BATCH_MAX: Final = 512
 """Values of one commit that are changed at the same time.
 
 Other requests wait for some hundredths of a second meanwhile.
 """
 
-ASKED_MAX: Final = 8_192
+IN_FLIGHT_MAX: Final = 8_192
 """The most values that a node's commits change at once; each commit may always change one.
 
 A later commit changes fewer at a time. The limit is below that of consensus, so that no other
@@ -78,7 +78,7 @@ VERDICTS_MAX: Final = 4_096
 PAUSE_S_MAX: Final = 0.008
 """The longest pause before a claim is checked again."""
 
-_DONE, _CALLED_OFF = b"done", b"called off"
+_DONE, _ABORTED = b"done", b"called off"
 
 
 class _Claim(NamedTuple):
@@ -98,7 +98,7 @@ class _UndecidedError(MeshlbError):
 
 
 @dataclass(frozen=True, slots=True)
-class _Waiting:
+class _Job:
     """A change that waits for the verdict on a claim."""
 
     change: Change[Any]
@@ -107,10 +107,12 @@ class _Waiting:
     asker: Callable[[], bool] | None
 
 
-_NO: Final = (ChangedError, _UndecidedError)
+_CONFLICTS: Final = (ChangedError, _UndecidedError)
 """Errors that mean a write conflict, as does the answer False."""
 
-_Take: TypeAlias = Callable[[Any], None]
+_Callback: TypeAlias = Callable[[Any], None]
+_ReadSet: TypeAlias = Mapping[bytes, VersionedAnswer[Value | None]]
+"""The values that a transaction has read. Those that it has claimed have no version."""
 
 
 class Commits(ValueLayer[SharedValues]):
@@ -119,13 +121,13 @@ class Commits(ValueLayer[SharedValues]):
     def __init__(self, values: SharedValues) -> None:
         super().__init__(values)
         self._verdicts = RecentCache[bytes, bool](VERDICTS_MAX, unused_s=UNUSED_S)
-        self._met_at: dict[bytes, float] = {}
+        self._first_seen_at: dict[bytes, float] = {}
         """When this node first found a claim of each commit that has no verdict."""
-        self._waiting: dict[bytes, deque[_Waiting]] = {}
+        self._waiting: dict[bytes, deque[_Job]] = {}
         """The waiting changes by key, in their order."""
         self._releasing: set[trio.Event] = set()
         """End events of this node's commits whose claims have not been removed yet."""
-        self._asked = 0
+        self._in_flight = 0
         """Number of values that commits are changing now."""
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
@@ -156,25 +158,25 @@ class Commits(ValueLayer[SharedValues]):
     ) -> None:
         """See `SharedValues`; this layer is the one that resolves values."""
         assert resolve is None
-        waiting = _Waiting(change, take, since, ASKER.get())
+        job = _Job(change, take, since, ASKER.get())
         if key in self._waiting:
-            self._waiting[key].append(waiting)
+            self._waiting[key].append(job)
         else:
-            self._ask(key, waiting)
+            self._submit(key, job)
 
-    def _ask(self, key: bytes, asked: _Waiting) -> None:
+    def _submit(self, key: bytes, job: _Job) -> None:
         def take(answer: Any) -> None:
             if not isinstance(answer, _UndecidedError):
-                asked.take(answer)
+                job.take(answer)
             elif key in self._waiting:
-                self._waiting[key].append(asked)
+                self._waiting[key].append(job)
             else:
-                self._waiting[key] = deque([asked])
+                self._waiting[key] = deque([job])
                 trio.lowlevel.spawn_system_task(
-                    keep_running, "Redis server", self._wait, key, answer.commit
+                    keep_running, "Redis server", self._retry_waiting, key, answer.commit
                 )
 
-        self._values.change_soon(key, asked.change, take, since=asked.since, resolve=self._resolve)
+        self._values.change_soon(key, job.change, take, since=job.since, resolve=self._resolve)
 
     def _resolve(self, stored: Value) -> Value | None:
         """Return the value that `stored` stands for if it is a claim, or else `stored` itself.
@@ -191,7 +193,7 @@ class Commits(ValueLayer[SharedValues]):
         value = claim.after if verdict else claim.before
         return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
 
-    async def _wait(self, key: bytes, commit: bytes) -> None:
+    async def _retry_waiting(self, key: bytes, commit: bytes) -> None:
         """Resume the changes of `key` once the commit has a verdict, or the claim is gone."""
         error: Exception | None = None
         try:
@@ -201,36 +203,36 @@ class Commits(ValueLayer[SharedValues]):
         except Exception as bug:
             report_bug("Redis server")
             error = bug
-        for asked in self._waiting.pop(key):
+        for job in self._waiting.pop(key):
             with Contained("Redis server"):
                 if error is None:
-                    ASKER.set(asked.asker)  # This task runs only for the waiting changes.
-                    self._ask(key, asked)
+                    ASKER.set(job.asker)  # This task runs only for the waiting changes.
+                    self._submit(key, job)
                 else:
-                    asked.take(error)
+                    job.take(error)
 
     async def _look_for_verdict(self, commit: bytes) -> None:
         """Ask for the verdict once. A change that finds the claim again afterwards asks again."""
         now = trio.current_time()
-        is_late = now > self._met_at.setdefault(commit, now) + CLAIM_S_MAX
-        decide = self._deciding(_CALLED_OFF) if is_late else _read
+        is_late = now > self._first_seen_at.setdefault(commit, now) + CLAIM_S_MAX
+        decide = self._proposing(_ABORTED) if is_late else _read
         verdict = await self._values.change(VERDICT_PREFIX + commit, decide)
         if verdict is None:
             await trio.sleep(random.uniform(PAUSE_S_MAX / 8, PAUSE_S_MAX))
         else:
-            self._remember(commit, is_done=verdict.data == _DONE)
-        empty_if_over(self._met_at, VERDICTS_MAX)
+            self._cache_verdict(commit, is_done=verdict.data == _DONE)
+        empty_if_over(self._first_seen_at, VERDICTS_MAX)
 
-    def _remember(self, commit: bytes, *, is_done: bool) -> None:
-        self._met_at.pop(commit, None)
+    def _cache_verdict(self, commit: bytes, *, is_done: bool) -> None:
+        self._first_seen_at.pop(commit, None)
         self._verdicts.put(commit, is_done)
 
-    def _deciding(self, word: bytes) -> Change[Value]:
+    def _proposing(self, proposal: bytes) -> Change[Value]:
         """Return a change that gives a commit this verdict, unless it has one."""
-        expires_at_ms = 0 if word == _DONE else self.clock_ms() + CALLED_OFF_S * 1_000
+        expires_at_ms = 0 if proposal == _DONE else self.clock_ms() + ABORTED_TTL_S * 1_000
 
         def decide(present: Value | None) -> tuple[Value | None, Value]:
-            verdict = Value(word, expires_at_ms) if present is None else present
+            verdict = Value(proposal, expires_at_ms) if present is None else present
             return verdict, verdict
 
         return decide
@@ -268,10 +270,7 @@ class Commits(ValueLayer[SharedValues]):
         return {key: VersionedAnswer(await self.change(key, claim), None) for key in sorted(keys)}
 
     async def commit(
-        self,
-        commit: bytes,
-        seen: Mapping[bytes, VersionedAnswer[Value | None]],
-        after: Mapping[bytes, Value | None],
+        self, commit: bytes, seen: _ReadSet, after: Mapping[bytes, Value | None]
     ) -> bool:
         """Write the values in `after` atomically, unless a key in `seen` has changed.
 
@@ -287,25 +286,24 @@ class Commits(ValueLayer[SharedValues]):
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
         changed = {key: value for key, value in after.items() if value is not seen[key].answer}
-        others = [key for key in seen if key not in changed]
+        only_read = [key for key in seen if key not in changed]
         claimed = [key for key, (_, version) in seen.items() if version is None]
         if not changed and not claimed:
-            return len(others) == 1 or await self._are_as_seen(commit, others, seen)
+            return len(only_read) == 1 or await self._are_unchanged(commit, only_read, seen)
         if len(seen) == 1 and not claimed:
-            return await self._put(commit, seen, changed)
+            return await self._compare_and_set(commit, seen, changed)
         to_clear = [*{*changed, *claimed}]
         try:
             claims = {
                 key: _packed(_Claim(commit, seen[key].answer, value))
                 for key, value in changed.items()
             }
-            is_ready = await self._put(commit, seen, claims) and await self._are_as_seen(
-                commit, others, seen
-            )
+            is_prepared = await self._compare_and_set(commit, seen, claims)
+            is_prepared = is_prepared and await self._are_unchanged(commit, only_read, seen)
         except ValuesError:
             self.release_claims_soon(commit, to_clear, is_done=False)
             raise
-        is_done = is_ready and await self._conclude(commit)
+        is_done = is_prepared and await self._conclude(commit)
         self.release_claims_soon(commit, to_clear, is_done=is_done)
         return is_done
 
@@ -334,7 +332,7 @@ class Commits(ValueLayer[SharedValues]):
             return claim
 
         try:
-            answers = await self._ask_all(
+            answers = await self._run_all(
                 [
                     partial(self._values.change_soon, key, claiming(each), resolve=self._resolve)
                     for key, each in changes.items()
@@ -348,72 +346,66 @@ class Commits(ValueLayer[SharedValues]):
         return answers if is_done else None
 
     async def _conclude(self, commit: bytes) -> bool:
-        """Complete a commit whose claims are all written; return False if it was called off."""
+        """Complete a commit whose claims are all written; return False if it was aborted."""
         # Complete it even if the client has left: others wait for the verdict, and write after it.
         token = ASKER.set(None)
         try:
-            verdict = await self._values.change(VERDICT_PREFIX + commit, self._deciding(_DONE))
+            verdict = await self._values.change(VERDICT_PREFIX + commit, self._proposing(_DONE))
         finally:
             ASKER.reset(token)
         return verdict.data == _DONE
 
-    async def _put(
-        self,
-        commit: bytes,
-        seen: Mapping[bytes, VersionedAnswer[Value | None]],
-        values: Mapping[bytes, Value | None],
+    async def _compare_and_set(
+        self, commit: bytes, seen: _ReadSet, values: Mapping[bytes, Value | None]
     ) -> bool:
         """Write `values`, if their keys are still as they were seen; return whether they were."""
 
-        def put(key: bytes, value: Value | None, take: _Take) -> None:
-            answer, version = seen[key]
-            stored = _packed(_Claim(commit, answer, answer)) if version is None else answer
+        def put(key: bytes, value: Value | None, take: _Callback) -> None:
+            before, version = seen[key]
+            is_claimed = version is None
+            expected = _packed(_Claim(commit, before, before)) if is_claimed else before
 
-            def put_one(present: Value | None) -> tuple[Value | None, bool]:
-                if present != stored:
+            def swap(present: Value | None) -> tuple[Value | None, bool]:
+                if present != expected:
                     return present, False
-                return (present if value is answer else value), True
+                return (present if value is before else value), True
 
-            self._values.change_soon(key, put_one, take, since=version)
+            self._values.change_soon(key, swap, take, since=version)
 
-        asks = [partial(put, key, value) for key, value in values.items()]
-        return await self._ask_all(asks) is not None
+        calls = [partial(put, key, value) for key, value in values.items()]
+        return await self._run_all(calls) is not None
 
-    async def _are_as_seen(
-        self,
-        commit: bytes,
-        keys: Sequence[bytes],
-        seen: Mapping[bytes, VersionedAnswer[Value | None]],
-    ) -> bool:
-        return await self._put(commit, seen, {key: seen[key].answer for key in keys})
+    async def _are_unchanged(self, commit: bytes, keys: Sequence[bytes], seen: _ReadSet) -> bool:
+        return await self._compare_and_set(commit, seen, {key: seen[key].answer for key in keys})
 
-    async def _ask_all(self, asks: Sequence[Callable[[_Take], None]]) -> list[Any] | None:
-        """Submit `asks` in batches and return the answers; at a conflict, stop and return None.
+    async def _run_all(self, calls: Sequence[Callable[[_Callback], None]]) -> list[Any] | None:
+        """Submit `calls` in batches and return the answers; at a conflict, stop and return None.
 
         Raises:
             MeshlbError: one of them has failed.
         """
         found: list[Any] = []
         start = 0
-        while start < len(asks):
-            some = asks[start : start + min(AT_A_TIME, max(1, (ASKED_MAX - self._asked) // 2))]
-            start += len(some)
-            self._asked += len(some)
+        while start < len(calls):
+            room = max(1, (IN_FLIGHT_MAX - self._in_flight) // 2)
+            batch = calls[start : start + min(BATCH_MAX, room)]
+            start += len(batch)
+            self._in_flight += len(batch)
             try:
-                answers = await answers_of(some)
+                answers = await answers_of(batch)
             finally:
-                self._asked -= len(some)
+                self._in_flight -= len(batch)
             for answer in answers:
-                if isinstance(answer, Exception) and not isinstance(answer, _NO):
+                if isinstance(answer, Exception) and not isinstance(answer, _CONFLICTS):
                     raise answer
-            if any(answer is False or isinstance(answer, _NO) for answer in answers):
+            if any(answer is False or isinstance(answer, _CONFLICTS) for answer in answers):
                 return None
             found += answers
         return found
 
     def release_claims_soon(self, commit: bytes, keys: Sequence[bytes], *, is_done: bool) -> None:
         """Replace the claims of a commit with values, in a task of its own."""
-        self._remember(commit, is_done=is_done)
+        self._cache_verdict(commit, is_done=is_done)
         end = trio.Event()
         self._releasing.add(end)
         trio.lowlevel.spawn_system_task(
@@ -433,7 +425,7 @@ class Commits(ValueLayer[SharedValues]):
             return present, True
 
         try:
-            await self._ask_all([partial(self._values.change_soon, key, release) for key in keys])
+            await self._run_all([partial(self._values.change_soon, key, release) for key in keys])
             if is_done:
                 await self._values.change(VERDICT_PREFIX + commit, lambda present: (None, None))
         except ValuesError:

@@ -20,13 +20,13 @@ from meshlb.kubernetes.gateway.objects import (
     RouteParent,
 )
 from meshlb.kubernetes.ingresses import IngressFindings
-from meshlb.kubernetes.kinds import HTTP_ROUTES, INGRESSES, Name, gateway_places
+from meshlb.kubernetes.kinds import HTTP_ROUTES, INGRESSES, Name, gateway_scopes
 from meshlb.kubernetes.mirror import Mirror, WatchScope
 from meshlb.kubernetes.reports import IngressReports
 
 Answer = Callable[[httpx.Request], Awaitable[httpx.Response | None]]
 OWN, NAME = "meshlb.io/gateway", Name("shop", "app")
-PLACES = [(INGRESSES, ""), *gateway_places(())]
+PLACES = [(INGRESSES, ""), *gateway_scopes(())]
 
 
 def refusal(code: int, retry_after: str = "", **details: Any) -> httpx.Response:

@@ -197,7 +197,7 @@ async def test_an_object_that_fails_at_the_start_closes_only_its_own_paths(
 @pytest.mark.parametrize(
     ("kind", "function"),
     [
-        ("ingress", "controller._places"),
+        ("ingress", "controller._watch_scopes"),
         ("ingress", "mirror.Mirror.get"),
         ("route", "controller._is_served"),
         ("route", "gateway.index.GatewayIndex.put"),
@@ -311,7 +311,7 @@ async def test_a_watch_that_fails_is_reported_and_loses_no_change(
         assert (cluster.answers("faulty.test"), cluster.mirror.fault) == (["new"], "")
 
 
-@pytest.mark.parametrize("function", ["controller._places", "mirror.Mirror.unlisted"])
+@pytest.mark.parametrize("function", ["controller._watch_scopes", "mirror.Mirror.unlisted"])
 async def test_an_access_rule_that_comes_with_the_default_class_closes_a_held_host(
     autojump_clock, cluster, monkeypatch, function
 ):

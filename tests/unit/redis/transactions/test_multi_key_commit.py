@@ -40,7 +40,7 @@ class Counting(ValuesInMemory):
 
 
 async def test_many_commits_leave_others_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commits, "ASKED_MAX", 100)
+    monkeypatch.setattr(commits, "IN_FLIGHT_MAX", 100)
     values = Counting()
     shared = Commits(values)
     names = [[b"%d:%d" % (number, each) for each in range(200)] for number in range(20)]
