@@ -66,9 +66,9 @@ class History:
             step()
             self.cluster.run(self.rng.choice((0.1, 1.0, 4.0)))
         self.settle()
-        for place in range(len(self.hosts)):
+        for index in range(len(self.hosts)):
             for key in self.known:
-                self.read(place, key)
+                self.read(index, key)
         return self.faults
 
     # Clients -----------------------------------------------------------------------------
@@ -76,15 +76,15 @@ class History:
     def write(self) -> None:
         """Clients write through machines that run."""
         for _ in range(self.rng.choice((1, 4))):
-            up = [place for place, host in enumerate(self.hosts) if host.is_up]
+            up = [index for index, host in enumerate(self.hosts) if host.is_up]
             if not up:
                 return
             self.writes += 1
             key, data = self.rng.choice(KEYS), b"%d" % self.writes
-            place = self.rng.choice(up)
-            answer = self.cluster.put(place, key, data)
+            index = self.rng.choice(up)
+            answer = self.cluster.put(index, key, data)
             self.tell(
-                f"{self.world.now:6.1f} s    {self.hosts[place].name} {key!r}={data!r}: {answer}"
+                f"{self.world.now:6.1f} s    {self.hosts[index].name} {key!r}={data!r}: {answer}"
             )
             known = self.known.setdefault(key, set())
             if answer is True:
@@ -93,12 +93,12 @@ class History:
             if answer is not True and not known - {data}:
                 known.add(b"")
 
-    def read(self, place: int, key: bytes) -> None:
+    def read(self, index: int, key: bytes) -> None:
         """What a machine says of a key is what may be there."""
-        answer = self.cluster.get(place, key)
+        answer = self.cluster.get(index, key)
         found = b"" if answer is None else answer
         if found not in self.known[key]:
-            at = self.hosts[place].name
+            at = self.hosts[index].name
             self.faults.append(f"{at} says {answer!r} of {key!r}, and not {self.known[key]}")
 
     # What happens to machines ------------------------------------------------------------
@@ -111,8 +111,8 @@ class History:
 
     def settle(self) -> bool:
         """All machines run until all is well. Where it is not, an operator forgets who is gone."""
-        for place in range(len(self.hosts)):
-            self.cluster.boot(place)
+        for index in range(len(self.hosts)):
+            self.cluster.boot(index)
         self.cluster.run(SETTLED_S)
         if not self.is_well():
             names = {host.name for host in self.hosts}
@@ -132,11 +132,11 @@ class History:
 
     def stop_all(self) -> None:
         """All stop, as for the night, and some start again."""
-        for place in range(len(self.hosts)):
-            self.cluster.kill(place)
-        for place in range(len(self.hosts)):
+        for index in range(len(self.hosts)):
+            self.cluster.kill(index)
+        for index in range(len(self.hosts)):
             if self.rng.random() < 0.7:
-                self.cluster.boot(place)
+                self.cluster.boot(index)
                 self.cluster.run(self.rng.choice((0.0, 1.0)))
 
     def start(self) -> None:
@@ -149,40 +149,40 @@ class History:
 
     def rename(self) -> None:
         """A machine starts under another name."""
-        place = self.rng.randrange(len(self.hosts))
-        self.cluster.kill(place)
-        self.cluster.rename(place, self.new_name())
-        self.cluster.boot(place)
+        index = self.rng.randrange(len(self.hosts))
+        self.cluster.kill(index)
+        self.cluster.rename(index, self.new_name())
+        self.cluster.boot(index)
 
     def rename_all(self) -> None:
         """All do."""
-        for place in range(len(self.hosts)):
-            self.cluster.kill(place)
-        for place in range(len(self.hosts)):
-            self.cluster.rename(place, self.new_name())
-        for place in range(len(self.hosts)):
-            self.cluster.boot(place)
+        for index in range(len(self.hosts)):
+            self.cluster.kill(index)
+        for index in range(len(self.hosts)):
+            self.cluster.rename(index, self.new_name())
+        for index in range(len(self.hosts)):
+            self.cluster.boot(index)
             self.cluster.run(self.rng.choice((0.0, 0.5)))
 
     def replace(self) -> None:
         """A machine loses its disk, and keeps its name."""
         if self.size > 1 and self.settle():
-            place = self.rng.randrange(len(self.hosts))
-            self.cluster.kill(place)
-            self.hosts[place].disk = Disk()
-            self.cluster.boot(place)
+            index = self.rng.randrange(len(self.hosts))
+            self.cluster.kill(index)
+            self.hosts[index].disk = Disk()
+            self.cluster.boot(index)
             self.cluster.run(SETTLED_S)
 
     def retire(self) -> None:
         """A machine goes for good, and another one comes."""
         if self.size > 1 and self.settle():
-            place = self.rng.randrange(len(self.hosts))
-            self.cluster.kill(place)
-            self.retired.append(self.hosts[place])
+            index = self.rng.randrange(len(self.hosts))
+            self.cluster.kill(index)
+            self.retired.append(self.hosts[index])
             name = NodeName(self.new_name())
-            new = self.hosts[place] = self.world.hosts[name] = Host(name, self.world)
+            new = self.hosts[index] = self.world.hosts[name] = Host(name, self.world)
             new.on_effect = self.cluster.on_effect
-            self.cluster.boot(place)
+            self.cluster.boot(index)
             self.cluster.run(SETTLED_S)
 
     def find_again(self) -> None:
@@ -199,10 +199,10 @@ class History:
         """All but one machine, which is off, are set up anew, and go on without it."""
         if self.size < 3 or not self.settle():
             return
-        for place in range(len(self.hosts)):
-            self.cluster.kill(place)
+        for index in range(len(self.hosts)):
+            self.cluster.kill(index)
         off = self.rng.randrange(len(self.hosts))
-        others = [host for place, host in enumerate(self.hosts) if place != off]
+        others = [host for index, host in enumerate(self.hosts) if index != off]
         for host in others:
             host.disk = Disk()
         self.world.members.clear()
@@ -211,11 +211,11 @@ class History:
         for known in self.known.values():  # Until one that was off brings back what it has.
             known.update(b"%d" % number for number in range(self.writes + 1))
             known.add(b"")
-        places = [place for place in range(len(self.hosts)) if place != off]
+        indexes = [index for index in range(len(self.hosts)) if index != off]
         for key in self.rng.sample(KEYS, 2):
             self.writes += 1
             data = b"%d" % self.writes
-            if self.cluster.put(self.rng.choice(places), key, data) is not True:
+            if self.cluster.put(self.rng.choice(indexes), key, data) is not True:
                 self.faults.append("a cluster that was begun anew does not write")
             self.known[key] = {data}
 

@@ -57,76 +57,76 @@ class Cluster:
     def run(self, for_s: float) -> None:
         self.world.pass_time(for_s)
 
-    def change(self, place: int, key: bytes, change: Change[Any]) -> Any:
+    def change(self, index: int, key: bytes, change: Change[Any]) -> Any:
         self.token += 1
-        self.hosts[place].ask(self.token, key, change)
+        self.hosts[index].ask(self.token, key, change)
         self.world.pass_time(6.0, lambda: self.token in self.answers)
         return self.answers[self.token]
 
-    def put(self, place: int, key: bytes, data: bytes | None, lasts_s: float = 0.0) -> Any:
+    def put(self, index: int, key: bytes, data: bytes | None, lasts_s: float = 0.0) -> Any:
         ends_ms = self.world.wall_ms() + round(lasts_s * 1000) if lasts_s else 0
         value = None if data is None else Value(data, ends_ms)
-        return self.change(place, key, lambda old: (value, True))
+        return self.change(index, key, lambda old: (value, True))
 
-    def get(self, place: int, key: bytes) -> Any:
-        return self.change(place, key, lambda old: (old, None if old is None else old.data))
+    def get(self, index: int, key: bytes) -> Any:
+        return self.change(index, key, lambda old: (old, None if old is None else old.data))
 
-    def has_lease(self, place: int, key: bytes) -> bool:
+    def has_lease(self, index: int, key: bytes) -> bool:
         """Whether a member now tells the value that it has without asking anybody."""
-        values = self.hosts[place].values
+        values = self.hosts[index].values
         if values is None or values.machine.leased(key, self.world.now) is None:
             return False
         values.known(key)  # A client's read renews the lease.
         return True
 
-    def voters(self, place: int) -> list[NodeName]:
-        machine = self.hosts[place].machine
+    def voters(self, index: int) -> list[NodeName]:
+        machine = self.hosts[index].machine
         assert machine is not None
         return list(machine._member.quorum.names)
 
-    def stores(self, place: int) -> set[int]:
+    def stores(self, index: int) -> set[int]:
         """By which the voters are known."""
-        machine = self.hosts[place].machine
+        machine = self.hosts[index].machine
         assert machine is not None
         return set(machine._member.quorum.by_store)
 
-    def give_up(self, place: int, name: str) -> None:
+    def give_up(self, index: int, name: str) -> None:
         """An operator tells a member that another one will not come back."""
-        values = self.hosts[place].values
+        values = self.hosts[index].values
         assert values is not None
         values.give_up(NodeName(name))
 
-    def rename(self, place: int, name: str) -> None:
+    def rename(self, index: int, name: str) -> None:
         """Start a machine that is down under another name."""
-        self.hosts[place] = self.world.rename(self.hosts[place], name)
+        self.hosts[index] = self.world.rename(self.hosts[index], name)
 
-    def boot(self, *places: int) -> None:
-        for place in places:
-            self.world.boot(self.hosts[place])
+    def boot(self, *indexes: int) -> None:
+        for index in indexes:
+            self.world.boot(self.hosts[index])
 
-    def kill(self, *places: int) -> None:
-        for place in places:
-            self.world.kill(self.hosts[place])
+    def kill(self, *indexes: int) -> None:
+        for index in indexes:
+            self.world.kill(self.hosts[index])
 
-    def cut(self, places: list[int], for_s: float) -> None:
-        self.world.cut_off([self.hosts[place] for place in places], for_s)
+    def cut(self, indexes: list[int], for_s: float) -> None:
+        self.world.cut_off([self.hosts[index] for index in indexes], for_s)
         self.run(2.0)  # Streams break, and who is alone takes notice.
 
     def heal(self) -> None:
         self.run(10.0)
 
 
-def fill(cluster: Cluster, place: int, *, writer: int) -> Any:
+def fill(cluster: Cluster, index: int, *, writer: int) -> Any:
     """Fill a disk, and return the answer to the write that shows it."""
-    cluster.hosts[place].disk.is_full = True
-    answer = cluster.put(writer, b"other", b"%d" % place)
+    cluster.hosts[index].disk.is_full = True
+    answer = cluster.put(writer, b"other", b"%d" % index)
     cluster.run(0.3)
     return answer
 
 
-def restart(cluster: Cluster, *places: int) -> None:
-    for place in places:
-        cluster.kill(place)
-    for place in places:
-        cluster.boot(place)
+def restart(cluster: Cluster, *indexes: int) -> None:
+    for index in indexes:
+        cluster.kill(index)
+    for index in indexes:
+        cluster.boot(index)
     cluster.run(1.5)

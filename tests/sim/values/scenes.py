@@ -42,7 +42,7 @@ def a_value_is_deleted_and_forgotten_while_a_member_has_no_vote() -> None:
     assert cluster.hosts[1].disk.records == {}
     cluster.run(8.0)
     assert cluster.voters(0) == ["n0", "n1", "n2", "n3"]
-    assert [cluster.get(place, b"k") for place in range(4)] == [None] * 4
+    assert [cluster.get(index, b"k") for index in range(4)] == [None] * 4
 
 
 def all_machines_lose_power_as_a_client_is_answered() -> None:
@@ -50,10 +50,10 @@ def all_machines_lose_power_as_a_client_is_answered() -> None:
     cluster.world.flush_s = 0.05
     for data in (b"1", b"2", b"3", b"4"):  # By chance a disk may be as quick as the network.
         assert cluster.put(0, b"k", data) is True
-        for place in range(3):
-            cluster.kill(place)
-        for place in range(3):
-            cluster.boot(place)
+        for index in range(3):
+            cluster.kill(index)
+        for index in range(3):
+            cluster.boot(index)
         cluster.run(3.0)
         assert cluster.get(1, b"k") == data
 

@@ -49,9 +49,9 @@ def test_an_outdated_voter_brings_back_no_deleted_value_and_votes_again(
     assert cluster.put(0, b"deleted", None) is True
     churn(cluster)
     assert [list(host.disk.records) for host in cluster.hosts[:2]] == [[b"stays"]] * 2
-    for place in absent:
-        cluster.boot(place)
-        assert cluster.get(place, b"deleted") is None
+    for index in absent:
+        cluster.boot(index)
+        assert cluster.get(index, b"deleted") is None
         cluster.run(5.0)
         assert cluster.voters(0) == voters
     assert cluster.stores(0) == stores

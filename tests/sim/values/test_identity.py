@@ -1,4 +1,4 @@
-"""Who a member is, and to which cluster it belongs, follows from what was agreed on alone."""
+"""A voter and its cluster are identified by the agreed state on its disk, not by its name."""
 
 import copy
 
@@ -8,6 +8,7 @@ from meshlb.errors import NoMajorityError
 from tests.sim.values.disk import Disk
 from tests.sim.values.machines import faults_of
 from tests.sim.values.scene import Cluster
+from tests.sim.values.world import Host
 
 KEYS = [b"k%d" % number for number in range(12)]
 
@@ -16,9 +17,17 @@ def stop_all(cluster: Cluster) -> None:
     cluster.kill(*range(len(cluster.hosts)))
 
 
+def start_new_cluster(cluster: Cluster, hosts: list[Host]) -> None:
+    for host in hosts:
+        host.disk = Disk()
+    cluster.world.members.clear()
+    cluster.world.begin(hosts)
+    cluster.run(3.0)
+
+
 def boot_all(cluster: Cluster, apart_s: float = 0.0) -> None:
-    for place in range(len(cluster.hosts)):
-        cluster.boot(place)
+    for index in range(len(cluster.hosts)):
+        cluster.boot(index)
         cluster.run(apart_s)
 
 
@@ -31,31 +40,31 @@ def test_members_that_all_have_other_names_keep_their_values(
     cluster = Cluster(count, mode=mode)
     for key in KEYS:
         assert cluster.put(0, key, key) is True
-    for names in ("host", "n", "other"):
+    for prefix in ("host", "n", "other"):
         stop_all(cluster)
-        for place in range(count):
-            cluster.rename(place, f"{names}{place}")
+        for index in range(count):
+            cluster.rename(index, f"{prefix}{index}")
         boot_all(cluster, apart_s)
         cluster.run(8.0)
-        assert cluster.voters(0) == [f"{names}{place}" for place in range(count)]
+        assert cluster.voters(0) == [f"{prefix}{index}" for index in range(count)]
         assert [cluster.get(count - 1, key) for key in KEYS] == KEYS
         assert cluster.put(0, KEYS[0], KEYS[0]) is True
 
 
-def test_names_that_are_set_back_before_all_are_there_leave_everything_as_it_was() -> None:
+def test_undoing_a_partial_rename_keeps_the_voters_and_values() -> None:
     cluster = Cluster(3, mode="strict")
     assert cluster.put(0, b"k", b"v") is True
     voters, stores = cluster.voters(0), cluster.stores(0)
     stop_all(cluster)
-    for place in (0, 1):
-        cluster.rename(place, f"host{place}")
-        cluster.boot(place)
+    for index in (0, 1):
+        cluster.rename(index, f"host{index}")
+        cluster.boot(index)
     cluster.run(10.0)
-    assert isinstance(cluster.get(0, b"k"), NoMajorityError), "n2 may be there, and know better"
-    for place in (0, 1):
-        cluster.kill(place)
-        cluster.rename(place, f"n{place}")
-        cluster.boot(place)
+    assert isinstance(cluster.get(0, b"k"), NoMajorityError), "n2 may have a newer value"
+    for index in (0, 1):
+        cluster.kill(index)
+        cluster.rename(index, f"n{index}")
+        cluster.boot(index)
     cluster.run(4.0)
     assert cluster.get(0, b"k") == b"v"
     assert (cluster.voters(0), cluster.stores(0)) == (voters, stores)
@@ -63,11 +72,11 @@ def test_names_that_are_set_back_before_all_are_there_leave_everything_as_it_was
 
 def test_members_get_other_names_one_after_another_while_clients_write() -> None:
     cluster = Cluster(3, mode="strict")
-    for place in range(3):
-        assert cluster.put((place + 1) % 3, KEYS[place], b"v") is True
-        cluster.kill(place)
-        cluster.rename(place, f"host{place}")
-        cluster.boot(place)
+    for index in range(3):
+        assert cluster.put((index + 1) % 3, KEYS[index], b"v") is True
+        cluster.kill(index)
+        cluster.rename(index, f"host{index}")
+        cluster.boot(index)
         cluster.run(5.0)
     assert cluster.voters(0) == ["host0", "host1", "host2"]
     assert [cluster.get(2, key) for key in KEYS[:3]] == [b"v"] * 3
@@ -77,7 +86,7 @@ def test_a_copy_under_another_name_does_not_vote_for_the_machine_that_it_was_cop
     cluster = Cluster(3, mode="strict", later=1)
     assert cluster.put(0, b"k", b"old") is True
     cluster.hosts[3].disk = copy.deepcopy(cluster.hosts[0].disk)
-    cluster.cut([1, 3], 30.0)
+    cluster.cut([1, 3], for_s=30.0)
     cluster.boot(3)
     cluster.run(8.0)
     assert cluster.put(0, b"k", b"new") is True
@@ -86,44 +95,34 @@ def test_a_copy_under_another_name_does_not_vote_for_the_machine_that_it_was_cop
 
 @pytest.mark.parametrize("mode", ["available", "strict"])
 @pytest.mark.parametrize("seed", range(4))
-def test_who_was_off_while_the_others_began_anew_undoes_nothing(mode: str, seed: int) -> None:
+def test_a_member_of_an_earlier_cluster_overwrites_no_new_value(mode: str, seed: int) -> None:
     cluster = Cluster(3, mode=mode, seed=seed)
     cluster.give_up(0, "nobody")
     for key in KEYS:
         assert cluster.put(0, key, b"old") is True
-    for _ in range(3):  # The list gets a greater number with each change.
+    for _ in range(3):  # Each new disk raises the version of the old list of voters.
         cluster.kill(2)
         cluster.hosts[2].disk = Disk()
         cluster.boot(2)
         cluster.run(4.0)
     stop_all(cluster)
-    for place in (0, 1):
-        cluster.hosts[place].disk = Disk()
-    cluster.world.members.clear()
-    cluster.world.begin(cluster.hosts[:2])
-    cluster.run(3.0)
+    start_new_cluster(cluster, cluster.hosts[:2])
     for key in KEYS[1:]:
         assert cluster.put(0, key, b"new") is True
     cluster.boot(2)
     cluster.run(10.0)
     assert cluster.voters(1) == ["n0", "n1", "n2"]
-    for place in range(3):
-        assert [cluster.get(place, key) for key in KEYS[1:]] == [b"new"] * (len(KEYS) - 1)
-        assert cluster.get(place, KEYS[0]) == b"old", "nobody else knew that key"
-    aside = cluster.hosts[2].disk.aside
-    assert {key: record.value.data for key, record in aside.items()} == dict.fromkeys(
-        KEYS[1:], b"old"
-    )
+    for index in range(3):
+        assert [cluster.get(index, key) for key in KEYS[1:]] == [b"new"] * (len(KEYS) - 1)
+        assert cluster.get(index, KEYS[0]) == b"old", "nobody else knew that key"
+    set_aside = {key: record.value.data for key, record in cluster.hosts[2].disk.aside.items()}
+    assert set_aside == dict.fromkeys(KEYS[1:], b"old")
 
 
 def test_one_that_returns_from_an_earlier_cluster_does_not_take_the_majority_away() -> None:
     cluster = Cluster(5, mode="strict")
     stop_all(cluster)
-    for place in range(3):
-        cluster.hosts[place].disk = Disk()
-    cluster.world.members.clear()
-    cluster.world.begin(cluster.hosts[:3])
-    cluster.run(3.0)
+    start_new_cluster(cluster, cluster.hosts[:3])
     assert cluster.put(0, b"k", b"v") is True
     cluster.boot(3)
     for _ in range(20):
@@ -135,9 +134,7 @@ def test_one_that_returns_from_an_earlier_cluster_does_not_take_the_majority_awa
 def test_two_clusters_with_a_majority_each_stay_apart() -> None:
     cluster = Cluster(3, mode="strict", later=3)
     cluster.world.cut_off(cluster.hosts[:3], 5.0)
-    cluster.world.members.clear()
-    cluster.world.begin(cluster.hosts[3:])
-    cluster.run(3.0)
+    start_new_cluster(cluster, cluster.hosts[3:])
     assert cluster.put(0, b"k", b"one") is True
     assert cluster.put(3, b"k", b"other") is True
     cluster.run(10.0)
@@ -150,17 +147,17 @@ def test_two_clusters_with_a_majority_each_stay_apart() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_reads_keep_no_value_out_that_a_member_brings_back(seed: int) -> None:
+def test_reading_a_missing_key_does_not_block_the_value_of_a_returning_member(seed: int) -> None:
     cluster = Cluster(3, mode="strict", seed=seed)
-    cluster.cut([0], 20.0)
+    cluster.cut([0], for_s=20.0)
     for key in KEYS:
         assert cluster.put(1, key, b"v") is True
     cluster.give_up(0, "n1")
     cluster.give_up(0, "n2")
     cluster.run(4.0)
-    for step in range(4_000):
-        read = 1_000 + step, KEYS[step % len(KEYS)], lambda value: (value, None)
-        cluster.world.at(18.0 + step * 0.002, cluster.hosts[0].ask, *read)
+    for step in range(4_000):  # n0 reads every 2 ms while the partition heals.
+        at_s, token, key = 18.0 + step * 0.002, 1_000 + step, KEYS[step % len(KEYS)]
+        cluster.world.at(at_s, cluster.hosts[0].ask, token, key, lambda value: (value, None))
     cluster.run(30.0)
     assert [cluster.get(0, key) for key in KEYS] == [b"v"] * len(KEYS)
 

@@ -26,12 +26,12 @@ def test_a_minority_goes_on_with_what_it_has_and_both_sides_agree_after_the_cut(
     assert cluster.get(0, b"many") == b"old"
     assert cluster.put(0, b"many", b"later, of the minority") is True
     cluster.heal()
-    for place in range(3):
-        assert cluster.get(place, b"few") == b"of the minority"
-        assert cluster.get(place, b"new") == b"of the minority"
-        assert cluster.get(place, b"both") == b"of the majority"
-        assert cluster.get(place, b"many") == b"of the majority"
-        assert cluster.get(place, b"gone") is None
+    for index in range(3):
+        assert cluster.get(index, b"few") == b"of the minority"
+        assert cluster.get(index, b"new") == b"of the minority"
+        assert cluster.get(index, b"both") == b"of the majority"
+        assert cluster.get(index, b"many") == b"of the majority"
+        assert cluster.get(index, b"gone") is None
 
 
 def test_one_of_two_members_goes_on_alone_and_keeps_everything_over_its_own_death() -> None:
@@ -52,11 +52,11 @@ def test_one_of_two_members_goes_on_alone_and_keeps_everything_over_its_own_deat
 def test_of_what_two_members_change_apart_the_later_counts(last: int) -> None:
     cluster, keys = Cluster(2), [b"%d" % number for number in range(10)]
     cluster.cut([0], 8.0)
-    for place, data in ((1 - last, b"earlier"), (last, b"later")):
-        assert all(cluster.put(place, key, data) is True for key in keys)
+    for index, data in ((1 - last, b"earlier"), (last, b"later")):
+        assert all(cluster.put(index, key, data) is True for key in keys)
         cluster.run(1.0)
     cluster.heal()
-    assert {cluster.get(place, key) for place in range(2) for key in keys} == {b"later"}
+    assert {cluster.get(index, key) for index in range(2) for key in keys} == {b"later"}
 
 
 def test_one_of_two_members_has_the_only_vote_once_an_operator_has_given_the_other_up() -> None:
@@ -91,7 +91,7 @@ def test_the_later_change_counts_within_a_minority() -> None:
     assert cluster.get(1, b"k") == b"first"
     assert cluster.put(1, b"k", b"second") is True
     cluster.heal()
-    assert {cluster.get(place, b"k") for place in range(5)} == {b"second"}
+    assert {cluster.get(index, b"k") for index in range(5)} == {b"second"}
 
 
 def test_a_member_without_a_vote_offers_what_it_has_changed_alone() -> None:
@@ -103,9 +103,9 @@ def test_a_member_without_a_vote_offers_what_it_has_changed_alone() -> None:
         assert cluster.put(1, b"both", b"of the minority") is True
         cluster.heal()
         assert cluster.voters(1) == ["n0"]
-        for place in range(2):
-            assert cluster.get(place, b"new") == b"of the minority"
-            assert cluster.get(place, b"both") == b"old"
+        for index in range(2):
+            assert cluster.get(index, b"new") == b"of the minority"
+            assert cluster.get(index, b"both") == b"old"
         assert cluster.hosts[1].disk.records == {}
 
 
@@ -121,9 +121,9 @@ def test_a_member_that_was_replaced_offers_what_it_has_changed() -> None:
     cluster.run(5.0)
     assert cluster.voters(1) == ["n1", "n2", "n3"]
     cluster.heal()
-    for place in range(4):
-        assert cluster.get(place, b"few") == b"of the minority"
-        assert cluster.get(place, b"both") == b"of the majority"
+    for index in range(4):
+        assert cluster.get(index, b"few") == b"of the minority"
+        assert cluster.get(index, b"both") == b"of the majority"
 
 
 @pytest.mark.parametrize("later", [None, b"later"])

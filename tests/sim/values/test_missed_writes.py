@@ -21,8 +21,8 @@ def logged_out_next_to_a_full_disk(size: int = 2) -> Cluster:
     return cluster
 
 
-def lose(cluster: Cluster, *places: int) -> None:
-    cluster.kill(*places)
+def lose(cluster: Cluster, *indexes: int) -> None:
+    cluster.kill(*indexes)
     cluster.hosts[0].disk.is_full = False
     cluster.run(2.0)
 
@@ -123,9 +123,9 @@ def test_a_disk_that_is_full_only_after_the_peer_has_gone_misses_nothing() -> No
 
 def test_a_healthy_pair_serves_through_one_reboot_after_another() -> None:
     cluster, latest = logged_in(), b"in"
-    for turn, place in enumerate((0, 1, 0, 0, 1)):
-        lose(cluster, place)
-        assert cluster.get(1 - place, b"session") == latest
-        assert cluster.put(1 - place, b"session", latest := b"%d" % turn) is True
-        cluster.boot(place)
+    for turn, index in enumerate((0, 1, 0, 0, 1)):
+        lose(cluster, index)
+        assert cluster.get(1 - index, b"session") == latest
+        assert cluster.put(1 - index, b"session", latest := b"%d" % turn) is True
+        cluster.boot(index)
         cluster.run(1.0)

@@ -44,10 +44,10 @@ def targets_of(kind: type, cluster: Cluster) -> list[str]:
     return targets
 
 
-def break_down(cluster: Cluster, place: int, fault: str) -> None:
-    host = cluster.hosts[place]
+def break_down(cluster: Cluster, index: int, fault: str) -> None:
+    host = cluster.hosts[index]
     if fault == "killed":
-        cluster.kill(place)
+        cluster.kill(index)
     elif fault == "paused":
         host.pause()
     elif fault == "full disk":

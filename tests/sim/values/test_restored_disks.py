@@ -39,15 +39,15 @@ def start_all(cluster: Cluster) -> None:
 
 def assert_recovers(cluster: Cluster) -> None:
     start_all(cluster)
-    for place in range(len(cluster.hosts)):
-        found = [cluster.get(place, key) for key in (b"ended", b"kept", b"new")]
+    for index in range(len(cluster.hosts)):
+        found = [cluster.get(index, key) for key in (b"ended", b"kept", b"new")]
         assert found == [None, b"1", b"1"]
 
 
-def rewrite_as_earlier_release(cluster: Cluster, place: int) -> None:
+def rewrite_as_earlier_release(cluster: Cluster, index: int) -> None:
     """Stop a member, and leave its state as release 0.3.1 reads and writes it."""
-    cluster.kill(place)
-    disk = cluster.hosts[place].disk
+    cluster.kill(index)
+    disk = cluster.hosts[index].disk
     (_, ancestors, former, is_renamed), *rest = msgpack.unpackb(disk.state)
     disk.state = msgpack.packb(((FORMAT, ancestors, former, is_renamed), *rest))
 
@@ -210,8 +210,8 @@ def test_a_power_cut_that_undoes_commits_is_not_taken_for_a_restore() -> None:
 
 def restore_backups_of_three_moments(cluster: Cluster) -> None:
     backups = []
-    for place, host in enumerate(cluster.hosts):
-        cluster.put(place, b"%d" % place, b"1")
+    for index, host in enumerate(cluster.hosts):
+        cluster.put(index, b"%d" % index, b"1")
         cluster.run(0.5)
         backups.append(Snapshot(host))
     for backup in backups:
@@ -222,8 +222,8 @@ def restore_backups_of_three_moments(cluster: Cluster) -> None:
 def test_a_cluster_from_backups_of_different_moments_has_all_values(order: tuple[int, ...]) -> None:
     cluster = Cluster(3, "strict")
     restore_backups_of_three_moments(cluster)
-    for place in order:
-        cluster.boot(place)
+    for index in order:
+        cluster.boot(index)
         cluster.run(1.0)
     start_all(cluster)
     assert [cluster.get(0, key) for key in (b"0", b"1", b"2")] == [b"1"] * 3

@@ -26,7 +26,7 @@ def test_all_members_read_and_write_while_one_disk_is_full(size: int, mode: str)
     cluster, large = Cluster(size, mode), bytes(VALUE_BYTES_MAX)
     assert fill(cluster, 0, writer=1) is True
     for turn in range(2):
-        assert [cluster.change(place, b"k", append) for place in (0, 1)] == [True] * 2
+        assert [cluster.change(index, b"k", append) for index in (0, 1)] == [True] * 2
         assert cluster.get(0, b"k") == b"++" * (turn + 1)
         restart(cluster, 0)
     assert cluster.put(0, b"large", large) is True
@@ -47,7 +47,7 @@ def test_the_write_that_met_the_full_disk_does_not_undo_later_ones(can_compare: 
     assert [cluster.change(1, b"k", append) for _ in range(3)] == [True] * 3
     cluster.hosts[0].disk.is_full = False
     cluster.run(1.0)
-    assert [cluster.get(place, b"k") for place in range(2)] == [b"++++"] * 2
+    assert [cluster.get(index, b"k") for index in range(2)] == [b"++++"] * 2
 
 
 def test_a_strict_pair_with_a_full_disk_reads_and_refuses_writes() -> None:
@@ -56,20 +56,20 @@ def test_a_strict_pair_with_a_full_disk_reads_and_refuses_writes() -> None:
     fill(cluster, 0, writer=1)
     assert "can vote without n0; nothing was changed" in str(cluster.put(1, b"k", b"2"))
     assert "no room; nothing was changed" in str(cluster.put(0, b"k", b"2"))
-    assert [cluster.get(place, b"k") for place in range(2)] == [b"1"] * 2
+    assert [cluster.get(index, b"k") for index in range(2)] == [b"1"] * 2
 
 
 @pytest.mark.parametrize("mode", ["available", "strict"])
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_reads_go_on_when_all_disks_are_full(size: int, mode: str) -> None:
     cluster, latest = Cluster(size, mode), None
-    for place in range(size):
-        if cluster.put(size - 1, b"k", b"%d" % place) is True:
-            latest = b"%d" % place
-        fill(cluster, place, writer=size - 1)
+    for index in range(size):
+        if cluster.put(size - 1, b"k", b"%d" % index) is True:
+            latest = b"%d" % index
+        fill(cluster, index, writer=size - 1)
     for _ in range(2):
-        assert all(cluster.put(place, b"new", b"x") is not True for place in range(size))
-        assert [cluster.get(place, b"k") for place in range(size)] == [latest] * size
+        assert all(cluster.put(index, b"new", b"x") is not True for index in range(size))
+        assert [cluster.get(index, b"k") for index in range(size)] == [latest] * size
         restart(cluster, *range(size))
 
 
@@ -85,9 +85,9 @@ def test_a_member_with_a_full_disk_serves_no_stale_value_when_the_other_one_dies
 
 def test_the_first_disk_that_is_freed_gets_what_the_others_have_confirmed() -> None:
     cluster = Cluster(3)
-    for place in range(3):
+    for index in range(3):
         assert cluster.change(2, b"k", append) is True
-        fill(cluster, place, writer=2)
+        fill(cluster, index, writer=2)
     cluster.world.loses = lambda source, target, message: isinstance(message, RecordsPull)
     cluster.hosts[0].disk.is_full = False
     cluster.run(0.3)
@@ -148,7 +148,7 @@ def test_all_members_read_and_write_while_one_disk_hangs(size: int) -> None:
     cluster.world.after(0.3, cluster.world.judge_unfit, cluster.hosts[0])
     assert cluster.change(1, b"k", append) is True
     cluster.run(1.0)
-    assert [cluster.change(place, b"k", append) for place in (0, 1)] == [True] * 2
+    assert [cluster.change(index, b"k", append) for index in (0, 1)] == [True] * 2
     cluster.world.judge_unfit()
     cluster.run(6.0)
     assert cluster.hosts[0].disk.records[b"k"].value == Value(b"+++")
@@ -199,7 +199,7 @@ def test_a_member_goes_on_next_to_a_dead_one_and_a_hung_disk() -> None:
     cluster.hosts[0].hung_until = cluster.world.now + 20.0
     cluster.put(1, b"other", b"begins a flush")
     cluster.run(4.0)
-    assert [cluster.change(place, b"k", append) for place in (1, 0)] == [True] * 2
+    assert [cluster.change(index, b"k", append) for index in (1, 0)] == [True] * 2
 
 
 def test_a_pair_with_an_unfit_member_can_get_a_third_voter() -> None:
@@ -218,7 +218,7 @@ def test_an_unfit_member_holds_no_lease_and_is_not_asked_by_readers() -> None:
     cluster.put(0, b"k", b"1")
     cluster.run(0.1)
     cluster.world.loses = lambda source, target, it: asked.update([target] * (type(it) is Look))
-    assert {cluster.get(place, b"k") for place in (1, 2, 0, 0, 0)} == {b"1"}
+    assert {cluster.get(index, b"k") for index in (1, 2, 0, 0, 0)} == {b"1"}
     assert not cluster.has_lease(0, b"k")
     assert asked == {"n1", "n2"}
 

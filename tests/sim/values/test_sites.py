@@ -12,8 +12,8 @@ def cluster_of(*zones: str, witness: bool = False) -> Cluster:
     names = [host.name for host in cluster.hosts]
     cluster.world.zones = dict(zip(names, zones, strict=False))
     cluster.world.witnesses = set(names[len(zones) :])
-    for place in range(1, len(names)):
-        cluster.boot(place)
+    for index in range(1, len(names)):
+        cluster.boot(index)
         cluster.run(3.0)
     cluster.run(6.0)
     return cluster
@@ -52,11 +52,11 @@ def test_either_of_two_sites_may_burn_down_where_a_witness_is_in_a_third_place(b
     zones = ["east", "east", "east", "west", "west"]
     cluster = cluster_of(*zones, witness=True)
     assert len(cluster.voters(0)) == 5
-    left = next(place for place, zone in enumerate(zones) if zone != burnt)
+    left = next(index for index, zone in enumerate(zones) if zone != burnt)
     assert cluster.put(left, b"k", b"v") is True
-    for place, zone in enumerate(zones):
+    for index, zone in enumerate(zones):
         if zone == burnt:
-            cluster.kill(place)
+            cluster.kill(index)
     cluster.run(4.0)
     assert cluster.get(left, b"k") == b"v"
     assert cluster.put(left, b"k", b"w") is True

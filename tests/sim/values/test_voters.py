@@ -33,12 +33,12 @@ def test_values_outlast_all_disks_when_they_are_lost_one_after_another() -> None
     cluster = Cluster(3)
     for key in KEYS:
         assert cluster.put(0, key, key) is True
-    for place in range(3):
-        cluster.kill(place)
-        cluster.hosts[place].disk = Disk()
-        cluster.boot(place)
+    for index in range(3):
+        cluster.kill(index)
+        cluster.hosts[index].disk = Disk()
+        cluster.boot(index)
         cluster.run(4.0)
-        assert cluster.voters(place) == ["n0", "n1", "n2"]
+        assert cluster.voters(index) == ["n0", "n1", "n2"]
     assert all(cluster.get(0, key) == key for key in KEYS)
 
 
@@ -82,10 +82,10 @@ def test_nodes_that_are_started_beside_one_that_is_cut_off_do_not_make_it_the_ma
 def test_nodes_that_stop_for_the_night_know_the_last_value_in_whatever_order_they_start() -> None:
     for first, second in ((0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)):
         cluster = Cluster(3, mode="strict")
-        for place in range(3):
-            is_done = cluster.put(2, b"k", b"%d" % place)
-            assert is_done is True if place < 2 else isinstance(is_done, NoMajorityError)
-            cluster.kill(place)
+        for index in range(3):
+            is_done = cluster.put(2, b"k", b"%d" % index)
+            assert is_done is True if index < 2 else isinstance(is_done, NoMajorityError)
+            cluster.kill(index)
             cluster.run(8.0)
         cluster.boot(first)
         cluster.run(8.0)
@@ -97,25 +97,25 @@ def test_nodes_that_stop_for_the_night_know_the_last_value_in_whatever_order_the
 
 def test_a_rolling_reboot_that_takes_long_changes_no_voters_and_stops_no_writes() -> None:
     cluster = Cluster(3, mode="strict")
-    for place in range(3):
-        cluster.kill(place)
+    for index in range(3):
+        cluster.kill(index)
         for step in range(10):
             cluster.run(2.0)
-            assert cluster.put((place + 1) % 3, b"k", b"%d" % step) is True
-            assert cluster.voters((place + 2) % 3) == ["n0", "n1", "n2"]
-        cluster.boot(place)
+            assert cluster.put((index + 1) % 3, b"k", b"%d" % step) is True
+            assert cluster.voters((index + 2) % 3) == ["n0", "n1", "n2"]
+        cluster.boot(index)
         cluster.run(2.0)
-        assert cluster.get(place, b"k") == b"9"
+        assert cluster.get(index, b"k") == b"9"
 
 
 def test_values_outlast_the_replacement_of_every_machine() -> None:
     cluster = Cluster(3, mode="strict", later=3)
     for key in KEYS:
         assert cluster.put(0, key, key) is True
-    for place in range(3):
-        cluster.boot(place + 3)
+    for index in range(3):
+        cluster.boot(index + 3)
         cluster.run(1.0)
-        cluster.kill(place)
+        cluster.kill(index)
         cluster.run(4.0)
     assert cluster.voters(3)[-3:] == ["n3", "n4", "n5"]
     assert all(cluster.get(4, key) == key for key in KEYS)
@@ -220,10 +220,10 @@ def test_two_that_are_left_of_five_go_on_though_only_one_was_told_to() -> None:
 def test_a_cluster_without_disks_goes_on_when_most_members_are_started_anew_at_once() -> None:
     cluster = Cluster(3, mode="strict")
     assert cluster.put(0, b"k", b"v") is True
-    for place in (1, 2):
-        cluster.kill(place)
-        cluster.hosts[place].disk = Disk()
-        cluster.boot(place)
+    for index in (1, 2):
+        cluster.kill(index)
+        cluster.hosts[index].disk = Disk()
+        cluster.boot(index)
     cluster.run(8.0)
     assert cluster.voters(2) == ["n0", "n1", "n2"]
     assert cluster.get(2, b"k") == b"v"
@@ -271,8 +271,8 @@ def test_any_three_of_four_are_a_majority_in_the_morning(missing: int) -> None:
     cluster.run(2.0)
     assert cluster.put(1, b"k", b"of the evening") is True
     cluster.kill(1, 2, 3)
-    for place in {0, 1, 2, 3} - {missing}:
-        cluster.boot(place)
+    for index in {0, 1, 2, 3} - {missing}:
+        cluster.boot(index)
     cluster.run(5.0)
     assert cluster.get((missing + 1) % 4, b"k") == b"of the evening"
 
@@ -281,7 +281,7 @@ def test_any_three_of_four_are_a_majority_in_the_morning(missing: int) -> None:
 @pytest.mark.parametrize(("first", "second"), [(1, 1), (2, 1), (1, 3)])
 def test_two_clusters_that_meet_keep_the_values_of_both(first: int, second: int, seed: int) -> None:
     cluster = Cluster(first, later=second, seed=seed)
-    places = range(first + second)
+    indexes = range(first + second)
     assert cluster.put(0, b"both", b"0") is True
     assert cluster.put(0, b"of 0", b"0") is True
     cluster.world.cut_off(cluster.hosts[:first], 5.0)
@@ -293,11 +293,11 @@ def test_two_clusters_that_meet_keep_the_values_of_both(first: int, second: int,
     assert cluster.put(first, b"of 1", b"1") is True
     cluster.world.members |= members
     cluster.run(10.0)
-    for place in places:
-        assert cluster.voters(place) == [f"n{other}" for other in places]
-        assert cluster.get(place, b"of 0") == b"0"
-        assert cluster.get(place, b"of 1") == b"1"
-    assert {cluster.get(place, b"both") for place in places} in ({b"0"}, {b"1"})
+    for index in indexes:
+        assert cluster.voters(index) == [f"n{other}" for other in indexes]
+        assert cluster.get(index, b"of 0") == b"0"
+        assert cluster.get(index, b"of 1") == b"1"
+    assert {cluster.get(index, b"both") for index in indexes} in ({b"0"}, {b"1"})
 
 
 def test_expired_keys_do_not_pile_up_for_an_absent_voter(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -354,9 +354,9 @@ def test_a_member_that_starts_finds_what_expires_and_what_is_deleted() -> None:
     assert cluster.put(0, b"brief", b"v", lasts_s=2.0) is True
     assert cluster.put(0, b"deleted", b"v") is True
     assert cluster.put(0, b"deleted", None) is True
-    for place in range(2):
-        cluster.kill(place)
-        cluster.boot(place)
+    for index in range(2):
+        cluster.kill(index)
+        cluster.boot(index)
     cluster.run(8.0)
     assert [host.disk.records for host in cluster.hosts] == [{}, {}]
 

@@ -1,6 +1,7 @@
-"""Long work of a hub: in its order, and never much of it in one turn."""
+"""Long jobs run in order, in time slices (turns) between which other tasks run."""
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 import pytest
@@ -12,16 +13,18 @@ from meshlb.redis.turns import STEPS_PER_TURN, TURN_S_MAX, Pending, TaskPace, Tu
 from tests.runtime.cluster.kit import until
 
 
-class Worker:
-    """Notes its steps with the turn of trio's loop in which they were done."""
+class StepLog:
+    """Records for each step the name of its job, and the turn of trio's loop."""
 
     def __init__(self) -> None:
         self.turn = 0
-        self.done: list[tuple[str, int]] = []
+        self.names: list[str] = []
+        self.turns: list[int] = []
 
-    def work(self, name: str, steps: int) -> Iterator[None]:
+    def job(self, name: str, steps: int) -> Iterator[None]:
         for _ in range(steps):
-            self.done.append((name, self.turn))
+            self.names.append(name)
+            self.turns.append(self.turn)
             yield
 
     async def count_turns(self) -> None:
@@ -31,51 +34,49 @@ class Worker:
 
 
 async def test_long_work_leaves_others_their_turns_and_keeps_its_order() -> None:
-    worker, queue = Worker(), Turns()
+    log, queue = StepLog(), Turns()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(queue.run)
-        nursery.start_soon(worker.count_turns)
-        queue.begin(worker.work("long", 10 * STEPS_PER_TURN))
-        queue.begin(worker.work("short", 1))
-        await until(lambda: "short" in dict(worker.done))
+        nursery.start_soon(log.count_turns)
+        queue.begin(log.job("long", 10 * STEPS_PER_TURN))
+        queue.begin(log.job("short", 1))
+        await until(lambda: "short" in log.names)
         nursery.cancel_scope.cancel()
-    names = [name for name, _ in worker.done]
-    assert names == ["long"] * 10 * STEPS_PER_TURN + ["short"]
-    by_turn = [turn for _, turn in worker.done]
-    assert max(map(by_turn.count, set(by_turn))) <= 2 * STEPS_PER_TURN
+    assert log.names == ["long"] * 10 * STEPS_PER_TURN + ["short"]
+    assert max(Counter(log.turns).values()) <= 2 * STEPS_PER_TURN
 
 
-def test_short_work_is_done_at_once() -> None:
-    worker, queue = Worker(), Turns()
-    queue.begin(worker.work("short", STEPS_PER_TURN - 1))
-    assert len(worker.done) == STEPS_PER_TURN - 1
+def test_a_job_that_fits_into_one_turn_is_done_at_once() -> None:
+    log, queue = StepLog(), Turns()
+    queue.begin(log.job("short", STEPS_PER_TURN - 1))
+    assert len(log.names) == STEPS_PER_TURN - 1
 
 
-def test_beyond_the_limit_the_first_work_no_longer_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_queue_finishes_its_oldest_job_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns, "WAITING_MAX", 2)
-    worker, queue = Worker(), Turns()
+    log, queue = StepLog(), Turns()
     for name in ("a", "b", "c"):
-        queue.begin(worker.work(name, 2 * STEPS_PER_TURN))
-    assert [name for name, _ in worker.done] == ["a"] * 2 * STEPS_PER_TURN
+        queue.begin(log.job(name, 2 * STEPS_PER_TURN))
+    assert log.names == ["a"] * 2 * STEPS_PER_TURN
 
 
 def use_up_a_turn() -> None:
-    until = time.thread_time() + 1.5 * TURN_S_MAX
-    while time.thread_time() < until:
+    ends_at = time.thread_time() + 1.5 * TURN_S_MAX
+    while time.thread_time() < ends_at:
         pass
 
 
 async def test_a_step_that_uses_up_the_time_of_a_turn_ends_it() -> None:
-    worker, queue = Worker(), Turns()
-    queue.begin(use_up_a_turn() for _ in worker.work("slow", 4))
-    assert len(worker.done) == 1
+    log, queue = StepLog(), Turns()
+    queue.begin(use_up_a_turn() for _ in log.job("slow", 4))
+    assert len(log.names) == 1
     async with trio.open_nursery() as nursery:
         nursery.start_soon(queue.run)
         while not queue.is_idle:
-            worker.turn += 1
+            log.turn += 1
             await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
-    assert worker.done[1] != worker.done[3]
+    assert log.turns[1] < log.turns[3], "the remaining steps ran in a single turn"
 
 
 @pytest.mark.parametrize("has_waited", [False, True])
@@ -96,9 +97,9 @@ async def test_a_task_lets_others_run_once_its_time_is_used_up(has_waited: bool)
 
 
 def test_brief_pieces_of_work_do_not_use_up_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "BRIEF_S_MAX", 600.0)
-    worker, queue = Worker(), Turns()
+    monkeypatch.setattr(turns, "BRIEF_S_MAX", 600.0)  # Only the steps decide what is brief.
+    log, queue = StepLog(), Turns()
     for steps, is_idle in ((turns.BRIEF_STEPS_MAX - 1, True), (turns.BRIEF_STEPS_MAX, False)):
         for _ in range(STEPS_PER_TURN):
-            queue.begin(worker.work("brief", steps))
+            queue.begin(log.job("brief", steps))
         assert queue.is_idle is is_idle

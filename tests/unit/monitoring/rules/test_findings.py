@@ -17,45 +17,46 @@ from meshlb.monitoring.rules.members import of_clocks
 from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 
-WELL = asdict(FakeNode().status())
+HEALTHY = asdict(FakeNode().status())
 NOW = 1_000.0
 LIMIT = {"limit": "max_connections", "where": "listener web", "most": 5, "beyond": "clients wait"}
-CLOSED = [{"name": name, "weight": n, "is_available": False} for n, name in enumerate("ab")]
-SPLIT = {"name": "a+b", "routes": ["web"], "pools": CLOSED}
+DOWN_POOLS = [{"name": name, "weight": n, "is_available": False} for n, name in enumerate("ab")]
+DOWN_SPLIT = {"name": "a+b", "routes": ["web"], "pools": DOWN_POOLS}
 
 
-def found(changes: dict[str, Any], **evidence: Any) -> list[Finding]:
-    given = {"members": (), "unserved": list(of_sentences(changes)), **evidence}
-    every = findings_of(evidence_from(WELL | changes, now=NOW, **given))
-    return [each for each in every if not each.after_s]
+def reported(status: dict[str, Any], **evidence: Any) -> list[Finding]:
+    """Return what is reported at once if these fields of a healthy node's status change."""
+    evidence = {"members": (), "unserved": list(of_sentences(status)), **evidence}
+    findings = findings_of(evidence_from(HEALTHY | status, now=NOW, **evidence))
+    return [each for each in findings if not each.after_s]
 
 
-def test_a_sound_node_has_no_findings_though_a_member_has_left() -> None:
+def test_a_healthy_node_has_no_findings_though_a_member_has_left() -> None:
     left = {"name": "lb-3", "state": "left", "for_s": 5}
-    assert found({}, members=[left]) == []
+    assert reported({}, members=[left]) == []
 
 
 def test_a_suspected_member_is_a_finding_only_after_it_had_time_to_refute() -> None:
     suspects = [{"name": f"lb-{s}", "state": "suspect", "for_s": s} for s in (1, 4)]
-    assert [each.text for each in found({}, members=suspects)] == ["Member lb-4 does not answer"]
+    assert [each.text for each in reported({}, members=suspects)] == ["Member lb-4 does not answer"]
 
 
 @pytest.mark.parametrize(
-    ("changes", "severity", "kind"),
+    ("status", "severity", "kind"),
     [
         ({"unserved": ["No client is served at ::1: no node holds it"]}, "error", "not_served"),
         ({"unserved_pools": {"app": "Pool app has no backend"}}, "error", "not_served"),
         ({"ready": False}, "warning", "not_ready"),
         ({"limits": [LIMIT]}, "warning", "limits_reached"),
-        ({"splits": [SPLIT]}, "warning", "share_missed"),
-        ({"splits": [SPLIT], "backends_down": {"b": ["s1"]}}, "error", "backends_down"),
+        ({"splits": [DOWN_SPLIT]}, "warning", "share_missed"),
+        ({"splits": [DOWN_SPLIT], "backends_down": {"b": ["s1"]}}, "error", "backends_down"),
         ({"quorate": False}, "error", "majority"),
         ({"unmet": ["10.0.0.3:7946"]}, "warning", "members_missing"),
         ({"addresses": {"10.0.0.9": {"also_at": "02:00"}}}, "error", "address_conflict"),
-        ({"store": WELL["store"] | {"written": False}}, "error", "disk"),
+        ({"store": HEALTHY["store"] | {"written": False}}, "error", "disk"),
         ({"values": {"written": False, "reason": "full"}}, "error", "disk"),
-        ({"config": WELL["config"] | {"faults": ["a typo"]}}, "warning", "reload_failed"),
-        ({"config": WELL["config"] | {"differing": {"b": "edited"}}}, "warning", "other_files"),
+        ({"config": HEALTHY["config"] | {"faults": ["a typo"]}}, "warning", "reload_failed"),
+        ({"config": HEALTHY["config"] | {"differing": {"b": "edited"}}}, "warning", "other_files"),
         ({"upgrade": {"failed_at": "2026", "reason": ""}}, "warning", "upgrade_failed"),
         ({"certificates": [{"names": "a", "ends": None, "reason": "x"}]}, "error", "certificates"),
         ({"discovery": {"app": {"reason": "time-out"}}}, "warning", "outdated"),
@@ -63,27 +64,28 @@ def test_a_suspected_member_is_a_finding_only_after_it_had_time_to_refute() -> N
     ],
 )
 def test_each_fault_in_the_status_is_one_finding(
-    changes: dict[str, Any], severity: str, kind: str
+    status: dict[str, Any], severity: str, kind: str
 ) -> None:
-    assert [each[:2] for each in found(changes)] == [(severity, kind)]
+    assert [(each.severity, each.kind) for each in reported(status)] == [(severity, kind)]
 
 
 def test_failures_come_first_and_say_since_when() -> None:
-    findings = found(
+    findings = reported(
         {"ready": False, "backends_down": {"app": ["s1"]}},
         unserved=(),
         members=[{"name": "lb-3", "state": "dead", "for_s": 990}],
         pools={"app": [BackendFacts("s1", False, "refused", 980)]},
     )
-    assert [(each.text, each.detail, each.since and each.since[14:19]) for each in findings] == [
+    mm_ss = slice(14, 19)  # Of an ISO timestamp.
+    assert [(each.text, each.detail, each.since and each.since[mm_ss]) for each in findings] == [
         ("Member lb-3 is dead", "", "00:10"),
         ("Backend s1 of pool app is down", "refused", "00:20"),
         ("This node is not ready", "", None),
     ]
 
 
-def test_a_thousand_findings_of_a_kind_are_counted() -> None:
-    findings = found({"backends_down": {f"p{number}": ["s1"] for number in range(1_000)}})
+def test_findings_beyond_the_limit_of_a_kind_become_one_summary() -> None:
+    findings = reported({"backends_down": {f"p{number}": ["s1"] for number in range(1_000)}})
     findings = list(limited(findings))
     assert len(findings) == OF_A_KIND_MAX + 1
     assert (findings[-1].text, findings[-1].stands_for) == ("And 990 more: backends down", 990)
@@ -99,12 +101,12 @@ def test_a_clock_is_named_beyond_ten_seconds(ahead_s: int, is_named: bool) -> No
 
 @pytest.mark.plants_bug
 def test_a_rule_that_fails_keeps_its_findings_while_the_others_go_on() -> None:
-    results, well = RuleResults(), evidence_from(WELL, members=(), now=NOW)
-    findings_of(well._replace(unusable_stores=["pins"]), results=results)
-    limited = evidence_from(WELL | {"limits": [LIMIT]}, members=(), now=NOW)
-    kept = findings_of(limited._replace(unusable_stores=1), results=results)
+    results, healthy = RuleResults(), evidence_from(HEALTHY, members=(), now=NOW)
+    findings_of(healthy._replace(unusable_stores=["pins"]), results=results)
+    at_limit = evidence_from(HEALTHY | {"limits": [LIMIT]}, members=(), now=NOW)
+    kept = findings_of(at_limit._replace(unusable_stores=1), results=results)  # A TypeError.
     assert {each.kind for each in kept} >= {"disk", "limits_reached"}
-    assert "disk" not in {each.kind for each in findings_of(well, results=results)}
+    assert "disk" not in {each.kind for each in findings_of(healthy, results=results)}
 
 
 def test_recent_bugs_make_one_finding_for_each_part() -> None:
