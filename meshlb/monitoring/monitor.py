@@ -127,8 +127,8 @@ class Monitor:
         facts, found = self._evaluate(), self.verdict.current()
         return replace(
             facts,
-            findings=tuple(it.view() for it in limited(f for f in found if not f.muted_until)),
-            muted=tuple(it.view() for it in limited(f for f in found if f.muted_until)),
+            findings=tuple(it.view() for it in limited(f for f in found if not f.is_muted)),
+            muted=tuple(it.view() for it in limited(f for f in found if f.is_muted)),
             unreported=self.verdict.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
         )

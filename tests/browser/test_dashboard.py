@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.admin import dashboard
-from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.views import (
     ClusterLoadView,
     FloatingAddressView,
@@ -252,7 +252,13 @@ def test_a_failing_backend_is_not_up_and_its_finding_has_nodes_and_causes(tmp_pa
             pool = super().pools()[0]
             return (replace(pool, backends=(replace(pool.backends[0], failing="5xx"),)),)
 
-    finding = Finding("error", "errors", "Clients fail", nodes=("lb-2",), causes=("<b>a push",))
+    finding = Finding(
+        "error",
+        "errors",
+        Wording("Clients fail"),
+        causes=("<b>a push",),
+        incident=Incident(nodes=("lb-2",)),
+    )
     node = Failing(more_findings=(finding,))
     with served(node) as address, Browser(tmp_path) as browser, browser.open(address) as page:
         page.wait_for("document.querySelector('#pools .failing') !== null")

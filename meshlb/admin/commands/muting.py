@@ -62,7 +62,7 @@ class MuteCommands:
         if type(for_s) is not int or not 1 <= for_s <= MUTE_S_MAX:
             message = f"a mute must last from 1 second to {MUTE_S_MAX // 86_400} days"
             raise AdminError(400, "bad_request", f"{message} (`for_s`, in whole seconds)")
-        found = [after_grace(each)._replace(muted_until=None) for each in self._verdict.current()]
+        found = [after_grace(it).with_incident(muted_until=None) for it in self._verdict.current()]
         former = former_ids(found)
         matching = [each for each in found if target in (each.id, each.kind, former[each.id])]
         matching += [each for each, _ in summaries(found) if each.id == target]

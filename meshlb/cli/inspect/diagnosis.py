@@ -29,7 +29,7 @@ from meshlb.config.certificates.trust import trust_warnings
 from meshlb.model import Address
 from meshlb.monitoring.decoded_views import decode
 from meshlb.monitoring.facts.machine_limits import measure
-from meshlb.monitoring.findings.finding import WARNING, Finding
+from meshlb.monitoring.findings.finding import WARNING, Finding, Wording
 from meshlb.monitoring.rules.certificates import of_certificates
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.members import of_clocks
@@ -113,7 +113,7 @@ def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator
 
 def problem(trouble: str, remedy: str) -> Finding:
     """Return a finding that only `meshlb doctor` makes, with its remedy."""
-    return Finding(WARNING, ADVICE, trouble, remedy)
+    return Finding(WARNING, ADVICE, Wording(trouble, remedy))
 
 
 def described(finding: Finding, status: StatusView) -> dict[str, str]:
@@ -131,7 +131,7 @@ def reported(answers: NodeAnswers) -> Iterator[Finding]:
     status = answers.status
 
     def is_here(finding: Finding) -> bool:
-        return not finding.nodes or status.node in finding.nodes
+        return not finding.incident.nodes or status.node in finding.incident.nodes
 
     for sentence in status.unserved:
         yield problem(sentence, "see `meshlb status`, and the log of the node")

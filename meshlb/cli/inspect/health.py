@@ -15,7 +15,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.options import admin_options
 from meshlb.cli.queries import ask_members, ask_status
 from meshlb.monitoring.decoded_views import decode, decode_each
-from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.text.name_lists import some
 from meshlb.text.terminal import legible
 from meshlb.views import EventView, FindingView, StatusView
@@ -60,8 +60,8 @@ def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
 
 def _finding(view: FindingView) -> Finding:
     same = {name: getattr(view, name) for name in Finding._fields if hasattr(view, name)}
-    same["since"] = view.since or None
-    return Finding(**same, rendered_text=view.text, rendered_detail=view.detail, stored_id=view.id)
+    incident = Incident(view.id, view.since or None, view.nodes, view.muted_until)
+    return Finding(**same, wording=Wording(view.text, view.detail), incident=incident)
 
 
 def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
@@ -80,7 +80,7 @@ def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text
     """Return the rows of `meshlb status`: one for each kind, and one for the muted findings."""
     lines: dict[str, list[Text]] = {} if found else {"health": [verdict(found, muted(status))]}
     for each in (*found, *muted(status)):
-        row = "muted" if each.muted_until else each.kind.replace("_", " ")
+        row = "muted" if each.is_muted else each.kind.replace("_", " ")
         lines.setdefault(row, []).extend(finding_lines(each, status))
     if names := status.unreported:
         why = "starting, unreachable or of an older release; ask there too"
@@ -90,26 +90,26 @@ def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text
 
 def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
     """Return a line with what is wrong, since when and where, and a line for each cause."""
-    style = "" if finding.muted_until else STYLES.get(finding.severity, "")
+    style = "" if finding.is_muted else STYLES.get(finding.severity, "")
     line = Text.assemble((legible(finding.text), style))
     line.append(f": {legible(finding.detail)}" if finding.detail else "")
-    line.append("".join(f"; {each}" for each in circumstances(finding, status)), "dim")
+    line.append("".join(f"; {each}" for each in circumstances(finding.incident, status)), "dim")
     if finding.stands_for > 1:
         line.append("; see `meshlb status --all`", "dim")
-    elif finding.stored_id:
+    elif finding.incident.id:
         line.append(f" [{legible(finding.id)}]", "dim")
     return [line, *(Text(f"cause: {legible(cause)}") for cause in finding.causes)]
 
 
-def circumstances(finding: Finding, status: StatusView) -> Iterator[str]:
+def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
     """Yield since when a finding exists, at which nodes, and until when it is muted."""
-    if finding.since is not None:
-        for_s = max(0.0, time.time() - datetime.fromisoformat(finding.since).timestamp())
-        yield f"since {plain_text.moment(finding.since)} ({plain_text.duration(for_s)})"
-    if finding.nodes and status.cluster:
-        yield f"seen at {legible(some(finding.nodes))}"
-    if finding.muted_until:
-        yield f"muted until {plain_text.moment(finding.muted_until)}"
+    if incident.since is not None:
+        for_s = max(0.0, time.time() - datetime.fromisoformat(incident.since).timestamp())
+        yield f"since {plain_text.moment(incident.since)} ({plain_text.duration(for_s)})"
+    if incident.nodes and status.cluster:
+        yield f"seen at {legible(some(incident.nodes))}"
+    if incident.muted_until:
+        yield f"muted until {plain_text.moment(incident.muted_until)}"
 
 
 def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[EventView] | None:

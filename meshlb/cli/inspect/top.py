@@ -144,7 +144,7 @@ class Picture:
         yield Text(self.failure, "bold red") if self.failure else verdict
         for worst in self._findings[:1]:
             why = filter(None, worst.causes[:1] or [worst.detail])
-            yield Text(legible(" · ".join([*health.circumstances(worst, status), *why])))
+            yield Text(legible(" · ".join([*health.circumstances(worst.incident, status), *why])))
         facts = [
             f"cluster {status.cluster}" if status.cluster else "standalone",
             f"{status.pins:,} pins" + ("" if status.in_sync else ", behind"),

@@ -161,7 +161,7 @@ def _detailed(
     for each in findings:
         if each.kind == "sick" and each.about.get("member") == member.name:
             condition = condition or "sick"
-        elif each.kind == "not_ready" and member.name in each.nodes and report is None:
+        elif each.kind == "not_ready" and member.name in each.incident.nodes and report is None:
             condition = "unready"
     if report is None or member.witness:
         return replace(member, condition=condition)

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from meshlb.monitoring.findings.finding import ERROR, Finding, Trouble
-from meshlb.monitoring.findings.merging import by_severity
+from meshlb.monitoring.findings.merging import by_severity, joint_incident
 
 SINGLY_MAX: Final = 3
 """The most dead backends of a pool that each get a message."""
@@ -28,17 +28,15 @@ def summaries(found: Iterable[Finding]) -> Iterator[tuple[Finding, list[Finding]
     for each in by_severity(filter(is_of_one_backend, found)):
         by_pool.setdefault(each.about["pool"], []).append(each)
     for pool, parts in by_pool.items():
-        worst = next((each for each in parts if not each.muted_until), parts[0])
+        worst = next((each for each in parts if not each.is_muted), parts[0])
         summary = MANY_DOWN(
             severity=worst.severity,
-            since=min((each.since for each in parts if each.since), default=None),
             pool=pool,
             count=len(parts),
             names=[each.about["backend"] for each in parts],
             example=worst.sentence,
         )
-        nodes = tuple(sorted({node for each in parts for node in each.nodes}))
-        yield summary._replace(nodes=nodes, muted_until=worst.muted_until, grade=len(parts)), parts
+        yield summary._replace(grade=len(parts), incident=joint_incident(parts)), parts
 
 
 def summed_up(found: Sequence[Finding], open_ids: Collection[str]) -> list[Finding]:
@@ -48,7 +46,7 @@ def summed_up(found: Sequence[Finding], open_ids: Collection[str]) -> list[Findi
     """
     result = {each.id: each for each in found}
     for summary, parts in summaries(found):
-        loud = [each.id for each in parts if not each.muted_until]
+        loud = [each.id for each in parts if not each.is_muted]
         untold = [each for each in loud if each not in open_ids]
         if summary.id in open_ids or (untold and len(loud) > SINGLY_MAX):
             result[summary.id] = summary

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from meshlb.core.monitoring.webhook_outbox import Notice
 from meshlb.monitoring.findings.dead_backends import is_of_one_backend
-from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, id_of
+from meshlb.monitoring.findings.finding import ERROR, Fields, Finding, Wording, id_of
 from meshlb.text.name_lists import some
 from meshlb.views import BackendView
 
@@ -23,10 +23,10 @@ def of_sentences(status: Fields) -> Iterator[Finding]:
     for sentence in (*status.get("unserved", ()), *status.get("unserved_pools", {}).values()):
         if "no route matches their requests" not in sentence:  # Scanners cause that.
             text, _, detail = sentence.partition(": ")
-            yield Finding(ERROR, "not_served", text, detail, subject=text)
+            yield Finding(ERROR, "not_served", Wording(text, detail), subject=text)
     for pool, names in status.get("backends_down", {}).items():
         text = _backends_down(pool, names)
-        yield Finding(ERROR, "backends_down", text, about={"pool": pool}, subject=text)
+        yield Finding(ERROR, "backends_down", Wording(text), about={"pool": pool}, subject=text)
 
 
 def former_ids(found: Sequence[Finding]) -> dict[str, str]:
@@ -50,9 +50,8 @@ def as_muted(found: Sequence[Finding], targets: Collection[str]) -> list[Finding
         former = id_of(each.kind, text := texts[each.id])
         if former != each.id and former in targets:
             about = {part: name for part, name in each.about.items() if part != "backend"}
-            shaped.setdefault(
-                former, each._replace(stored_id=former, rendered_text=text, about=about)
-            )
+            as_before = each.reworded(text, each.detail).with_incident(id=former)
+            shaped.setdefault(former, as_before._replace(about=about))
         else:
             shaped[each.id] = each
     return list(shaped.values())

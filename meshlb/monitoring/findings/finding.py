@@ -5,7 +5,7 @@ A rule declares each `Trouble` that it looks for, and calls it with the figures 
     SLOW = Trouble("slow", WARNING, "{pool}", text="Pool {pool} is slow", detail="{took_s:.1f} s")
     yield SLOW(pool="app", took_s=2.5)
 
-Decide by a finding's `kind`, `severity`, `about` and `figures`, never by its `text` or `detail`.
+Decide by a finding's `kind`, `severity`, `about` or template, never by its `text` or `detail`.
 """
 
 import hashlib
@@ -71,13 +71,12 @@ class Trouble:
         return Finding(
             severity or self.severity,
             self.kind,
-            since=since,
-            about={key: str(figures[key]) for key in ABOUT_KEYS if figures.get(key)},
+            LazyWording(self, figures),
             subject=_render(self.subject, figures),
-            trouble=self,
-            figures=figures,
-            after_s=after_s,
+            about={key: str(figures[key]) for key in ABOUT_KEYS if figures.get(key)},
             grade=self.grade,
+            after_s=after_s,
+            incident=Incident(since=since),
         )
 
     def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "Trouble":
@@ -86,62 +85,71 @@ class Trouble:
         return Trouble(self.kind, severity, self.subject, text=text, detail=detail, grade=grade)
 
 
+class Wording(NamedTuple):
+    """A finding's finished texts, and their template if this node has made them from one."""
+
+    text: str
+    detail: str = ""
+    trouble: Trouble | None = None
+
+
+class LazyWording(NamedTuple):
+    """A `Wording` that is rendered when it is read, because many findings are never shown."""
+
+    trouble: Trouble
+    figures: Fields
+
+    @property
+    def text(self) -> str:
+        """The template's text, with the figures."""
+        return _render(self.trouble.text, self.figures)
+
+    @property
+    def detail(self) -> str:
+        """The template's detail, with the figures."""
+        return _render(self.trouble.detail, self.figures)
+
+
+class Incident(NamedTuple):
+    """How a finding is reported; `incidents`, `merging` and `mutes` fill this in."""
+
+    id: str = ""
+    since: str | None = None
+    nodes: tuple[str, ...] = ()
+    muted_until: str | None = None
+
+
 class Finding(NamedTuple):
     """One problem, as a rule has found it or another node has reported it."""
 
     severity: str
     kind: str
-
-    # The wording. Read `text` and `detail`, which render the template only when it is needed.
-    rendered_text: str = ""
-    rendered_detail: str = ""
-    trouble: Trouble | None = None
-    figures: Fields = MappingProxyType({})
-    """The template and its arguments, which only the node that made the finding knows."""
-
-    # The identity. Read `id`, which hashes the subject unless the result is stored already.
+    wording: Wording | LazyWording
     subject: str = ""
-    stored_id: str = ""
-
-    # What is affected, and why.
+    """The rendered `Trouble.subject`, which only the node that made the finding knows."""
     about: Mapping[str, str] = MappingProxyType({})
     """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `ABOUT_KEYS`."""
-    nodes: tuple[str, ...] = ()
-    """The nodes at which it occurs; a rule may leave this empty."""
     backends: tuple[tuple[str, str], ...] = ()
     """The pool and the name of each backend whose clients fail."""
     grade: int = 0
     """The rank among stages of the same severity; higher is worse. See `Trouble`."""
     causes: tuple[str, ...] = ()
     """A sentence for each known cause."""
-
-    # How it is reported; see `incidents`, `mutes` and `merging`.
     after_s: float = 0.0
     """How long the finding must persist before it is reported, like `for` in Prometheus."""
-    since: str | None = None
-    muted_until: str | None = None
     stands_for: int = 1
     """How many findings this one represents; more than 1 only in "And 12 more"."""
+    incident: Incident = Incident()
 
     @property
-    def listener(self) -> str | None:
-        """The listener that the finding is about, if any."""
-        return self.about.get("listener")
+    def since(self) -> str | None:
+        """When the problem began; a rule may know that before it is reported."""
+        return self.incident.since
 
     @property
-    def pool(self) -> str | None:
-        """The pool that the finding is about, if any."""
-        return self.about.get("pool")
-
-    @property
-    def backend(self) -> str | None:
-        """The backend that the finding is about, if any."""
-        return self.about.get("backend")
-
-    @property
-    def file(self) -> str | None:
-        """The file that the finding is about, if any."""
-        return self.about.get("file")
+    def is_muted(self) -> bool:
+        """Whether an operator has muted the finding."""
+        return bool(self.incident.muted_until)
 
     @property
     def extent(self) -> int:
@@ -151,38 +159,36 @@ class Finding(NamedTuple):
     @property
     def id(self) -> str:
         """The name of the finding, which is the same on all nodes and whenever it returns."""
-        return self.stored_id or id_of(self.kind, self.subject)
+        return self.incident.id or id_of(self.kind, self.subject)
 
     @property
     def text(self) -> str:
         """A short sentence for people."""
-        if self.rendered_text or self.trouble is None:
-            return self.rendered_text
-        return _render(self.trouble.text, self.figures)
+        return self.wording.text
 
     @property
     def detail(self) -> str:
         """The figures, the reason or the remedy, for people."""
-        if self.rendered_text or self.trouble is None:
-            return self.rendered_detail
-        return _render(self.trouble.detail, self.figures)
+        return self.wording.detail
 
     @property
     def sentence(self) -> str:
         """The text and the detail together."""
         return ": ".join(filter(None, (self.text, self.detail)))
 
-    def rendered(self) -> "Finding":
-        """Return a copy with its id, text and detail rendered and stored."""
-        return self._replace(
-            stored_id=self.id, rendered_text=self.text, rendered_detail=self.detail
-        )
+    def reworded(self, text: str, detail: str) -> "Finding":
+        """Return a copy with these finished texts."""
+        return self._replace(wording=Wording(text, detail, self.wording.trouble))
+
+    def with_incident(self, **changes: Any) -> "Finding":
+        """Return a copy in which these fields of the `Incident` are replaced."""
+        return self._replace(incident=self.incident._replace(**changes))
 
     def view(self) -> FindingView:
         """Return the finding as the admin API shows it."""
-        fields = {name: getattr(self, name) for name in FindingView.__dataclass_fields__}
-        fields["about"] = dict(self.about)
-        return FindingView(**fields)
+        fields: Fields = {**self.incident._asdict(), "id": self.id, "about": dict(self.about)}
+        others = FindingView.__dataclass_fields__.keys() - fields.keys()
+        return FindingView(**fields, **{name: getattr(self, name) for name in others})
 
 
 def id_of(kind: str, subject: str) -> str:

@@ -18,7 +18,7 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import Reports, Until
 from meshlb.model import NodeName
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Incident, Wording
 from meshlb.monitoring.findings.merging import CAUSES_MAX
 from meshlb.views import iso_time
 from meshlb.wire.paging import paginate
@@ -142,7 +142,7 @@ def _reported(finding: Finding) -> ReportedFinding:
         stands_for=finding.stands_for,
         about={what: _clipped(name) for what, name in finding.about.items()},
         causes=tuple(map(_clipped, finding.causes[:CAUSES_MAX])),
-        nodes=finding.nodes[:NODES_MAX],
+        nodes=finding.incident.nodes[:NODES_MAX],
         backends=finding.backends[:BACKENDS_MAX],
         grade=finding.grade,
     )
@@ -155,17 +155,15 @@ def _clipped(text: str) -> str:
 
 
 def _finding(row: ReportedFinding, since: str | None) -> Finding:
+    since = since or iso_time(max(0.0, time.time() - row.age_ms / 1_000))
     return Finding(
         ERROR if row.is_error else WARNING,
         row.kind,
-        row.text,
-        row.detail,
-        since=since or iso_time(max(0.0, time.time() - row.age_ms / 1_000)),
+        Wording(row.text, row.detail),
         stands_for=row.stands_for,
         about=row.about,
         causes=row.causes,
-        nodes=row.nodes,
         backends=row.backends,
         grade=row.grade,
-        stored_id=row.id,
+        incident=Incident(row.id, since, row.nodes),
     )

@@ -51,7 +51,7 @@ class Incidents:
             if began or name in self._earlier or uptime_s - self._seen_at[name] >= each.after_s:
                 # Keep the earlier time: after an upgrade, a dead member seems newly dead.
                 since[name] = min(filter(None, (each.since, began)), default=iso_time(now))
-                self._open.append(each._replace(since=since[name], stored_id=name))
+                self._open.append(each.with_incident(id=name, since=since[name]))
         self._since.clear()
         self._since.update(since)
         return list(self._open)

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Incident, Wording
 from meshlb.text.name_lists import some
 
 OF_A_KIND_MAX: Final = 10
@@ -34,19 +34,26 @@ def _as_one(by_node: Mapping[str, Finding], me: str) -> Finding:
     reporter, worst = min(
         by_node.items(), key=lambda item: (item[1].severity != ERROR, -item[1].grade)
     )
-    nodes = sorted(set[str]().union(*(each.nodes or (node,) for node, each in by_node.items())))
+    nodes = sorted({at for node, each in by_node.items() for at in each.incident.nodes or (node,)})
     causes: dict[str, list[str]] = {}
     for node, each in by_node.items():
         for cause in each.causes:
             causes.setdefault(cause, []).append(node)
-    return worst._replace(
-        stored_id=worst.id,
-        rendered_text=_naming(worst.text, nodes, me),
-        rendered_detail=_naming(worst.detail, [reporter], me),
-        since=min((each.since for each in by_node.values() if each.since), default=None),
-        nodes=tuple(nodes),
+    since = min((each.since for each in by_node.values() if each.since), default=None)
+    text, detail = _naming(worst.text, nodes, me), _naming(worst.detail, [reporter], me)
+    return worst.reworded(text, detail)._replace(
+        incident=Incident(worst.id, since, tuple(nodes)),
         backends=tuple({backend for each in by_node.values() for backend in each.backends}),
         causes=tuple(_naming(*each, me) for each in list(causes.items())[:CAUSES_MAX]),
+    )
+
+
+def joint_incident(parts: Sequence[Finding]) -> Incident:
+    """Return the incident of a summary of `parts`, which is muted while all of them are."""
+    return Incident(
+        since=min((each.since for each in parts if each.since), default=None),
+        nodes=tuple(sorted({node for each in parts for node in each.incident.nodes})),
+        muted_until=min(each.incident.muted_until or "" for each in parts) or None,
     )
 
 
@@ -76,16 +83,10 @@ def _first_of_each_kind(found: Iterable[Finding], most: int) -> Iterator[Finding
         yield from alike[:most]
         if rest := alike[most:]:
             count = sum(each.stands_for for each in rest)
-            yield Finding(
-                ERROR if any(each.severity == ERROR for each in rest) else WARNING,
-                kind,
-                f"And {count:,} more: {kind.replace('_', ' ')}",
-                since=min((each.since for each in rest if each.since), default=None),
-                stands_for=count,
-                subject="more",
-                nodes=tuple(sorted({node for each in rest for node in each.nodes})),
-                muted_until=min(each.muted_until or "" for each in rest) or None,
-            )
+            severity = ERROR if any(each.severity == ERROR for each in rest) else WARNING
+            text = Wording(f"And {count:,} more: {kind.replace('_', ' ')}")
+            incident = joint_incident(rest)
+            yield Finding(severity, kind, text, subject="more", stands_for=count, incident=incident)
 
 
 def failing_backends(found: Iterable[Finding]) -> dict[str, dict[str, str]]:

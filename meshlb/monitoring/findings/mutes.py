@@ -61,7 +61,7 @@ def with_mutes(found: Sequence[Finding], mutes: Iterable[Mute]) -> list[Finding]
         ends = [each.until_s for each in own if _covers(each, finding)]
         if finding.id in of_pools:
             ends.append(of_pools[finding.id].until_s)
-        return finding._replace(muted_until=iso_time(max(ends))) if ends else finding
+        return finding.with_incident(muted_until=iso_time(max(ends))) if ends else finding
 
     return list(map(marked, found))
 

@@ -56,7 +56,7 @@ class ClusterVerdict:
 
     def report(self, own: Iterable[Finding]) -> None:
         """Replace this node's findings, which are dated, and tell the members what has changed."""
-        self._own = [each.rendered() for each in limited(own, KEPT_OF_A_KIND_MAX)]
+        self._own = [it.reworded(it.text, it.detail) for it in limited(own, KEPT_OF_A_KIND_MAX)]
         share = SHARED_OF_A_KIND_MAX // (1 + len(self._reports.elsewhere()))
         if shared := list(filter(_is_shared, self._own)):
             mutes = mutes_in_force(self._mesh.overrides, time.time()).values()
@@ -67,7 +67,7 @@ class ClusterVerdict:
         """Keep this node's findings, and add that a bug keeps them from being updated."""
         known, now = {each.id for each in self._own}, iso_time(time.time())
         added = (each for each in (OUTDATED(), *of_bugs(bugs.all())) if each.id not in known)
-        self.report([*self._own, *(each._replace(since=now) for each in added)])
+        self.report([*self._own, *(each.with_incident(since=now) for each in added)])
 
     def current(self, *, names_this_node: bool = False) -> list[Finding]:
         """Return the findings of all nodes, errors first; muted ones have `muted_until`.

@@ -299,14 +299,15 @@ class Webhook:
         self._observed = {each.id for each in found}
         starts = {name: each for name, each in self._outbox.latest().items() if each.is_start}
         summaries = summed_up(unless_posted(found, starts), starts)
-        self._muted = {each.id for each in (*found, *summaries) if each.muted_until}
-        wanted = (each for each in summaries if not each.muted_until and each.kind != "webhook")
+        self._muted = {each.id for each in (*found, *summaries) if each.is_muted}
+        wanted = (each for each in summaries if not each.is_muted and each.kind != "webhook")
+        minorities = (each for each in found if each.kind == "majority")
         self._outbox.observe(
             {start_of(each): max(settings.delay_s, _least_delay_s(each)) for each in wanted},
             # Also keep open the alerts that releases up to 0.4.1 posted under other ids.
             self._muted | (still_open(found, starts) - {each.id for each in summaries}),
             trio.current_time(),
-            is_cut_off=any(it.kind == "majority" and self._mesh.name in it.nodes for it in found),
+            is_cut_off=any(self._mesh.name in each.incident.nodes for each in minorities),
         )
         self._report_delay()
 

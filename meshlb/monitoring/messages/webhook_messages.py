@@ -43,7 +43,7 @@ class Message(NamedTuple):
 
 def start_of(finding: Finding) -> Notice:
     """Return the notice that a finding has started."""
-    nodes = finding.nodes[:NODES_MAX]
+    nodes = finding.incident.nodes[:NODES_MAX]
     fields = {
         "kind": finding.kind,
         "severity": finding.severity,

@@ -288,7 +288,7 @@ def _numbers(own: StatusSources, verdict: ClusterVerdict) -> dict[str, Numbers]:
                     it.severity,
                     it.id,
                     legible(it.text),
-                    "true" if it.muted_until else "false",
+                    "true" if it.is_muted else "false",
                 ),
                 1,
             )

@@ -64,8 +64,8 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
     }
     for each in incidents:
         may_pass = (
-            each.trouble in PASSING
-            and each.pool not in failing
+            each.wording.trouble in PASSING
+            and each.about.get("pool") not in failing
             and iso_time(evidence.now - grace_s) < (each.since or "") <= iso_time(evidence.now)
         )
         yield each._replace(severity=WARNING) if may_pass else each
@@ -73,7 +73,7 @@ def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Fin
 
 def after_grace(finding: Finding) -> Finding:
     """Return a local finding with the severity that it will have after the grace period."""
-    return finding._replace(severity=ERROR) if finding.trouble in PASSING else finding
+    return finding._replace(severity=ERROR) if finding.wording.trouble in PASSING else finding
 
 
 def of_backends(evidence: Evidence) -> Iterator[Finding]:

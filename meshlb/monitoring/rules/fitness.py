@@ -197,7 +197,7 @@ def _of_tie(evidence: Evidence) -> Finding:
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
-    pool, backend = finding.pool, finding.backend
+    pool, backend = finding.about.get("pool"), finding.about.get("backend")
     if diagnosis.check is Check.BACKEND:
         return diagnosis.subject.startswith(f"{pool}/{backend} ")
     return diagnosis.subject == pool or finding.kind == "disk"

@@ -96,16 +96,15 @@ def _common_place(outage: Outage) -> TrafficScope:
 def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
     if finding.kind in ("redundancy", "limits_near"):  # These have done no harm yet.
         return False
-    if finding.pool:
-        return any(place.pool == finding.pool for place in outage.places)
-    if finding.listener:
-        return any(place.listener == finding.listener for place in outage.places)
+    if pool := finding.about.get("pool"):
+        return any(place.pool == pool for place in outage.places)
+    if listener := finding.about.get("listener"):
+        return any(place.listener == listener for place in outage.places)
     reasons = map(Reason.find, outage.reasons[:NAMES_SHOWN])
     if finding.severity != ERROR or EXPLAINS.get(finding.kind, set()).isdisjoint(reasons):
         return False
-    return finding.kind != "certificates" or any(
-        str(file) == finding.file for place in outage.places for file in evidence.tls_files(place)
-    )
+    files = (str(file) for place in outage.places for file in evidence.tls_files(place))
+    return finding.kind != "certificates" or finding.about.get("file", "") in files
 
 
 def _touches(difference: str, outage: Outage) -> bool:

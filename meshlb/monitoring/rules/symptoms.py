@@ -25,12 +25,13 @@ def of_clients(evidence: Evidence) -> Iterator[Finding]:
     status = evidence.status
     failing = {outage.service.listener for outage in evidence.outages}
     for finding in evidence.unserved:
-        if evidence.is_joining and finding.trouble in (STRICT, NO_HOLDER):
+        trouble, pool = finding.wording.trouble, finding.about.get("pool")
+        if evidence.is_joining and trouble in (STRICT, NO_HOLDER):
             yield finding._replace(severity=WARNING)
-        elif finding.trouble is not UNROUTED or finding.listener in failing:
+        elif trouble is not UNROUTED or finding.about.get("listener") in failing:
             yield finding
-        if finding.pool and finding.trouble not in (None, POOL_FULL):
-            yield NO_ROOM(pool=finding.pool, after_s=ONLY_IF_OPEN)
+        if pool and trouble not in (None, POOL_FULL):
+            yield NO_ROOM(pool=pool, after_s=ONLY_IF_OPEN)
     if not status.ready:
         is_sick = any(  # Then another finding already says why.
             each.members == (status.node,) and Duty.REDIS in each.given_up and not each.is_over

@@ -28,4 +28,4 @@ async def test_a_mute_outlasts_the_grace_of_an_error(trouble, count, holds) -> N
     (posted,) = summed_up(found, ())
     await MuteCommands(SimpleNamespace(settings=lambda _: []), verdict, store).mute(posted.id, 600)
     later = with_mutes([each._replace(severity=ERROR) for each in found], mutes)
-    assert {bool(each.muted_until) for each in later} == {holds}
+    assert {each.is_muted for each in later} == {holds}

@@ -8,7 +8,7 @@ import pytest
 from meshlb.cli.client import AdminClient
 from meshlb.cli.inspect import health
 from meshlb.monitoring.decoded_views import decode
-from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.views import StatusView
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke
@@ -24,7 +24,7 @@ def test_without_findings_all_is_well() -> None:
 
 
 def test_a_finding_cannot_control_the_terminal() -> None:
-    found = [Finding("warning", "rejected", "Ingress \x1b[2J", "a path \x1b[2J")]
+    found = [Finding("warning", "rejected", Wording("Ingress \x1b[2J", "a path \x1b[2J"))]
     assert (
         "\x1b"
         not in health.verdict(found).plain
@@ -59,7 +59,13 @@ def test_failing_clients_change_the_exit_code_only_with_nagios(
     ask: Invoke, node: FakeNode, at: str
 ) -> None:
     node.more_findings = (
-        Finding("error", "errors", "Clients fail", nodes=(at,), causes=("a push",)),
+        Finding(
+            "error",
+            "errors",
+            Wording("Clients fail"),
+            causes=("a push",),
+            incident=Incident(nodes=(at,)),
+        ),
     )
     result = ask("status")
     assert result.exit_code == 0

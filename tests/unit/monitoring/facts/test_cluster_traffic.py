@@ -18,7 +18,7 @@ from meshlb.monitoring.facts.cluster_traffic import (
     MemberReport,
 )
 from meshlb.monitoring.facts.traffic import POINTS_MAX, Period, point_of
-from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.findings.finding import Finding, Incident, Wording
 from meshlb.monitoring.rules.fitness import SICK
 from meshlb.views import MemberView
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
@@ -108,8 +108,8 @@ class AnsweringMesh(FakeMesh):
 async def test_each_member_has_its_own_load_or_an_unknown_one(autojump_clock) -> None:
     mesh = AnsweringMesh("own", "drained", "faulty", "older")
     findings = [
-        SICK(member="own", members="own", part="disk", symptom="", explanation="").rendered(),
-        Finding("warning", "not_ready", "", nodes=("older",)),
+        SICK(member="own", members="own", part="disk", symptom="", explanation=""),
+        Finding("warning", "not_ready", Wording(""), incident=Incident(nodes=("older",))),
     ]
     details = MemberDetails(mesh, lambda: BUSY, lambda: findings)
     members = [decode(MemberView, {"name": each.name}) for each in mesh.view]

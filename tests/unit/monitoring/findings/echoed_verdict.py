@@ -3,11 +3,11 @@
 from types import SimpleNamespace
 from typing import Any
 
-from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.monitoring.findings.finding import ERROR, Finding, Wording
 from meshlb.monitoring.findings.finding_reports import FindingReports
 from meshlb.monitoring.findings.verdict import ClusterVerdict
 
-FULL = Finding(ERROR, "disk", "The disk is full")
+FULL = Finding(ERROR, "disk", Wording("The disk is full"))
 
 
 class Echo:

@@ -3,7 +3,7 @@
 from meshlb.cluster.backends.mute_overrides import Mute
 from meshlb.monitoring.findings.dead_backends import summed_up
 from meshlb.monitoring.findings.earlier_releases import still_open, unless_posted
-from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.monitoring.findings.finding import ERROR, Finding, Wording
 from meshlb.monitoring.findings.mutes import with_mutes
 from meshlb.monitoring.messages.webhook_messages import start_of
 from meshlb.monitoring.rules.backends import DOWN
@@ -24,13 +24,13 @@ def test_a_summary_lasts_until_the_last_backend_is_back_and_ends_no_single_one()
 def test_a_muted_summary_returns_if_another_backend_dies() -> None:
     (summary,) = summed_up(dead(9), ())
     mutes = [Mute(summary.id, 0, 9, covers_errors=True, backends=summary.extent)]
-    assert all(each.muted_until for each in summed_up(with_mutes(dead(9), mutes), [summary.id]))
-    assert not any(each.muted_until for each in with_mutes(dead(10), mutes))
+    assert all(each.is_muted for each in summed_up(with_mutes(dead(9), mutes), [summary.id]))
+    assert not any(each.is_muted for each in with_mutes(dead(10), mutes))
 
 
 def test_the_joint_message_of_release_0_4_is_neither_repeated_nor_ended_early() -> None:
     text = "Backends s0, s1 of pool app are down"
-    joint = Finding(ERROR, "backends_down", text, about={"pool": "app"}, subject=text)
+    joint = Finding(ERROR, "backends_down", Wording(text), about={"pool": "app"}, subject=text)
     starts = {joint.id: start_of(joint)}
     assert (unless_posted(dead(2), starts), unless_posted(dead(3), starts)) == ([], dead(3))
     assert [n for n in range(4) if joint.id in still_open(dead(n), starts)] == [1, 2, 3]

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from meshlb.model import Address, MemberState
-from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.monitoring.findings.finding import ERROR, Finding, Incident, Wording
 from meshlb.monitoring.findings.finding_reports import DETAILS_EVERY_S, FINDINGS, PAGES_MAX, STALE_S
 from meshlb.monitoring.findings.verdict import KEPT_OF_A_KIND_MAX, SHARED_OF_A_KIND_MAX
 from meshlb.views import iso_time
@@ -38,7 +38,7 @@ async def test_a_report_outlasts_an_upgrade_but_not_a_death(autojump_clock: Mock
 async def test_new_findings_are_sent_at_once_and_new_details_later(
     autojump_clock: MockClock,
 ) -> None:
-    echo, other = Echo(), FULL._replace(rendered_detail="99 %")
+    echo, other = Echo(), FULL.reworded(FULL.text, "99 %")
     for found in ([], [], [FULL], [other]):
         echo.reports.send(found)
     assert len(echo.payloads) == 2
@@ -52,7 +52,12 @@ async def test_a_report_is_bounded_and_ignored_if_it_lacks_a_page() -> None:
     echo, long = Echo(), "\udc80" + "é" * 9_000
     about = dict.fromkeys(("listener", "route", "pool", "backend", "member", "file"), long)
     huge = Finding(
-        ERROR, "new", long, long, about=about, causes=(long,) * 9, nodes=("n" * 63,) * 200
+        ERROR,
+        "new",
+        Wording(long, long),
+        about=about,
+        causes=(long,) * 9,
+        incident=Incident(nodes=("n" * 63,) * 200),
     )
     echo.reports.send([huge._replace(backends=(("p" * 63, "b" * 63),) * 200)] * 50)
     assert len(echo.payloads) == len(echo.reports.elsewhere()["b"]) == PAGES_MAX
@@ -71,8 +76,9 @@ def test_a_finding_may_lack_its_grade_or_have_further_fields() -> None:
 async def test_members_do_not_hear_of_a_node_that_is_not_ready_for_a_moment() -> None:
     verdict = verdict_with(Echo())
     for since, nodes in ((None, ("a",)), (iso_time(time.time() - 60), ("a", "b"))):
-        verdict.report([Finding(ERROR, "not_ready", "This node is not ready", since=since)])
-        assert [each.nodes for each in verdict.current()] == [nodes]
+        finding = Finding(ERROR, "not_ready", Wording("This node is not ready"))
+        verdict.report([finding.with_incident(since=since)])
+        assert [each.incident.nodes for each in verdict.current()] == [nodes]
 
 
 async def test_in_a_large_cluster_each_node_reports_fewer_findings() -> None:
@@ -82,7 +88,7 @@ async def test_in_a_large_cluster_each_node_reports_fewer_findings() -> None:
         echo.receive(str(number), FINDINGS.unpack(echo.payloads[0]))
     verdict.report(FULL._replace(subject=str(number)) for number in range(3_000))
     assert len(found := verdict.current()) == KEPT_OF_A_KIND_MAX + 1
-    assert sum("b" in each.nodes for each in found) == SHARED_OF_A_KIND_MAX // 128 + 1
+    assert sum("b" in each.incident.nodes for each in found) == SHARED_OF_A_KIND_MAX // 128 + 1
 
 
 async def test_a_failed_evaluation_keeps_the_findings_and_adds_one() -> None:
@@ -96,7 +102,9 @@ async def test_a_failed_evaluation_keeps_the_findings_and_adds_one() -> None:
 async def test_a_sickness_ends_when_its_member_stops_or_moves(change: dict[str, Any]) -> None:
     echo, members = Echo(), [sick := a_member("b", MemberState.ALIVE)]
     verdict = verdict_with(echo, members)
-    echo.reports.send([FULL, Finding(ERROR, "sick", "UDP does not pass", about={"member": "b"})])
+    echo.reports.send(
+        [FULL, Finding(ERROR, "sick", Wording("UDP does not pass"), about={"member": "b"})]
+    )
     assert len(verdict.current()) == 2
     for members[0] in replace(sick, **change), sick:
         assert [each.id for each in verdict.current()] == [FULL.id]

@@ -15,7 +15,7 @@ from meshlb.config.certificates.dates import SOON, Lifetime
 from meshlb.config.certificates.trust import Expiry
 from meshlb.model import MemberState
 from meshlb.monitoring.findings.earlier_releases import as_muted, former_ids
-from meshlb.monitoring.findings.finding import ERROR, Finding, id_of
+from meshlb.monitoring.findings.finding import ERROR, Finding, Wording, id_of
 from meshlb.monitoring.findings.finding_reports import STALE_S
 from meshlb.monitoring.findings.incidents import Incidents
 from meshlb.monitoring.findings.merging import merged
@@ -108,7 +108,7 @@ def unmet(addresses: str, **status: object) -> Facts:
 def test_no_incident_ends_before_its_subject_is_well(stages: list[Facts]) -> None:
     site, before = WatchedNode(), set()
     for facts in stages:
-        present = {(each.id, each.rendered().since) for each in site.has(facts)}
+        present = {(it.id, it.reworded(it.text, it.detail).since) for it in site.has(facts)}
         assert present
         assert before <= present
         before = present
@@ -180,11 +180,11 @@ def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     target = f"{first.kind}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
     assert (first.id == target, former_ids(found)[first.id]) == (is_kept, target)
     mutes = [Mute(target, 0, 9, covers_errors=first.severity == ERROR)]
-    assert all(each.muted_until for each in with_mutes(found, mutes))
-    shared = as_muted([each.rendered() for each in found], [target])
+    assert all(each.is_muted for each in with_mutes(found, mutes))
+    shared = as_muted(found, [target])
     assert [(each.id, each.text) for each in shared] == [(target, text)]
-    assert all(it.muted_until for it in with_mutes(merged({"a": found, "b": shared}, "a"), mutes))
-    assert worse is None or not all(it.muted_until for it in with_mutes(site.has(worse), mutes))
+    assert all(it.is_muted for it in with_mutes(merged({"a": found, "b": shared}, "a"), mutes))
+    assert worse is None or not all(it.is_muted for it in with_mutes(site.has(worse), mutes))
 
 
 @pytest.mark.parametrize("fate", [MemberState.ALIVE, MemberState.LEFT])
@@ -196,7 +196,7 @@ async def test_a_full_disk_outlasts_its_node_until_that_is_back_or_forgotten(
         SimpleNamespace(name="b", address="10.0.0.2:7946", state=MemberState.DEAD),
     )
     vars(verdict._mesh).update(members=lambda: [other], membership=SimpleNamespace(voters=()))
-    echo.reports.send([FULL, Finding(ERROR, "backends_down", "Others can judge this")])
+    echo.reports.send([FULL, Finding(ERROR, "backends_down", Wording("Others can judge this"))])
     assert len(verdict.current()) == 2
     echo.closed("b")
     await trio.sleep(10 * STALE_S)
@@ -221,9 +221,9 @@ def test_a_mute_hides_no_more_and_no_less_next_to_a_node_of_release_0_4(
     facts: Facts, older: str, muted: str, left: int
 ) -> None:
     kind = (found := WatchedNode().has(facts))[0].kind
-    found.append(Finding(ERROR, kind, older, about={"pool": "app"}, subject=older))
+    found.append(Finding(ERROR, kind, Wording(older), about={"pool": "app"}, subject=older))
     marked = with_mutes(found, [Mute(id_of(kind, muted), 0, 9, covers_errors=True)])
-    assert [each.text for each in marked if not each.muted_until] == [older] * left
+    assert [each.text for each in marked if not each.is_muted] == [older] * left
 
 
 @pytest.mark.parametrize(("state", "kind"), [("out", "share_missed"), ("dead", "backends_down")])
@@ -249,5 +249,5 @@ async def test_a_worse_stage_of_one_severity_at_another_node_is_news(stages: lis
     echo.reports.send([bad])
     (worse,) = merged({"a": [mild], "b": verdict.current()}, "a")
     mutes = [Mute(mild.id, 0, 9, covers_errors=True, backends=mild.extent)]
-    assert [bool(it.muted_until) for it in with_mutes([mild, worse], mutes)] == [True, False]
+    assert [it.is_muted for it in with_mutes([mild, worse], mutes)] == [True, False]
     assert start_of(worse).course.extent > start_of(mild).course.extent

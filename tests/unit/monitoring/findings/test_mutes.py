@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
-from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding
+from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Wording
 from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force, with_mutes
 
 
@@ -20,18 +20,18 @@ def test_a_mute_applies_only_in_its_time(now: int, for_s: int, applies: bool) ->
 
 
 def test_a_muted_warning_returns_as_an_error_unless_its_kind_is_muted() -> None:
-    warning = Finding(WARNING, "disk", "The disk fills up")
+    warning = Finding(WARNING, "disk", Wording("The disk fills up"))
     found = [warning, warning._replace(severity=ERROR), warning._replace(subject="another")]
     single = with_mutes(found, [Mute(warning.id, 0, 9, covers_errors=False)])
-    assert [bool(each.muted_until) for each in single] == [True, False, False]
-    assert all(it.muted_until for it in with_mutes(found, [Mute("disk", 0, 9, covers_errors=True)]))
+    assert [each.is_muted for each in single] == [True, False, False]
+    assert all(it.is_muted for it in with_mutes(found, [Mute("disk", 0, 9, covers_errors=True)]))
 
 
 def test_a_muted_outage_returns_if_more_backends_fail() -> None:
-    one = Finding(ERROR, "errors", "Clients fail", backends=(("app", "s1"),))
+    one = Finding(ERROR, "errors", Wording("Clients fail"), backends=(("app", "s1"),))
     found = [one, one._replace(backends=(("app", "s1"), ("app", "s2")))]
     marked = with_mutes(found, [Mute(one.id, 0, 9, covers_errors=True, backends=1)])
-    assert [bool(each.muted_until) for each in marked] == [True, False]
+    assert [each.is_muted for each in marked] == [True, False]
 
 
 def test_mutes_share_a_fixed_number_of_slots() -> None:

@@ -8,12 +8,15 @@ from pathlib import Path
 import pytest
 
 from meshlb import monitoring
-from meshlb.monitoring.findings.finding import ERROR, KINDS, WARNING, Finding
+from meshlb.monitoring.findings.finding import ERROR, KINDS, WARNING, Finding, Incident, Wording
 from meshlb.monitoring.findings.merging import CAUSES_MAX, failing_backends, limited, merged
 
 ROOT = Path(__file__).parents[4]
 MINORITY = Finding(
-    WARNING, "majority", "This node is in a minority", "this node sees 1", since="2026"
+    WARNING,
+    "majority",
+    Wording("This node is in a minority", "this node sees 1"),
+    incident=Incident(since="2026"),
 )
 
 
@@ -34,21 +37,27 @@ def test_each_kind_has_a_section_in_the_manual() -> None:
 )
 def test_a_finding_is_worded_for_the_node_that_is_asked(nodes: str, text: str, detail: str) -> None:
     (one,) = merged({node: [MINORITY] for node in nodes}, "a")
-    assert (one.text, one.detail, one.nodes, one.id) == (text, detail, tuple(nodes), MINORITY.id)
+    assert (one.text, one.detail) == (text, detail)
+    assert one.incident == Incident(MINORITY.id, "2026", tuple(nodes))
 
 
 def test_equal_findings_have_the_worst_severity_the_earliest_time_and_some_causes() -> None:
-    worse = MINORITY._replace(severity=ERROR, since="2027", causes=tuple("123456"))
+    worse = MINORITY.with_incident(since="2027")._replace(severity=ERROR, causes=tuple("123456"))
     (one,) = merged({"a": [MINORITY._replace(causes=("2",))], "b": [worse]}, "a")
     assert (one.severity, one.since, one.causes) == (ERROR, "2026", (*"213456"[:CAUSES_MAX],))
 
 
 def test_a_backend_is_failing_if_any_node_says_so() -> None:
-    by_node = {at: [Finding(ERROR, "errors", "5xx", backends=(("app", at),))] for at in "ab"}
+    by_node = {
+        at: [Finding(ERROR, "errors", Wording("5xx"), backends=(("app", at),))] for at in "ab"
+    }
     assert failing_backends(merged(by_node, "a")) == {"app": {"a": "5xx", "b": "5xx"}}
 
 
 def test_a_list_that_is_shortened_twice_keeps_its_errors_count_and_nodes() -> None:
-    many = [Finding(WARNING, "disk", str(n), nodes=(f"n{n % 2}",)) for n in range(99)]
-    first, rest = limited(limited([*many, Finding(ERROR, "disk", "full")]), 1)
-    assert (first.text, rest.stands_for, rest.nodes) == ("full", 99, ("n0", "n1"))
+    many = [
+        Finding(WARNING, "disk", Wording(str(n)), incident=Incident(nodes=(f"n{n % 2}",)))
+        for n in range(99)
+    ]
+    first, rest = limited(limited([*many, Finding(ERROR, "disk", Wording("full"))]), 1)
+    assert (first.text, rest.stands_for, rest.incident.nodes) == ("full", 99, ("n0", "n1"))

@@ -66,4 +66,4 @@ def test_a_drill_is_not_blamed_for_what_an_earlier_rollout_has_left() -> None:
     )
     rule = LeftBehind(overrides, lambda: {"app": SimpleNamespace(backends=["s1", "s2"])})
     found = rule.findings(evidence_from({"uptime_s": 0}, []))
-    assert [each.figures["tool"] for each in found] == ["rollout", "drill"]
+    assert [each.wording.figures["tool"] for each in found] == ["rollout", "drill"]

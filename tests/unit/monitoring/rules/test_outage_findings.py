@@ -8,7 +8,7 @@ import pytest
 from meshlb.config.certificates.dates import Lifetime
 from meshlb.config.changes import Difference
 from meshlb.core.monitoring.outages import Outage, TrafficScope
-from meshlb.monitoring.findings.finding import ERROR, Finding
+from meshlb.monitoring.findings.finding import ERROR, Finding, Wording
 from meshlb.monitoring.rules.backends import DOWN, with_grace
 from meshlb.monitoring.rules.blame import counts_of, is_failure
 from meshlb.monitoring.rules.certificates import of_certificates
@@ -67,10 +67,10 @@ def test_only_related_findings_and_changes_are_causes() -> None:
         return next(of_outages(evidence, others)).causes
 
     others = [
-        Finding(ERROR, "backends_down", "Ours", "refused", about={"pool": "app"}),
-        Finding(ERROR, "backends_down", "Theirs", about={"pool": "other"}),
-        Finding(ERROR, "certificates", "Expired"),
-        Finding(ERROR, "limits_reached", "4 max_connections of listener web-2"),
+        Finding(ERROR, "backends_down", Wording("Ours", "refused"), about={"pool": "app"}),
+        Finding(ERROR, "backends_down", Wording("Theirs"), about={"pool": "other"}),
+        Finding(ERROR, "certificates", Wording("Expired")),
+        Finding(ERROR, "limits_reached", Wording("4 max_connections of listener web-2")),
     ]
     unrelated = change(895, "drain", pool="other"), change(905, "repair")
     assert causes(change(899 - CHANGE_BEFORE_S, "old"), *unrelated) == ("Ours: refused",)
