@@ -128,9 +128,8 @@ def follow_fallback_and_index(
     if tries and "fallback" in options and (page := tries.words[-1]).startswith("/"):
         there = server.locations.find(page.partition("?")[0]) or server.scope
         close_if_server_refuses(server, tries, page, here)
-        if not close_if_target_restricted(server, tries, page, scope, here) and _edits(
-            there
-        ) != _edits(scope):
+        is_closed = close_if_target_restricted(server, tries, page, scope, here)
+        if not is_closed and _edits(there) != _edits(scope):
             server.http.notes.about(tries, _SEARCHES_AGAIN)
     if tries and "$uri/" not in tries.words:
         if tries.words[:1] == ("$uri",) and {*tries.words} <= {"$uri", "$uri.html", "=404"}:

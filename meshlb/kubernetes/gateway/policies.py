@@ -11,11 +11,8 @@ POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
 
 def services_of(policy: Name, manifest: Object | None) -> set[str]:
     """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` indexes it by these."""
-    return (
-        {f"{policy.namespace}/{each.get('name')}" for each in _targets(manifest)}
-        if manifest
-        else set()
-    )
+    targets = _targets(manifest) if manifest else []
+    return {f"{policy.namespace}/{each.get('name')}" for each in targets}
 
 
 def _targets(manifest: Object) -> list[Object]:

@@ -140,10 +140,7 @@ class StatusUpdates:
             return status.of_gateway(about.name, gateway, self._findings.attached)
         if about.kind in POLICY_KINDS:
             uses = self._policies.get(about, {})
-            return (
-                status.of_policy(uses)
-                if all(is_latest(u.manifest) for u in uses.values())
-                else None
-            )
+            is_translated = all(is_latest(each.manifest) for each in uses.values())
+            return status.of_policy(uses) if is_translated else None
         route = self._findings.routes.get(about)
         return status.of_route(route) if route and is_latest(route.manifest) else None
