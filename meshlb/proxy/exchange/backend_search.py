@@ -96,6 +96,8 @@ class BackendSearch:
         if split.is_fixed and not pool.backends and not has_session:
             return False
         state.failed_pools += (pool,)
+        if state.decision is not None and state.decision.has_left_pool:
+            return True  # The room's new pool keeps it even with a weight of 0.
         return bool(split.open_pools(state.failed_pools))
 
     # The backend

@@ -162,14 +162,8 @@ class ConnectionSearch:
 
     def _has_moved(self, decision: Decision[Backend], request: RequestHead) -> bool:
         """Return whether a reload has changed the route, or the pin names another backend."""
-        if self._state.is_rerouted(request):
-            return True
-        if decision.key is None or decision.pin is None:
-            return False
-        pin = self._context.table.look_up(decision.key, self._context.table_now)
-        if pin is None or pin.epoch < decision.pin.epoch:  # The table may lag behind a claim.
-            return False
-        return pin.backend != decision.pin.backend
+        table, now = self._context.table, self._context.table_now
+        return self._state.is_rerouted(request) or decision.has_moved(table, now)
 
     def _connect(
         self, decision: Decision[Backend], request: RequestHead, turn: QueuedRequest | None

@@ -14,7 +14,7 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.errors import Cause, UpstreamError
+from meshlb.errors import Cause, SharedKeyError, UpstreamError
 from meshlb.net.containment import end_failed, run_for
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -211,33 +211,41 @@ class TcpClient(ReactorStream):
         )
 
     async def _reach_target(self) -> tuple[Decision[Backend], Upstream]:
-        """Connect to a backend; in a split, try the other pools if one fails."""
-        target, failed = self._target, list[Pool]()
+        """Connect to a backend; try again if a pool of a split fails, or if the room has moved."""
+        context, target, failed = self._context, self._target, list[Pool]()
         while True:
             if (pool := self._pool) is None or self._decision is None:
-                pool = self._pool = await agreed_pool(self._context, target, self._client, failed)
+                pool = self._pool = await agreed_pool(context, target, self._client, failed)
             self._failed.clear()
+            decision, self._decision = self._decision or await self._route(pool), None
             try:
-                return await self._reach(pool)
+                upstream = await self._reach(pool, decision)
             except UpstreamError as error:
                 if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
                     raise
                 failed.append(pool)
-                if not target.open_pools(failed):
+                if not (decision.has_left_pool or target.open_pools(failed)):
                     raise
+                continue
+            if not (decision.is_shared and decision.has_moved(context.table, context.table_now)):
+                return decision, upstream
+            release(upstream, UNUSED, reusable=False)
+            if upstream.backend.is_retired:  # After a reload, `target` may lack the new backend.
+                raise SharedKeyError("the room has moved while its client was connecting")
 
-    async def _reach(self, pool: Pool) -> tuple[Decision[Backend], Upstream]:
-        table, connector = self._context.table, pool.connector
+    async def _route(self, pool: Pool) -> Decision[Backend]:
+        table = self._context.table
         route = partial(pool.chooser.route, None, self._client, self._context.table_now)
-        decision, waited_s = self._decision, self._waited_s
-        self._decision, self._waited_s = None, 0.0
-        if decision is None:
-            decision = await table.decide(route) if table.is_paused else route()
-            connector.meter.count(decision)
-        elif decision.refusal:
+        decision = await table.decide(route) if table.is_paused else route()
+        pool.connector.meter.count(decision)
+        return decision
+
+    async def _reach(self, pool: Pool, decision: Decision[Backend]) -> Upstream:
+        waited_s, self._waited_s = self._waited_s, 0.0
+        if decision.refusal:
             raise UpstreamError(503, decision.refusal, outcome=Reason.NO_QUORUM)
-        ends = connector.ends_of(self.fd, self._ends)
-        return decision, await connector.obtain(
+        ends = pool.connector.ends_of(self.fd, self._ends)
+        return await pool.connector.obtain(
             decision, fresh=True, ends=ends, waited_s=waited_s, on_failed=self._failed.append
         )
 

@@ -21,6 +21,7 @@ from tests.runtime.proxy.wire import Origin, Wire
 
 ROOMS = 'sticky = [{ by = "url-path", shared = true, save_time = "30s" }]'
 SPLIT = 'routes = [{ split = { app = 1, green = "backup" } }]'
+TCP_ROOMS = ROOMS.replace("url-path", "source-ip")
 AT_S1 = Proposal(bytes(16), "app", "s1", KeySource.PATH, 600.0, None, is_shared=True)
 AT_S2 = replace(AT_S1, backend="s2")
 
@@ -105,15 +106,31 @@ async def held_request(rig) -> Wire:
     return client
 
 
-async def test_a_waiting_request_does_not_take_its_room_back_from_another_pool(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky=ROOMS) as rig:
-        await reload_with_green(rig, tmp_path, SPLIT)
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+@pytest.mark.parametrize("weight", ['"backup"', "0"])
+async def test_a_waiting_client_follows_its_room_to_another_pool(tmp_path, protocol, weight):
+    async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol=protocol) as rig:
+        split = f"split = {{ app = 1, green = {weight} }}"
+        listener = split if protocol == "tcp" else f"routes = [{{ {split} }}]"
+        await reload_with_green(rig, tmp_path, listener, TCP_ROOMS)
         await (await rig.asked())[1].answer(rig.clients[0])
         move_rooms(rig, "s2")
         client = await held_request(rig)
         move_rooms(rig, version_name("green"))
         rig.table.answers.set()
         await (await rig.accept_request("g1")).answer(client)
+
+
+@pytest.mark.parametrize("heir", ["s2", "g1"])
+async def test_a_tcp_client_follows_a_room_that_moves_while_it_connects(tmp_path, heir):
+    async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol="tcp") as rig:
+        await reload_with_green(rig, tmp_path, "split = { app = 1, green = 0 }", TCP_ROOMS)
+        rig.origins["s1"].close()
+        await rig.exchange(b"edit")
+        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        move_rooms(rig, version_name("green") if heir == "g1" else heir)
+        rig.origins["s1"].open()
+        await (await rig.accept(heir)).hear(b"edit")
 
 
 @pytest.mark.parametrize(("comes_back", "heir"), [(True, "s2"), (True, "g1"), (False, "g1")])
@@ -160,10 +177,9 @@ async def test_a_queued_request_follows_its_room_to_another_pool(tmp_path, by_re
 
 
 async def test_a_tcp_connection_follows_a_reload_to_another_pool(tmp_path):
-    sticky = ROOMS.replace("url-path", "source-ip")
-    async with scripted(tmp_path, sticky=sticky, protocol="tcp") as rig:
+    async with scripted(tmp_path, sticky=TCP_ROOMS, protocol="tcp") as rig:
         await rig.exchange(b"hello")
         await (await rig.accept()).hear(b"hello")
-        await reload_with_green(rig, tmp_path, 'pool = "green"', sticky)
+        await reload_with_green(rig, tmp_path, 'pool = "green"', TCP_ROOMS)
         places = rig.plane.tunnels.rooms.places
         await eventually(lambda: [place.rule for place in places.values()] == [REROUTED])
