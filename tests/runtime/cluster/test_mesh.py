@@ -25,6 +25,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Rank
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import Node, cluster, key_of, owners, proposal, until
+from tests.tasks import running_tasks
 
 
 async def test_three_members_form_one_view(nodes: list[Node]) -> None:
@@ -219,8 +220,7 @@ async def test_a_node_that_stands_alone_claims_at_itself_and_opens_no_socket() -
     store = DictStore()
     reactor = Reactor()
     mesh = Mesh(NodeName("solo"), cluster=None, store=store, reactor=reactor)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run) as nursery:
         await nursery.start(mesh.run)
         first = await mesh.table.claim(proposal(key_of(1), "s1"))
         second = await mesh.table.claim(proposal(key_of(1), "s2"))
@@ -231,7 +231,6 @@ async def test_a_node_that_stands_alone_claims_at_itself_and_opens_no_socket() -
         assert mesh.holders(key_of(1)) == ("solo", None)
         notes = mesh.pins.history.of(key_of(1))
         assert [note.what for note in notes] == ["pinned to s1 by solo, epoch 0"]
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_moved_pin_tells_its_history_on_every_node(nodes: list[Node]) -> None:

@@ -9,6 +9,7 @@ import trio.lowlevel
 import trio.testing
 
 from meshlb.net.reactor import Reactor
+from tests.tasks import running_tasks
 
 TEST_S_MAX = 30
 
@@ -17,11 +18,9 @@ TEST_S_MAX = 30
 async def reactor() -> AsyncIterator[Reactor]:
     running = Reactor()
     with trio.fail_after(TEST_S_MAX):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(running.run)
+        async with running_tasks(running.run):
             await trio.testing.wait_all_tasks_blocked()
             yield running
-            nursery.cancel_scope.cancel()
     running.close()
 
 

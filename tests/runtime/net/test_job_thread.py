@@ -11,6 +11,7 @@ from meshlb.net.callbacks import answer_of
 from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.net.thread_pool import IDLE_CHECK_S, JobThreadPool
+from tests.tasks import running_tasks
 
 
 async def test_jobs_are_done_in_their_order_and_their_results_taken_by_the_reactor() -> None:
@@ -22,13 +23,10 @@ async def test_jobs_are_done_in_their_order_and_their_results_taken_by_the_react
         results.append((result, threading.current_thread()))
 
     thread.submit(lambda: 1, take)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        nursery.start_soon(thread.run)
+    async with running_tasks(reactor.run, thread.run):
         thread.submit(threading.get_ident, take)
         while len(results) < 2:  # noqa: ASYNC110 - the reactor is what is tested
             await trio.sleep(0.001)
-        nursery.cancel_scope.cancel()
     assert results[0] == (1, threading.current_thread())
     assert results[1][0] != threading.get_ident()
     reactor.close()
@@ -62,16 +60,13 @@ async def test_a_signal_that_the_kernel_gives_to_the_waiting_thread_does_not_end
     thread = JobThread[int](reactor)
     done, results = trio.open_memory_channel[int](1)
     with trio.open_signal_receiver(signal.SIGWINCH):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            nursery.start_soon(thread.run)
+        async with running_tasks(reactor.run, thread.run):
             for _ in range(5):
                 thread.submit(threading.get_ident, done.send_nowait)
                 ident = await results.receive()
                 await trio.sleep(0.01)
                 signal.pthread_kill(ident, signal.SIGWINCH)
                 await trio.sleep(0.01)
-            nursery.cancel_scope.cancel()
     reactor.close()
 
 

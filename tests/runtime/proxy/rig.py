@@ -28,6 +28,7 @@ from meshlb.wire.messages import Rank
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import PATIENCE_S, TEST_S_MAX, patient_reactor
 from tests.runtime.proxy.wire import Message, Origin, Recorder, Wire
+from tests.tasks import running_tasks
 
 COOKIE_SECRET = b"c" * 32
 KEY_SECRET = b"k" * 32
@@ -320,13 +321,11 @@ async def started(
     plane = DataPlane(settings, table, reactor=reactor, table_now=table.now, **secrets, **options)
     if may_listen:
         gate.set()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run) as nursery:
         await nursery.start(partial(plane.run, may_listen=gate))
         if may_listen:
             await plane.accepting.wait()
         yield Rig(plane, table, nursery, gate)
-        nursery.cancel_scope.cancel()
     reactor.close()
 
 

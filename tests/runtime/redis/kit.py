@@ -15,6 +15,7 @@ from meshlb.redis.protocol import resp as replies
 from meshlb.redis.pubsub.hub import PUBLICATIONS, SUBSCRIPTIONS, Hub
 from tests.runtime.cluster.kit import PATIENCE_S, Node
 from tests.runtime.proxy.patience import patient_reactor
+from tests.tasks import running_tasks
 
 FREE = Address("127.0.0.1", 0)
 
@@ -83,13 +84,10 @@ async def serving(
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub or alone, values, reactor=reactor, password=password)
         server.use_tls(tls)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            async with trio.open_nursery() as clients:
-                await clients.start(server.run, sock)
-                yield address_of(sock)
-                server.stop()
-            nursery.cancel_scope.cancel()
+        async with running_tasks(reactor.run), trio.open_nursery() as clients:
+            await clients.start(server.run, sock)
+            yield address_of(sock)
+            server.stop()
 
 
 def hub_of(node: Node) -> Hub:

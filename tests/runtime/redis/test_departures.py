@@ -24,6 +24,7 @@ from meshlb.redis.upgrade.client_handover import STATE_BYTES_MAX, ParkedClient
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
 from tests.runtime.redis.kit import FREE, Client, connected, request
+from tests.tasks import running_tasks
 
 TIMEOUT_S = 3 * PATIENCE_S
 """Nobody is cut off within the patience of a test."""
@@ -44,13 +45,10 @@ async def leaving(*, for_good: bool) -> AsyncIterator[tuple[Address, Leave]]:
     with bind_tcp(FREE) as sock, closing(reactor):
         server = RedisServer(hub, ValuesInMemory(), reactor=reactor, password=None)
         leave = partial(server.close, sock) if for_good else partial(server.rest, moves=False)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            async with trio.open_nursery() as clients:
-                await clients.start(server.run, sock)
-                yield address_of(sock), partial(leave, timeout_s=TIMEOUT_S)
-                server.stop()
-            nursery.cancel_scope.cancel()
+        async with running_tasks(reactor.run), trio.open_nursery() as clients:
+            await clients.start(server.run, sock)
+            yield address_of(sock), partial(leave, timeout_s=TIMEOUT_S)
+            server.stop()
 
 
 def requests(*texts: str) -> bytes:
@@ -169,8 +167,7 @@ async def test_another_process_goes_on_with_clients_that_notice_nothing(
     hub = Hub(lambda topic, *payloads, to=None: None)
     with bind_tcp(FREE) as sock, closing(reactor):
         old, new = (RedisServer(hub, values, reactor=reactor, password=None) for _ in range(2))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
+        async with running_tasks(reactor.run) as nursery:
             await nursery.start(old.run, sock)
             async with connected(address_of(sock)) as client:
                 await client.ask("SELECT", "3")
@@ -204,7 +201,6 @@ async def test_another_process_goes_on_with_clients_that_notice_nothing(
                     assert await client.read_until(b"shop\r\n") == b"$4\r\nshop\r\n"
                     assert await client.ask("LLEN", "jobs") == b":%d\r\n" % ("BLPOP" not in begun)
             new.stop()
-            nursery.cancel_scope.cancel()
 
 
 RELEASED_STATE = {"name", "version", "database", "begun", "waited_s", "subscriptions", "password"}
@@ -250,14 +246,12 @@ class Upgrades:
 @asynccontextmanager
 async def upgrades() -> AsyncIterator[tuple[Upgrades, Client]]:
     with bind_tcp(FREE) as sock, closing(Reactor()) as reactor:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
+        async with running_tasks(reactor.run) as nursery:
             node = Upgrades(nursery, reactor, sock)
             await nursery.start(node.server.run, sock)
             async with connected(node.address) as client:
                 await client.ask("PING")
                 yield node, client
-            nursery.cancel_scope.cancel()
 
 
 async def say(client: Client, *texts: str) -> None:

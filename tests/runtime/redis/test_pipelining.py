@@ -18,6 +18,7 @@ from meshlb.redis.protocol.resp import bulk
 from tests.fakes.values import ValuesInMemory, resolving
 from tests.runtime.cluster.kit import until
 from tests.runtime.redis.kit import Client, connected, request, serving
+from tests.tasks import running_tasks
 
 
 class SlowValues(ValuesInMemory):
@@ -303,10 +304,8 @@ async def test_a_client_whose_changes_wait_is_not_read_far_ahead() -> None:
                 await client.stream.send_all(large)
                 sent += 1
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(flood)
+        async with running_tasks(flood):
             await trio.testing.wait_all_tasks_blocked(0.05)
-            nursery.cancel_scope.cancel()
     assert 0 < sent < 100
 
 

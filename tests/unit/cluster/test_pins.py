@@ -22,6 +22,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Claim, Delta, DeltaAck, Message, Rank, Replicate, ViewMarker
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import key_of, proposal
+from tests.tasks import running_tasks
 
 ME, PEER = NodeName("me"), NodeName("peer")
 
@@ -74,15 +75,12 @@ class World(DictStore):
 async def test_deltas_are_sent_only_after_their_pins_are_committed() -> None:
     world = World()
     world.link()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(world.reactor.run)
-        nursery.start_soon(world.loop.run)
+    async with running_tasks(world.reactor.run, world.loop.run):
         await trio.testing.wait_all_tasks_blocked()
         world.diary.clear()
         for number in range(100):
             world.table.create_unclaimed(proposal(key_of(number), "s1"))
         await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     kinds = [entry if isinstance(entry, str) else type(entry) for entry in world.diary]
     assert kinds == [*["put"] * 100, "commit", Delta, "flush"], "all in one round"
 
@@ -105,16 +103,13 @@ async def test_a_busy_node_goes_on_listening_before_it_commits(
         if number % len(pairs) == 0:
             autojump_clock.jump(passes_s)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(world.reactor.run)
-        nursery.start_soon(world.loop.run)
+    async with running_tasks(world.reactor.run, world.loop.run):
         await trio.testing.wait_all_tasks_blocked()
         world.diary.clear()
         for here, there in pairs:
             world.reactor.register(here.fileno(), lambda _, pair=(here, there): hear(*pair))
             there.send(b".")
         await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     assert next(numbers, None) is None
     assert world.diary.count("commit") == rounds
     for each in itertools.chain(*pairs):

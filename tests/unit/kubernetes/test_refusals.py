@@ -23,6 +23,7 @@ from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import INGRESS_CLASSES, INGRESSES
 from meshlb.kubernetes.mirror import FAULTS_SHOWN_MAX, Mirror, WatchScope, summarize
 from meshlb.kubernetes.reports import REPEAT_S_MAX, REPEATS_MAX, REQUESTS_MAX, IngressReports
+from tests.tasks import running_tasks
 from tests.unit.kubernetes.api_server import FakeApiServer, events, is_ready, refusal
 
 pytestmark = pytest.mark.usefixtures("no_threads")
@@ -35,10 +36,8 @@ async def mirrored(server: FakeApiServer, places: list[WatchScope]) -> AsyncIter
     mirror = Mirror(server, None)
     mirror.lasting.update(places)
     mirror.follow(places)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(mirror.run)
+    async with running_tasks(mirror.run):
         yield mirror
-        nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

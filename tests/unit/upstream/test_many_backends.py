@@ -8,6 +8,7 @@ from meshlb.config.schema import BackendSettings, HealthSettings
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.health.prober import CHANGES_PER_TURN, Prober
 from tests.runtime.cluster.kit import until
+from tests.tasks import running_tasks
 
 MANY = 10 * CHANGES_PER_TURN
 
@@ -51,14 +52,12 @@ async def test_new_backends_are_probed_a_few_in_each_turn() -> None:
     begun = Begun()
     trio.lowlevel.add_instrument(begun)
     prober = Prober([])
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(prober.run)
+    async with running_tasks(prober.run):
         for address in ("127.0.0.1:1", "127.0.0.1:2"):  # Nobody listens there.
             before, now = sum(begun.by_turn), pool(address)
             await prober.probe_new([now])
             prober.follow([now])
             await until(lambda before=before: sum(begun.by_turn) >= before + 2 * MANY)
             assert not any(backend.healthy for backend in now.backends.values())
-        nursery.cancel_scope.cancel()
     trio.lowlevel.remove_instrument(begun)
     assert max(begun.by_turn) <= 2 * CHANGES_PER_TURN

@@ -15,6 +15,7 @@ from meshlb.upstream.queueing import (
     Capacity,
     Queue,
 )
+from tests.tasks import running_tasks
 
 
 class Busy:
@@ -88,10 +89,8 @@ async def test_a_cancelled_wait_leaves_the_queue_and_a_timeout_gives_503(
     busy = Busy()
     busy.connections = 1
     capacity = capacity_of(busy, 1, wait_s=2.0)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(capacity.wait)
+    async with running_tasks(capacity.wait):
         await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     with pytest.raises(UpstreamError, match="s1 is at `max_connections`") as refused:
         await capacity.wait()
     assert refused.value.status == 503

@@ -11,6 +11,7 @@ from meshlb.config.schema import BackendSettings, PoolSettings
 from meshlb.model import BackendState
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.slow_start import SlowStart
+from tests.tasks import running_tasks
 
 
 @dataclass
@@ -32,11 +33,9 @@ class FakePool:
 @asynccontextmanager
 async def running(pool: FakePool) -> AsyncIterator[SlowStart]:
     slow_start = SlowStart(lambda: {pool.name: pool})
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(slow_start.run)
+    async with running_tasks(slow_start.run):
         slow_start.begin()
         yield slow_start
-        nursery.cancel_scope.cancel()
 
 
 RETURNS = {

@@ -34,6 +34,7 @@ from meshlb.workers.upgrade.earlier_process import pause
 from meshlb.workers.upgrade.warm_up import SETTINGS
 from meshlb.workers.worker_process import Standby
 from tests.fakes.pins import DictStore
+from tests.tasks import running_tasks
 
 
 @asynccontextmanager
@@ -49,11 +50,9 @@ async def serving() -> AsyncIterator[DataPlane]:
     )
     may_listen = trio.Event()
     may_listen.set()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run) as nursery:
         await nursery.start(partial(plane.run, may_listen=may_listen))
         yield plane
-        nursery.cancel_scope.cancel()
     reactor.close()
 
 

@@ -36,6 +36,7 @@ from tests.fakes.certificates import DAY, Authority
 from tests.fakes.evidence import evidence_from
 from tests.fakes.pins import DictStore
 from tests.runtime.cluster.kit import until
+from tests.tasks import running_tasks
 from tests.unit.node.config.credential_files import contents, node_in, replace_all
 
 FILE = """
@@ -116,12 +117,10 @@ async def running(folder: Path, text: str = FILE) -> AsyncIterator[ReloadedNode]
     async def run(*, task_status: trio.TaskStatus[None]) -> None:
         await scene.plane.run(may_listen=may_listen, task_status=task_status)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(scene.reactor.run)
+    async with running_tasks(scene.reactor.run) as nursery:
         await nursery.start(run)
         await scene.plane.accepting.wait()
         yield scene
-        nursery.cancel_scope.cancel()
     scene.reactor.close()
 
 

@@ -30,6 +30,7 @@ from meshlb.node.upgrade.upgrading import (
 )
 from tests.descriptors import open_descriptors
 from tests.peers.harness.ports import free_port
+from tests.tasks import running_tasks
 
 PORT = free_port()
 FILE = """
@@ -215,10 +216,8 @@ async def test_a_program_that_says_nothing_is_given_up(tmp_path: Path, mock_cloc
             if started.exists():
                 mock_clock.jump(START_S_MAX)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(let_time_pass)
+    async with running_tasks(let_time_pass):
         error = await refusal(tmp_path, f"import time; open({str(started)!r}, 'w'); time.sleep(60)")
-        nursery.cancel_scope.cancel()
     assert "did not start within" in str(error)
 
 

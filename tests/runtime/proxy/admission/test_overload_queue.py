@@ -10,6 +10,7 @@ from meshlb.core.load.adaptive_queue import LONG_S
 from meshlb.counters import ListenerCounters
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM, OverloadQueue
+from tests.tasks import running_tasks
 
 
 class Client:
@@ -51,11 +52,9 @@ class Line:
         self.reactor.catch_up()
 
     async def serve(self) -> list[int]:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.reactor.run)
+        async with running_tasks(self.reactor.run):
             while not self.reactor.scheduler.is_idle:
                 await trio.lowlevel.checkpoint()
-            nursery.cancel_scope.cancel()
         return self.served
 
 

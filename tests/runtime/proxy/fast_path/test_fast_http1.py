@@ -23,6 +23,7 @@ from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.routing.rigs import API_POOL
 from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Origin, Wire
+from tests.tasks import running_tasks
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -656,10 +657,8 @@ async def test_a_reactor_that_has_run_before_goes_on_counting():
     reactor = Reactor()
     reactor.batch = 7
     speed_up(reactor)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run):
         await eventually(lambda: reactor.batch > 7)
-        nursery.cancel_scope.cancel()
     reactor.close()
 
 

@@ -21,6 +21,7 @@ from tests.runtime.proxy.http2_client import asks, opened_websocket
 from tests.runtime.proxy.messages import head, ok, ok_chunked
 from tests.runtime.proxy.rig import eventually
 from tests.runtime.proxy.wire import Wire
+from tests.tasks import running_tasks
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
 
@@ -309,11 +310,9 @@ async def test_a_websocket_carries_every_byte_both_ways(tmp_path, window_bytes):
             while True:
                 await backend.say(await backend.some(50_000))
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(send_back)
+        async with running_tasks(send_back):
             await client.send(stream, body)
             await client.until(lambda: len(client.answers[stream].body) >= len(b"hello" + body))
-            nursery.cancel_scope.cancel()
         assert client.answers[stream].body == b"hello" + body
 
 

@@ -6,6 +6,7 @@ import trio.testing
 from meshlb.net.reactor import Reactor
 from meshlb.proxy.http2.websocket_stream import pipe_to_tunnel
 from tests.runtime.proxy.rig import eventually
+from tests.tasks import running_tasks
 
 LAST_WORDS = b"!" * 50_000
 
@@ -34,8 +35,7 @@ class Listener:
 
 async def test_the_last_bytes_of_a_tunnel_reach_a_client_that_keeps_sending() -> None:
     reactor, client = Reactor(), Listener()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run):
         pipe, tunnel = pipe_to_tunnel(reactor, client)
         tunnel.send(b"hello")
         await eventually(lambda: client.heard == b"hello")
@@ -50,5 +50,4 @@ async def test_the_last_bytes_of_a_tunnel_reach_a_client_that_keeps_sending() ->
         await eventually(lambda: client.has_ended)
         assert client.heard == b"hello" + LAST_WORDS
         pipe.close()
-        nursery.cancel_scope.cancel()
     reactor.close()

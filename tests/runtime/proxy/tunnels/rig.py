@@ -14,6 +14,7 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelTerms
 from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.patience import NEVER_S
+from tests.tasks import running_tasks
 
 TEST_S_MAX = 300
 
@@ -97,10 +98,8 @@ async def running(make_reactor: Callable[[], Reactor] = Reactor) -> AsyncIterato
     rig = TunnelRig(make_reactor())
     try:
         with trio.fail_after(TEST_S_MAX):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(rig.reactor.run)
+            async with running_tasks(rig.reactor.run):
                 yield rig
-                nursery.cancel_scope.cancel()
     finally:
         for tunnel in rig.tunnels:
             tunnel.close()

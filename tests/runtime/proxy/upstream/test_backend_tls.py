@@ -14,6 +14,7 @@ from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, VERSIONS, TlsSite
 from tests.runtime.proxy.upstream.tls_backends import Farm, backend_context, farm, pool
 from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
+from tests.tasks import running_tasks
 
 
 async def exchange(rig: Rig, backends: Farm, *fields: bytes) -> None:
@@ -162,14 +163,12 @@ async def test_probes_ask_by_tls(tmp_path, site):
     health = 'path = "/healthz"\ninterval = "50ms"\nrise = 1\nfall = 1'
     async with scripted(tmp_path, may_listen=False, pool=pool(site), health=health) as rig:
         backends = Farm(rig, backend_context(site.files))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(backends.run)
+        async with running_tasks(backends.run):
             probe = await backends.accept()
             assert (await probe.message()).line == b"GET /healthz HTTP/1.1"
             await probe.say(ok())
             await eventually(lambda: rig.backend().reason == "")
             assert rig.backend().healthy
-            nursery.cancel_scope.cancel()
 
 
 async def test_a_truncated_response_without_a_length_does_not_look_complete(tmp_path, site):
@@ -247,12 +246,10 @@ async def test_connections_opened_in_plain_text_are_not_used_by_tls(rig: Rig, tm
     path = tmp_path / "rig.toml"
     path.write_text(path.read_text().replace("[pool.app]", f"[pool.app]\n{pool(site)}"))
     backends = Farm(rig, backend_context(site.files))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(backends.run)
+    async with running_tasks(backends.run):
         await rig.plane.apply(load(path))
         await backend.ended()
         await exchange(rig, backends)
-        nursery.cancel_scope.cancel()
 
 
 async def test_http2_is_agreed_on_in_the_handshake(tmp_path, site):

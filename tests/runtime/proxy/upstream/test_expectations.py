@@ -17,6 +17,7 @@ from meshlb.upstream.health.expectations import EXAMINED_BYTES_MAX, check_for_st
 from meshlb.upstream.health.panic import kept_by_panic, panic_reason
 from meshlb.upstream.health.prober import Prober, probe
 from tests.runtime.proxy.rig import eventually
+from tests.tasks import running_tasks
 from tests.unit.upstream.discovery.resolvers import pool_of
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -111,8 +112,7 @@ async def test_a_panic_keeps_backends_up_until_enough_pass(tmp_path: Path) -> No
     pool = pool_of(addresses, interval="50ms", panic_below="50%")
     first, second = pool.backends.values()
     prober = Prober([pool])
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(prober.run)
+    async with running_tasks(prober.run):
         await prober.wait_first_round()
         await eventually(lambda: first.takes_new and second.takes_new)
         assert panic_reason(pool)
@@ -122,7 +122,6 @@ async def test_a_panic_keeps_backends_up_until_enough_pass(tmp_path: Path) -> No
             await eventually(lambda: not second.healthy)
             assert first.healthy
             assert not panic_reason(pool)
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("option", [{"standby_path": "/replica"}, {"standby_expect": "replica"}])
@@ -155,10 +154,8 @@ async def test_a_node_that_starts_in_a_panic_has_all_backends_up(
     addresses = [f"unix:{tmp_path}/{at}" for at in range(count)]
     pool = pool_of(addresses, interval="1m", panic_below="0.01%")
     prober = Prober([pool])
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(prober.run)
+    async with running_tasks(prober.run):
         await prober.wait_first_round()
-        nursery.cancel_scope.cancel()
     assert all(each.healthy for each in pool.backends.values())
 
 

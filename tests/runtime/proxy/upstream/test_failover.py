@@ -18,6 +18,7 @@ from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, running, scripted
 from tests.runtime.proxy.tunnels.opening import chat, tunnel
 from tests.runtime.proxy.wire import Origin
+from tests.tasks import running_tasks
 
 DOWN = "close_when_down = true"
 BACKUPS = {"protocol": "tcp", "pool": "close_backups = true", "own": {"s2": "backup = true"}}
@@ -218,8 +219,7 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
         failing = rig.backend().endpoints[1]
         prober, have_left = Prober(rig.plane.pools.values()), trio.Event()
         prober.await_processes = have_left.wait
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(prober.run)
+        async with running_tasks(prober.run):
             await eventually(lambda: failing.healthy)
             rig.origins["s2"].close()
             await eventually(lambda: failing.is_cut_off)
@@ -230,7 +230,6 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
             await eventually(lambda: not failing.healthy)
             rig.origins["s2"].open()
             await eventually(lambda: failing.takes_new)
-            nursery.cancel_scope.cancel()
         await rig.leave()
 
 

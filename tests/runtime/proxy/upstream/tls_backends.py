@@ -14,6 +14,7 @@ from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
 from tests.runtime.proxy.wire import Wire
+from tests.tasks import running_tasks
 
 
 def pool(site: TlsSite, **options: str) -> str:
@@ -68,12 +69,10 @@ async def farm(
     settings.setdefault("pool", pool(site))
     async with scripted(directory, may_listen=False, **settings) as rig:
         made = Farm(rig, context or backend_context(site.files))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(made.run)
+        async with running_tasks(made.run):
             rig.may_listen.set()
             await rig.plane.accepting.wait()
             yield rig, made
-            nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

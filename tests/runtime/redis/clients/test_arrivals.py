@@ -6,6 +6,7 @@ import trio
 import trio.testing
 
 from meshlb.redis.clients.arrivals import LOOK_S, Arrivals
+from tests.tasks import running_tasks
 
 
 async def test_the_time_stands_still_while_a_request_is_unread(
@@ -13,8 +14,7 @@ async def test_the_time_stands_still_while_a_request_is_unread(
 ) -> None:
     arrivals, (client, sock) = Arrivals(), socket.socketpair()
     with client, sock:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(arrivals.run)
+        async with running_tasks(arrivals.run):
             for _ in range(2):  # It starts again after a time without sockets.
                 arrivals.add(sock.fileno())
                 await trio.sleep(5.5 * LOOK_S)
@@ -25,4 +25,3 @@ async def test_the_time_stands_still_while_a_request_is_unread(
                 sock.recv(1)
                 arrivals.remove(sock.fileno())
                 await trio.sleep(5.5 * LOOK_S)
-            nursery.cancel_scope.cancel()

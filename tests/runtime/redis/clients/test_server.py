@@ -25,6 +25,7 @@ from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S, until
 from tests.runtime.proxy.patience import patient_reactor
 from tests.runtime.redis.kit import FREE, Client, connected, request, serving
+from tests.tasks import running_tasks
 
 NEWS = SubscribedName(SubscriptionKind.CHANNEL, b"news")
 
@@ -59,29 +60,26 @@ async def test_a_changed_password_also_applies_to_connected_clients() -> None:
     with bind_tcp(FREE) as sock, closing(reactor):
         server_ = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
         address = address_of(sock)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            async with trio.open_nursery() as clients:
-                await clients.start(server_.run, sock)
-                async with (
-                    connected(address) as idle,
-                    connected(address) as subscriber,
-                    connected(address) as undecided,
-                ):
-                    for client in (idle, subscriber):
-                        assert await client.ask("AUTH", "old") == b"+OK\r\n"
-                    await subscriber.ask("SUBSCRIBE", "news")
-                    server_.use_password("old")
-                    assert await idle.ask("PING") == b"+PONG\r\n"
-                    server_.use_password("new")
-                    for client in (idle, subscriber, undecided):
-                        assert not await client.read_to_the_end()
-                async with connected(address) as late:
-                    await late.stream.send_all(request("AUTH", "old"))
-                    assert (await late.read_until(b"\r\n")).startswith(b"-WRONGPASS")
-                    assert await late.ask("AUTH", "new") == b"+OK\r\n"
-                server_.stop()
-            nursery.cancel_scope.cancel()
+        async with running_tasks(reactor.run), trio.open_nursery() as clients:
+            await clients.start(server_.run, sock)
+            async with (
+                connected(address) as idle,
+                connected(address) as subscriber,
+                connected(address) as undecided,
+            ):
+                for client in (idle, subscriber):
+                    assert await client.ask("AUTH", "old") == b"+OK\r\n"
+                await subscriber.ask("SUBSCRIBE", "news")
+                server_.use_password("old")
+                assert await idle.ask("PING") == b"+PONG\r\n"
+                server_.use_password("new")
+                for client in (idle, subscriber, undecided):
+                    assert not await client.read_to_the_end()
+            async with connected(address) as late:
+                await late.stream.send_all(request("AUTH", "old"))
+                assert (await late.read_until(b"\r\n")).startswith(b"-WRONGPASS")
+                assert await late.ask("AUTH", "new") == b"+OK\r\n"
+            server_.stop()
 
 
 async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_upgrade() -> None:
@@ -91,8 +89,7 @@ async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_up
             server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
             for _ in range(2)
         )
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
+        async with running_tasks(reactor.run) as nursery:
             await nursery.start(server_.run, sock)
             async with connected(address_of(sock)) as stale, connected(address_of(sock)) as fresh:
                 for client in (stale, fresh):
@@ -107,7 +104,6 @@ async def test_the_end_of_a_rotation_cuts_only_the_old_password_also_after_an_up
                 heir.use_password("new")
                 assert not await stale.read_to_the_end()
                 assert await fresh.ask("PING") == b"+PONG\r\n"
-            nursery.cancel_scope.cancel()
 
 
 async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -> None:
@@ -115,8 +111,7 @@ async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -
     with bind_tcp(FREE) as sock, closing(reactor):
         server_ = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password="old")
         heir = server.RedisServer(alone(), ValuesInMemory(), reactor=reactor, password=None)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
+        async with running_tasks(reactor.run) as nursery:
             await nursery.start(server_.run, sock)
             async with connected(address_of(sock)) as client:
                 assert await client.ask("AUTH", "old") == b"+OK\r\n"
@@ -131,7 +126,6 @@ async def test_clients_stay_when_a_reload_or_an_upgrade_removes_the_password() -
                 heir.use_password(None)
                 assert await client.ask("RESET") == b"+RESET\r\n"
                 assert await client.ask("PING") == b"+PONG\r\n"
-            nursery.cancel_scope.cancel()
 
 
 async def test_who_leaves_gets_the_last_answer_and_then_the_end() -> None:
@@ -511,8 +505,7 @@ async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for(
     reactor = patient_reactor()
     with bind_tcp(FREE) as sock, closing(reactor):
         server_ = server.RedisServer(alone(), reactor=reactor, password=None)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
+        async with running_tasks(reactor.run) as nursery:
             await nursery.start(server_.run, sock)
             async with connected(address_of(sock)) as client:
                 await client.ask("PING")
@@ -522,7 +515,6 @@ async def test_a_client_that_has_just_left_has_no_address_and_is_not_waited_for(
             gone.ask_to_go(server.ClientExit.ALONG)
             gone.go_at_pause()
             assert gone.parked is None
-            nursery.cancel_scope.cancel()
 
 
 @pytest.mark.plants_bug
@@ -538,9 +530,7 @@ async def test_a_bug_does_not_keep_a_former_password_valid(monkeypatch, owner, s
         redis = RedisService(Mock(), Mock(), sock, None, reactor, gate=Mock())
         use("old")
         redis.open()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(reactor.run)
-            nursery.start_soon(redis.run)
+        async with running_tasks(reactor.run, redis.run):
             await until(lambda: redis.is_serving)
             async with connected(address_of(sock)) as first:
                 assert await first.ask("AUTH", "old") == b"+OK\r\n"
@@ -554,4 +544,3 @@ async def test_a_bug_does_not_keep_a_former_password_valid(monkeypatch, owner, s
                     assert (await later.read_until(b"\r\n")).startswith(b"-WRONGPASS")
                     assert await later.ask("AUTH", "new") == b"+OK\r\n"
                 await until(lambda: not redis.staying)
-            nursery.cancel_scope.cancel()

@@ -16,6 +16,7 @@ from meshlb.cli.drill.options import DrillOptions
 from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.testbed.clients import RequestPacer
 from meshlb.testbed.judgement import Outages
+from tests.tasks import running_tasks
 
 FIRST, SECOND = "127.0.0.1", "127.0.0.2"
 
@@ -48,14 +49,12 @@ class TwoAddresses:
 
         url = httpx.URL(scheme="tcp" if "send" in options else "http", host="shop.test", port=port)
         plan = DrillOptions(urls=[url], site=url, addresses=resolve(url, ""), **options)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve_first)
+        async with running_tasks(serve_first) as nursery:
             nursery.start_soon(trio.serve_listeners, self.serve, second)
             clients = ModelClients(plan, self.nodes, RequestPacer(plan.rate))
             clients.start(nursery)
             await trio.sleep(2.5)
             yield clients
-            nursery.cancel_scope.cancel()
 
 
 @pytest.fixture

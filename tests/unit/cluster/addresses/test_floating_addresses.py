@@ -30,6 +30,7 @@ from meshlb.core.fitness.checks import Duty
 from meshlb.net.addresses.interfaces import InterfaceAddress, InterfaceError
 from meshlb.net.addresses.neighbours import NeighbourMachine
 from tests.fakes.voting_mesh import VotingMesh
+from tests.tasks import running_tasks
 
 VIP = "10.0.0.101"
 ETH = 3
@@ -173,14 +174,12 @@ async def member(nursery):
 
 async def test_an_address_is_taken_announced_renewed_and_given_up(autojump_clock):
     member = LeasingMember()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.floating.run)
+    async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
         assert member.floating.holders() == {VIP: "a"}
         assert member.actions.count(("add", VIP, ETH)) > 2
         assert ("announce", VIP, ETH) in member.actions
         member.actions.clear()
-        nursery.cancel_scope.cancel()
     assert ("remove", VIP, ETH) in member.actions, "the next holder need not wait"
 
 
@@ -239,14 +238,12 @@ async def test_a_voter_records_a_lease_in_its_snapshot_before_answering(autojump
 
 async def test_a_process_leaves_its_addresses_to_the_one_that_goes_on(autojump_clock):
     member = LeasingMember()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.floating.run)
+    async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
         member.actions.clear()
         member.floating.rest()
         member.serves = False
         await trio.sleep(1.0)
-        nursery.cancel_scope.cancel()
     assert member.actions == []
 
 
@@ -311,10 +308,8 @@ async def test_an_address_added_after_a_pause_outlasted_its_lease_is_removed(aut
         add(*arguments, **options)
 
     member.interfaces.add = add_late
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.floating.run)
+    async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
-        nursery.cancel_scope.cancel()
     kinds = [kind for kind in member.kinds() if kind != REQUEST]
     assert kinds[:2] == ["add", "remove"]
     assert set(kinds) == {"add", "remove"}, "it is never announced"
@@ -345,10 +340,8 @@ async def test_a_voter_without_addresses_of_its_own_answers_others(autojump_cloc
 )
 async def test_it_says_why_it_cannot_have_an_address(autojump_clock, address, lacks, reason):
     member = LeasingMember(addresses=[address], lacks=lacks)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.floating.run)
+    async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
-        nursery.cancel_scope.cancel()
     assert member.floating.why_not(address.partition("/")[0]) == reason
     assert "add" not in member.kinds()
 
@@ -402,10 +395,8 @@ async def test_a_node_without_addresses_is_drained_by_an_operator_alone(autojump
 def test_request_numbers_grow_across_processes():
     async def request():
         member = LeasingMember()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(member.floating.run)
+        async with running_tasks(member.floating.run):
             await trio.sleep(0.1)
-            nursery.cancel_scope.cancel()
         return next(message.number for topic, message, _ in member.actions if topic == REQUEST)
 
     numbers = [trio.run(request) for _ in range(8)]

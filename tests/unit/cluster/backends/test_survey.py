@@ -20,6 +20,7 @@ from meshlb.model import POSITIONS, BackendName, MemberState, PoolName
 from meshlb.wire.topics import Topic, pack
 from meshlb.wire.versions import OURS, WITNESS, Feature
 from tests.fakes.mesh import FakeMesh, a_member
+from tests.tasks import running_tasks
 
 S1 = PoolName("app"), BackendName("s1")
 OWN = BackendUse("draining", True, in_flight=1)
@@ -110,9 +111,7 @@ async def test_a_node_works_once_on_each_question_and_on_a_limited_number() -> N
     for question in ("malformed", 0, *range(QUESTIONS_MAX + 1)):
         number = question if isinstance(question, int) else 0
         mesh.hear("b", Topic("some-survey", bytes), pack((number, pack(question))))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(inquiry.run)
+    async with running_tasks(inquiry.run):
         await wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     assert sorted(checked) == [*range(QUESTIONS_MAX)]
     assert len(mesh.told) == QUESTIONS_MAX

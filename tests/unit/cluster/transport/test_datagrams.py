@@ -30,6 +30,7 @@ from meshlb.wire.messages import (
     PullRequest,
 )
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, Keyring, cluster_label
+from tests.tasks import running_tasks
 
 SECRET = Keyring((b"s" * 32,))
 SHOP = cluster_label("shop")
@@ -66,12 +67,10 @@ async def two_ports() -> AsyncIterator[tuple[Port, Port]]:
     there.port.introduce(NodeName("here"), BootId(1))
     there.opener.prove(NodeName("here"), BootId(1), counter=0)
     reactor = Reactor()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run) as nursery:
         nursery.start_soon(here.port.run, reactor, here.arrive)
         nursery.start_soon(there.port.run, reactor, there.arrive)
         yield here, there
-        nursery.cancel_scope.cancel()
     reactor.close()
 
 

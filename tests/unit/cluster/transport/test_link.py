@@ -24,6 +24,7 @@ from meshlb.wire.seal import FrameOpener, FrameSealer
 from meshlb.wire.values import Lease
 from meshlb.wire.versions import ALL_FEATURES, VERSION_MAX, Dialect
 from tests.fakes.certificates import Authority
+from tests.tasks import running_tasks
 
 PEER = Identity(NodeName("peer"), BootId(2), Address("127.0.0.1", 1))
 OUT, IN = b"o" * 32, b"i" * 32
@@ -139,12 +140,9 @@ async def linked(
         rest = bytes(await ours.receive_some(5))
     reactor = Reactor()
     rig = RunningLink(reactor, ours, theirs, rest=rest, dialect=dialect)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        nursery.start_soon(rig.run)
+    async with running_tasks(reactor.run, rig.run):
         await trio.testing.wait_all_tasks_blocked()
         yield rig
-        nursery.cancel_scope.cancel()
     assert len(reactor) == 0
     reactor.close()
     await rig.stream.aclose()

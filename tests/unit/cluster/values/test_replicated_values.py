@@ -32,6 +32,7 @@ from meshlb.net.job_thread import JobThread
 from meshlb.net.reactor import Reactor
 from meshlb.store.values.lmdb_values import LmdbValues
 from tests.fakes.records import KEYRING, found_alone
+from tests.tasks import running_tasks
 
 ROOM = ValuesRoom(total_bytes=1_000, value_bytes=500)
 
@@ -79,16 +80,12 @@ async def with_values(
         thread=JobThread(reactor),
         wall_ms=lambda: 1_000,
     )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
-        nursery.start_soon(loop.run)
-        nursery.start_soon(values.run)
+    async with running_tasks(reactor.run, loop.run, values.run):
         try:
             yield values, store
         except BaseException:
             store.goes_on.set()  # A failed test must not wait for the disk for ever.
             raise
-        nursery.cancel_scope.cancel()
     values.stop()
     reactor.close()
     store.close()

@@ -14,6 +14,7 @@ from meshlb.model import NodeName
 from meshlb.wire.topics import Topic
 from meshlb.wire.values import Value
 from tests.fakes.mesh import FakeMesh
+from tests.tasks import running_tasks
 
 T = TypeVar("T")
 
@@ -124,10 +125,8 @@ async def test_the_time_is_saved_less_often_only_while_no_value_changes(
     clock = Member("a", NOW_MS, tmp_path, has_values=lambda: True, changes=changes).clock
     saved: list[object] = []
     clock.on_change = lambda *time: saved.append(time)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(clock._save_periodically)
+    async with running_tasks(clock._save_periodically):
         await trio.sleep(250)
-        nursery.cancel_scope.cancel()
     assert len(saved) == saves
 
 

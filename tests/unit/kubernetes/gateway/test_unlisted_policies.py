@@ -12,6 +12,7 @@ from meshlb.config.schema import KubernetesSettings
 from meshlb.kubernetes.controller import IngressController
 from meshlb.kubernetes.mirror import LOOK_EVERY_S, Mirror
 from tests.peers.harness.gateways import listener, route, to
+from tests.tasks import running_tasks
 from tests.unit.kubernetes.api_server import NAME, OWN, GatewayServer
 from tests.unit.kubernetes.gateway.cluster import cas, policy
 
@@ -41,11 +42,9 @@ class PolicyServer(GatewayServer):
         )
         mirror = Mirror(self, self.folder / "copy")
         self._controller = IngressController(mirror, settings, self.folder)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(mirror.run)
+        async with running_tasks(mirror.run) as nursery:
             nursery.start_soon(self._controller.run, trio.lowlevel.checkpoint, lambda: False)
             yield
-            nursery.cancel_scope.cancel()
 
     async def pods_get(self) -> str:
         """Let the time pass only while no thread works; return how the pods are then reached."""

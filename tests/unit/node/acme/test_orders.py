@@ -41,6 +41,7 @@ from meshlb.node.acme.orders import (
 from meshlb.store.values.encrypted_values import KeptValues
 from meshlb.wire.seal import Keyring
 from tests.fakes.values import ValuesInMemory
+from tests.tasks import running_tasks
 
 DAY_S = 86_400
 
@@ -228,11 +229,8 @@ async def test_one_member_orders_and_all_show_the_certificate(
 ) -> None:
     authority = Played()
     members = meet(tmp_path, authority)
-    async with trio.open_nursery() as nursery:
-        for member in members:
-            nursery.start_soon(member.issuing.run)
+    async with running_tasks(*(member.issuing.run for member in members)):
         await until(lambda: all(member.has_certificate for member in members))
-        nursery.cancel_scope.cancel()
     assert len(authority.orders) == 1
     assert members[0].served == {"shop.test"}
     assert all(member.shown == members[0].shown for member in members)
@@ -265,10 +263,8 @@ async def test_another_member_goes_on_with_the_order_of_a_dead_one(
         nursery.start_soon(first.issuing.run)
     assert not any(member.has_certificate for member in members)
     authority.on_answer = lambda: None
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(second.issuing.run)
+    async with running_tasks(second.issuing.run):
         await until(lambda: second.has_certificate)
-        nursery.cancel_scope.cancel()
     assert len(authority.orders) == 1
 
 
@@ -278,15 +274,12 @@ async def test_after_a_ca_refusal_all_members_wait_for_retry_after(
     authority = Played()
     authority.refusals = [AuthorityError("rateLimited: too many", retry_after_s=600.0)]
     members = meet(tmp_path, authority)
-    async with trio.open_nursery() as nursery:
-        for member in members:
-            nursery.start_soon(member.issuing.run)
+    async with running_tasks(*(member.issuing.run for member in members)):
         await trio.sleep(500)
         assert not authority.orders
         ((_, known),) = members[2].issuing.known()
         assert known.fault == "rateLimited: too many"
         await until(lambda: all(member.has_certificate for member in members))
-        nursery.cancel_scope.cancel()
     assert len(authority.orders) == 1
 
 
@@ -295,10 +288,8 @@ async def test_a_restarted_node_serves_its_stored_certificate_at_once(
 ) -> None:
     authority = Played()
     (member,) = meet(tmp_path, authority, size=1)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await until(lambda: member.has_certificate)
-        nursery.cancel_scope.cancel()
     assert meet(tmp_path, authority, size=1)[0].shown == member.shown
 
 
@@ -332,9 +323,7 @@ async def test_one_failing_name_of_a_hundred_delays_the_others_only_briefly(
     authority, names = Played(), [f"{n}.test" for n in range(100)]
     authority.dead = {"7.test"}
     members = meet(tmp_path, authority, names=names)
-    async with trio.open_nursery() as nursery:
-        for member in members:
-            nursery.start_soon(member.issuing.run)
+    async with running_tasks(*(member.issuing.run for member in members)):
         for member in members:
             await served(member, {*names} - {"7.test"})
         assert trio.current_time() < 60
@@ -344,7 +333,6 @@ async def test_one_failing_name_of_a_hundred_delays_the_others_only_briefly(
         authority.dead = set()
         for member in members:
             await served(member, {*names})
-        nursery.cancel_scope.cancel()
     assert len(authority.orders) <= 4
 
 
@@ -355,10 +343,8 @@ async def test_a_name_that_the_ca_refuses_does_not_block_the_others(
     authority, names = Played(), {"a.test", "b.test", "c.test"}
     authority.refused, authority.blames = {"b.test"}, blames
     (member,) = meet(tmp_path, authority, size=1, names=[*names])
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await served(member, names - {"b.test"})
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_name_that_has_died_before_a_renewal_keeps_the_old_certificate_and_the_others_go_on(
@@ -366,8 +352,7 @@ async def test_a_name_that_has_died_before_a_renewal_keeps_the_old_certificate_a
 ) -> None:
     authority = Played()
     (member,) = meet(tmp_path, authority, size=1, names=["a.test", "b.test"])
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await served(member, {"a.test", "b.test"})
         authority.dead = {"b.test"}
         old = member.shown
@@ -376,7 +361,6 @@ async def test_a_name_that_has_died_before_a_renewal_keeps_the_old_certificate_a
         await until(lambda: len(member.issuing.known()) == 2)
         ((old,),) = old.pairs.values()
         await until(lambda: member.issuing.known()[0][1].chain != old.chain)
-        nursery.cancel_scope.cancel()
     assert member.issuing.known()[1][1].chain == old.chain
     assert member.served == {"a.test", "b.test"}
     assert authority.replaced[0] == b""
@@ -389,8 +373,7 @@ async def test_a_name_that_a_reload_adds_costs_the_others_nothing(
     authority = Played()
     (member,) = meet(tmp_path, authority, size=1, names=["a.test", "b.test"])
     authority.dead = {"b.test", "c.test"}
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await served(member, {"a.test"})
         authority.dead = {"c.test"}
         await served(member, {"a.test", "b.test"})
@@ -399,7 +382,6 @@ async def test_a_name_that_a_reload_adds_costs_the_others_nothing(
         assert member.served == {"a.test", "b.test"}
         await until(lambda: len(member.issuing.known()) == 2)
         assert member.served == {"a.test", "b.test"}
-        nursery.cancel_scope.cancel()
 
 
 async def test_listeners_that_share_a_name_do_not_order_at_the_same_time(
@@ -418,10 +400,8 @@ async def test_listeners_that_share_a_name_do_not_order_at_the_same_time(
     authority.on_answer = lambda: under_way.append(
         sum(status in ("pending", "ready") for status in authority.orders.values())
     )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await served(member, {"shop.test", "a.test", "b.test"})
-        nursery.cancel_scope.cancel()
     assert {*under_way} == {1}
 
 
@@ -431,27 +411,23 @@ async def test_corrected_settings_cut_the_retry_delay_short(
     authority = Played()
     authority.refusals = [AuthorityError("set `accept_terms = true`", retry_after_s=86_000)]
     (member,) = meet(tmp_path, authority, size=1)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await until(lambda: member.issuing.known()[0][1].failures == 1)
         member.issuing.use(settings(more=", accept_terms = true"))
         await until(lambda: member.has_certificate)
-        nursery.cancel_scope.cancel()
     assert trio.current_time() < 600
 
 
 async def test_a_changed_contact_is_sent_to_the_ca_once(clock: MockClock, tmp_path: Path) -> None:
     authority = Played()
     (member,) = meet(tmp_path, authority, size=1)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await until(lambda: member.has_certificate)
         await trio.sleep(30)
         assert authority.signed_in == 0
         member.issuing.use(settings(more=', contact = "ops@shop.test"'))
         await until(lambda: authority.signed_in == 1)
         await trio.sleep(300)
-        nursery.cancel_scope.cancel()
     assert authority.signed_in == 1
 
 
@@ -466,14 +442,12 @@ async def test_an_order_of_an_earlier_release_is_answered_for_any_token(
     await first.issuing._values.change(wanted.key, lambda _: (Value(pack(order), 2**50), None))
     second.issuing.receive(NodeName("lb-1"), ExpectedChallenge(ident, "a", {}))
     assert second.shown.answers == {"shop.test": (ChallengeResponse("a", b""),)}
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(second.issuing.run)
+    async with running_tasks(second.issuing.run):
         await trio.sleep(30)
         assert second.shown.answers == {"shop.test": (ChallengeResponse("a", b""),)}
         done = Value(pack(replace(order, order="")), 2**50)
         await first.issuing._values.change(wanted.key, lambda _: (done, None))
         await until(lambda: second.shown.answers == {})
-        nursery.cancel_scope.cancel()
     assert members
 
 
@@ -498,13 +472,11 @@ async def test_an_order_that_the_authority_never_finishes_is_given_up(
     authority = Stuck()
     authority.retry_after_s = retry_after_s
     (member,) = meet(tmp_path, authority, size=1, names=["a.test", "b.test"])
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await until(lambda: status in authority.orders.values())
         clock.jump(within_s)
         with trio.fail_after(5 * RETRY_AFTER_S_MAX):
             await until(lambda: any(known.fault for _, known in member.issuing.known()))
-        nursery.cancel_scope.cancel()
 
 
 async def test_every_name_server_has_the_records_of_a_domain_and_its_wildcard_in_time(
@@ -533,12 +505,10 @@ async def test_a_node_without_a_dns_command_waits_for_others_and_then_reports_it
     authority = Played()
     (member,) = meet(tmp_path, authority, size=1)
     member.issuing.use(settings(more=', dns.by = "command"'))
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await trio.sleep(DEFER_S)
         assert not authority.orders
         await until(lambda: "set `node.dns_command`" in member.issuing.known()[0][1].fault)
-        nursery.cancel_scope.cancel()
 
 
 async def test_certificates_for_former_names_are_forgotten(tmp_path: Path) -> None:
@@ -558,11 +528,9 @@ async def test_a_lasting_bug_does_not_flood_the_authority(
     setattr(authority, step, broken := Mock(side_effect=KeyError))
     if step == "order":
         member.issuing._note_failure = Mock(side_effect=KeyError)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await until(lambda: broken.called)
         await trio.sleep(600)
-        nursery.cancel_scope.cancel()
     assert 2 <= broken.call_count <= 4
 
 
@@ -575,10 +543,8 @@ async def test_an_order_stops_while_its_lease_cannot_be_renewed(
 
     (member,) = meet(tmp_path, Played(), size=1)
     member.issuing._renew_lease = fail
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(member.issuing.run)
+    async with running_tasks(member.issuing.run):
         await trio.sleep(60)
         assert not member.has_certificate
         del member.issuing._renew_lease
         await until(lambda: member.has_certificate)
-        nursery.cancel_scope.cancel()

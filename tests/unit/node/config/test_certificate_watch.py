@@ -14,6 +14,7 @@ from meshlb.config import Settings, parse
 from meshlb.config.kept_files import contents_of, kept_if_needed, with_contents
 from meshlb.node.config.certificate_watch import CertificateWatch
 from tests.fakes.certificates import Authority
+from tests.tasks import running_tasks
 
 CONFIG = """
 node.watch_certificates = true
@@ -43,11 +44,9 @@ class Node:
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.watch.run)
+        async with running_tasks(self.watch.run):
             await self.uses(self.one.sign("a").cert)  # Now it has seen all files.
             yield
-            nursery.cancel_scope.cancel()
 
     async def uses(self, path: Path) -> None:
         await until(lambda: contents_of(self.settings)[path] == path.read_bytes())

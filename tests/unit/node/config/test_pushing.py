@@ -41,6 +41,7 @@ from meshlb.node.config.pushing import (
 from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import key_id_of
+from tests.tasks import running_tasks
 from tests.unit.config.samples import MINIMAL, WITH_CREDENTIALS
 from tests.unit.node.config.credential_files import replace_all
 from tests.unit.node.config.pushing_cluster import LABEL, NAMES, OTHER, Cluster, Member
@@ -297,11 +298,9 @@ async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
 ) -> None:
     first, second, third = cluster.members.values()
     third.is_deaf = True
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.push)
+    async with running_tasks(first.push):
         await trio.sleep(3)
         first.is_cut_off = True
-        nursery.cancel_scope.cancel()
     assert cluster.agreed.proposed is not None
     with pytest.raises(AdminError, match="another push by me at lb-1 is under way"):
         await second.push()
@@ -406,13 +405,11 @@ async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
         "missed": RunningConfig(0, new.file.digest),
         "waiting": RunningConfig(1, new.file.digest, (common_file.TO_UPGRADE,)),
     }
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(new.common.run)
+    async with running_tasks(new.common.run):
         for name, word in zip(NAMES, members_run.split(), strict=True):
             await trio.sleep(1)  # The first report alone must not decide.
             new.hear(name, common_file.RUNNING, reports[word])
         await new.common.catch_up()
-        nursery.cancel_scope.cancel()
     assert new.file.path.read_bytes() == (OTHER if is_applied else MINIMAL.encode())
     assert start().common.running.number == (1 if is_applied or "own" in members_run else 0)
 
@@ -431,10 +428,8 @@ async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_
     report = RunningConfig(2, away.file.digest if is_undone else b"edited")
     for name in NAMES:
         away.hear(name, common_file.RUNNING, report)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(away.common.run)
+    async with running_tasks(away.common.run):
         await away.common.catch_up()
-        nursery.cancel_scope.cancel()
     assert away.file.has(OTHER) != is_undone
 
 
@@ -676,10 +671,8 @@ async def test_a_damaged_record_of_the_last_push_is_treated_as_empty(
 async def test_a_stopped_member_does_not_check_proposals(clock: MockClock, tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     first = cluster.members[NAMES[0]]
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.common.run)
+    async with running_tasks(first.common.run):
         await trio.testing.wait_all_tasks_blocked()
-        nursery.cancel_scope.cancel()
     first.hear(NAMES[1], common_file.PROPOSED, FileProposal(b"a", False, False))
     assert first.common._answers == {}
 
@@ -726,13 +719,11 @@ async def test_a_push_names_a_member_that_never_applies_the_file(clock, cluster:
 async def test_a_proposal_expires_soon_after_its_trial(clock, cluster: Cluster) -> None:
     first, _, third = cluster.members.values()
     third.is_deaf = True
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.push)
+    async with running_tasks(first.push):
         await trio.sleep(2)
         assert (
             0 < cluster.agreed.until_ms - first.clock_ms() <= 1_000 * (TRIAL_S_MAX + DECIDE_S_MAX)
         )
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_cancelled_push_ends_even_if_the_voters_do_not_answer(
@@ -747,11 +738,9 @@ async def test_a_cancelled_push_ends_even_if_the_voters_do_not_answer(
         waited_out.append(key)
         raise ValuesError("TRYAGAIN", "no answer")
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.push)
+    async with running_tasks(first.push):
         await trio.sleep(2)
         first.change = hang
-        nursery.cancel_scope.cancel()
     assert not waited_out
 
 
@@ -773,11 +762,9 @@ async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
         decisions.append(await may_begin())
 
     second.try_out = try_out
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(first.push)
+    async with running_tasks(first.push):
         await trio.sleep(2)
         second.change = refuse
-        nursery.cancel_scope.cancel()
     clock.jump(TRIAL_S_MAX + DECIDE_S_MAX + common_file.HOLD_S_MAX)
     await trio.sleep(2)
     assert decisions == [False]

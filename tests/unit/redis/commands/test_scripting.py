@@ -12,6 +12,7 @@ from meshlb.redis.scripts import library, runner
 from meshlb.redis.scripts.library import SCRIPT_BYTES_MAX
 from tests.fakes.redis_client import RedisClient, nobody
 from tests.fakes.values import ValuesInMemory
+from tests.tasks import running_tasks
 
 
 @pytest.mark.parametrize(
@@ -181,11 +182,9 @@ async def test_others_have_their_turn_during_a_script_and_see_none_of_it(keys: l
         while True:
             seen.append(await other.ask("GET", "a"))
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(look)
+    async with running_tasks(look):
         script = "for i = 1, 500 do redis.call('incr', KEYS[1]) end return redis.call('get', 'a')"
         assert await client.ask("EVAL", script, len(keys), *keys) == b"$3\r\n505\r\n"
-        nursery.cancel_scope.cancel()
     assert {*seen} <= {b"$1\r\n5\r\n", b"$3\r\n505\r\n"}
     assert len(seen) > 100
 

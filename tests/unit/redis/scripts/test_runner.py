@@ -14,6 +14,7 @@ from meshlb.redis.turns import in_turns
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import until
+from tests.tasks import running_tasks
 
 ENDLESS = "return {('a'):rep(1e5):find('.-.-.-.-b')}"
 """Lua does not count its instructions meanwhile."""
@@ -133,11 +134,9 @@ async def test_no_script_starts_while_scripts_have_used_up_the_turn_of_the_node(
             turns += 1
             await trio.lowlevel.checkpoint()
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(count_turns)
+    async with running_tasks(count_turns):
         for _ in range(20):
             await in_turns(runner.run(script, [], [], 0, lambda words: seen.append(turns)))
-        nursery.cancel_scope.cancel()
     assert len({*seen}) == 20
 
 

@@ -10,6 +10,7 @@ from meshlb.config.schema import BackendSettings
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.reuse import IDLE_S_MAX, REAP_EVERY_S, IdleReaper
+from tests.tasks import running_tasks
 
 
 @dataclass(eq=False)
@@ -74,8 +75,6 @@ async def test_many_idle_connections_are_closed_in_batches(
     backend.close_idle()
     assert backend.idle == []
     assert sum(each.closed for each in crowd) == ENDS_MAX
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(reactor.run)
+    async with running_tasks(reactor.run):
         while not all(each.closed for each in crowd):
             await trio.lowlevel.checkpoint()
-        nursery.cancel_scope.cancel()
