@@ -219,3 +219,11 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         return job(*arguments)
 
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
+
+
+@pytest.fixture
+def authority(tmp_path: Path):
+    # At the top, this import would come before `register_assert_rewrite`.
+    from tests.fakes.certificates import Authority
+
+    return Authority(tmp_path)

@@ -22,7 +22,7 @@ from typing import Any
 from tests.bench import curves
 from tests.bench.frame import LOAD_CORE, chosen, counts, in_turn, print_table
 from tests.bench.proxies import PROXIES, side_by_side
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, unverified
 
 ASKS = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
 PAUSE_S = 0.002
@@ -61,7 +61,7 @@ def arrive(port: Port, crowd: Crowd) -> None:
 
 
 def shake_hands(port: Port, crowd: Crowd) -> None:
-    context = trusting()
+    context = unverified()
     newcomers = []
     for _ in crowd:
         sock = socket.create_connection(("127.0.0.1", port))
@@ -70,13 +70,6 @@ def shake_hands(port: Port, crowd: Crowd) -> None:
         newcomers.append(newcomer)
     while newcomers:
         newcomers = [each for each in newcomers if not is_through(each)]
-
-
-def trusting() -> ssl.SSLContext:
-    """Clients that believe any certificate."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context
 
 
 def is_through(client: ssl.SSLSocket) -> bool:
@@ -142,7 +135,7 @@ def measure(port: Port, move: Move, count: int) -> float:
 def stand_by(port: Port, is_tls: bool, began: Event, is_over: Event, longest: Any) -> None:
     client: socket.socket = socket.create_connection(("127.0.0.1", port))
     if is_tls:
-        client = trusting().wrap_socket(client)
+        client = unverified().wrap_socket(client)
     while not is_over.is_set():
         asked_at = time.monotonic()
         client.sendall(ASKS)

@@ -25,10 +25,10 @@ from hpack.hpack import encode_integer
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 from hpack.table import HeaderTable
 
-from tests.bench.crowds import trusting
 from tests.bench.echo import FROM_BACKEND, FROM_CLIENT
 from tests.bench.frame import LOAD_CORE
 from tests.bench.load import pinned
+from tests.fakes.certificates import unverified
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import PATIENCE_S
@@ -315,7 +315,7 @@ def _connect(proxy: Backend, load: Load) -> socket.socket:
         raw.sendall(b"PROXY TCP4 192.0.2.1 192.0.2.255 40000 443\r\n")
     if not load.tls:
         return raw
-    context = trusting()
+    context = unverified()
     context.set_ecdh_curve("prime256v1")  # This is not measured, and a system may prefer P-384.
     return context.wrap_socket(raw)
 

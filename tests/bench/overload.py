@@ -29,10 +29,9 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from tests.bench import curves
-from tests.bench.crowds import trusting
 from tests.bench.frame import LOAD_CORE, PROXY_CORE, chosen, counts, ending, origins, print_table
 from tests.bench.usage import CpuTime
-from tests.fakes.certificates import Authority
+from tests.fakes.certificates import Authority, unverified
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, duties_given_up, new_secret
 
 NEEDS_INSTALLED_RIVALS = True
@@ -60,7 +59,7 @@ class Crowd:
     """Clients of one port, which remember the backend of each session."""
 
     def __init__(self, port: int) -> None:
-        self._port, self._context, self._epoll = port, trusting(), select.epoll()
+        self._port, self._context, self._epoll = port, unverified(), select.epoll()
         self._open: dict[int, Visit] = {}
         self._ends: deque[tuple[float, Visit]] = deque()
         self._steps: deque[tuple[float, Visit]] = deque()

@@ -3,13 +3,13 @@
 import contextlib
 import json
 import ssl
-import threading
 from collections.abc import Iterator, Sequence
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, NamedTuple
 
 from tests.fakes.certificates import Files
+from tests.fakes.servers import in_thread
 
 
 class Post(NamedTuple):
@@ -49,8 +49,5 @@ def receiving(
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(tls.cert, tls.key)
             server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-        try:
+        with in_thread(server):
             yield f"{'https' if tls else 'http'}://{host}:{server.server_address[1]}", posts
-        finally:
-            server.shutdown()

@@ -2,6 +2,7 @@
 
 import tempfile
 from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,11 @@ import pytest
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import REPOSITORY, Child, end_successors
+from tests.peers.harness.empty_machines import EmptyMachine
 from tests.peers.harness.kubernetes import Cluster
 from tests.peers.harness.loaded import Loader
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.network import Network
 from tests.peers.harness.ports import free_port
 
 LOG_SHOWN_CHARACTERS = 4000
@@ -129,3 +132,13 @@ def shared() -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as name:
         Path(name).chmod(0o755)
         yield Path(name)
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[list[EmptyMachine]]:
+    """Three machines on one network, on which meshlb is not set up yet."""
+    with Network() as network, ExitStack() as stack:
+        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
+        for machine in made:
+            stack.callback(machine.node.kill)
+        yield made

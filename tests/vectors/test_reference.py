@@ -5,7 +5,6 @@ of one specification that share no code.
 """
 
 import ast
-import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -21,19 +20,11 @@ from protocol.reference.messages import SCHEMA, decode
 from protocol.reference.primitives import BASE_POINT, x25519
 from protocol.reference.unpack import Malformed
 from tests.examples import examples
-from tests.vectors.files import as_json, named
+from tests.vectors.files import MESSAGES, as_json, load, named
 
 PROTOCOL = Path(__file__).parents[2] / "protocol"
 
 
-def load(name: str) -> dict[str, Any]:
-    loaded: dict[str, Any] = json.loads(
-        (PROTOCOL / "vectors" / f"{name}.json").read_text(encoding="utf-8")
-    )
-    return loaded
-
-
-MESSAGES = load("messages")
 DATAGRAMS = load("datagrams")
 HANDSHAKE = load("handshake")
 

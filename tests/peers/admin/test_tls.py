@@ -6,7 +6,7 @@ import ssl
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
@@ -16,18 +16,9 @@ from tests.fakes.certificates import DAY, Authority
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, Child, wait_until
 from tests.peers.harness.empty_machines import INIT, STATUS_PAGE, EmptyMachine, flags, get, run
-from tests.peers.harness.network import Host, Network
+from tests.peers.harness.network import Host
 
 ALL_PROTOCOLS = socket.htons(3)
-
-
-@pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[EmptyMachine]]:
-    with Network() as network, ExitStack() as stack:
-        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
-        for machine in made:
-            stack.callback(machine.node.kill)
-        yield made
 
 
 @contextmanager

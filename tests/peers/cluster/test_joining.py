@@ -2,24 +2,9 @@
 
 import re
 import subprocess
-from pathlib import Path
-
-import pytest
 
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.empty_machines import EmptyMachine
-from tests.peers.harness.network import Network
-
-
-@pytest.fixture
-def machines(tmp_path: Path):
-    with Network() as network:
-        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
-        try:
-            yield made
-        finally:
-            for machine in made:
-                machine.node.kill()
 
 
 def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):

@@ -2,8 +2,7 @@
 
 import shutil
 import ssl
-from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 
@@ -12,7 +11,6 @@ import redis
 
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.empty_machines import INIT, STATUS_PAGE, EmptyMachine, flags, get, run
-from tests.peers.harness.network import Network
 
 NAMED = '[[admin.tokens]]\nname = "graphs"\nrole = "read"\ntoken_file = "graphs.token"\n'
 CREDENTIALS = ("token", "token graphs", "redis-password", "ca")
@@ -20,16 +18,12 @@ SHARED = ("graphs.token", "redis-password", "issuer.pem", "ca.pem")
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[EmptyMachine]]:
-    with Network() as network, ExitStack() as stack:
-        made = [EmptyMachine(network.host(), tmp_path / f"lb-{number}") for number in (1, 2, 3)]
-        for machine in made:
-            stack.callback(machine.node.kill)
-        invitation = made[0].begins(*INIT, "--tls", "--redis").split()[-1]
-        for machine in made[1:]:
-            machine.begins("join", invitation)
-        wait_until(lambda: all(each.members() == 3 for each in made), "the nodes see each other")
-        yield made
+def machines(machines: list[EmptyMachine]) -> list[EmptyMachine]:
+    invitation = machines[0].begins(*INIT, "--tls", "--redis").split()[-1]
+    for machine in machines[1:]:
+        machine.begins("join", invitation)
+    wait_until(lambda: all(each.members() == 3 for each in machines), "the nodes see each other")
+    return machines
 
 
 def status_at(node: EmptyMachine, token: Path, ca: Path) -> int:

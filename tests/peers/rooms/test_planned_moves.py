@@ -13,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tests.fakes.certificates import Authority
+from tests.fakes.servers import in_thread
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Node, replace_in_file
@@ -66,9 +67,7 @@ class DocumentSite(ExitStack):
         self.servers = [ThreadingHTTPServer(("127.0.0.1", 0), Documents) for _ in range(4)]
         self.ports = [each.server_port for each in self.servers]
         for server in self.servers:
-            self.enter_context(server).site = self
-            threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-            self.callback(server.shutdown)
+            self.enter_context(in_thread(server)).site = self
 
     def tables(self, node: Node, listener: str = 'pool = "blue"') -> str:
         listed = [f'{{ name = "s{port}", address = "127.0.0.1:{port}" }}' for port in self.ports]

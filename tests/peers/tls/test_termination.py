@@ -26,11 +26,6 @@ REQUEST = f"GET / HTTP/1.1\r\nHost: {NAME}\r\nConnection: close\r\n\r\n".encode(
 
 
 @pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
-
-
-@pytest.fixture
 def listener(authority: Authority) -> str:
     files = authority.sign("shop", names=(NAME,))
     return f'tls = {{ cert = "{files.cert}", key = "{files.key}" }}'

@@ -18,11 +18,6 @@ from tests.fakes.certificates import DAY, Authority, Files
 from tests.runtime.cluster.kit import Node, key_of, proposal, until
 
 
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
-
-
 def tls(files: Files, authority: Authority, *, verify_names: bool = True) -> MutualTls:
     return MutualTls.load(
         cert=files.cert, key=files.key, ca=authority.ca, verify_names=verify_names

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from meshlb.kubernetes.gateway.rules import rules_of
+from tests.peers.harness.gateways import pairs
 from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import scripted
@@ -31,10 +32,6 @@ def serving(directory, *rules, is_grpc=False, numbered=False, port=80):
 
 def at(path, kind="PathPrefix", **conditions):
     return {"matches": [{"path": {"type": kind, "value": path}, **conditions}]}
-
-
-def pairs(**values):
-    return [{"name": name, "value": value} for name, value in values.items()]
 
 
 def filtered(kind, **settings):

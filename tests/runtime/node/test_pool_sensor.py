@@ -1,6 +1,5 @@
 """What a node reports of its pools, by real probes."""
 
-from meshlb.config.loader import load
 from meshlb.core.fitness.checks import Check
 from meshlb.node.sensors.pools import SUBJECTS_MAX, PoolSensor
 from tests.fakes.mesh import FakeMesh
@@ -35,10 +34,9 @@ async def test_a_backend_that_is_out_for_failed_requests_is_no_fault_of_the_node
 
 async def test_pools_that_have_long_been_down_do_not_hide_a_new_fault(tmp_path):
     async with scripted(tmp_path, health='interval = "50ms"\ntimeout = "1m"') as rig:
-        path, gone = tmp_path / "rig.toml", f'{{ name = "s", address = "unix:{tmp_path}/no" }}'
+        gone = f'{{ name = "s", address = "unix:{tmp_path}/no" }}'
         more = (f"\n[pool.p{number}]\nbackend = [{gone}]" for number in range(3 * SUBJECTS_MAX))
-        path.write_text(path.read_text() + "".join(more))
-        await rig.plane.apply(load(path))
+        await rig.reload(more="".join(more))
         read = reader(rig)
         await eventually(lambda: len(read()) == SUBJECTS_MAX)
         rig.origins["s1"].close()

@@ -4,7 +4,6 @@ import contextlib
 import ssl
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -35,11 +34,6 @@ CERTIFICATES: dict[str, dict[str, Any]] = {
     "for-clients": {"names": (WWW,), "roles": BOTH_ROLES[1:]},
     WWW: {"names": ()},
 }
-
-
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
 
 
 def listener(

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from unittest.mock import DEFAULT, Mock
 
@@ -113,12 +114,8 @@ async def running(folder: Path, text: str = FILE) -> AsyncIterator[ReloadedNode]
     scene = ReloadedNode(folder, text)
     may_listen = trio.Event()
     may_listen.set()
-
-    async def run(*, task_status: trio.TaskStatus[None]) -> None:
-        await scene.plane.run(may_listen=may_listen, task_status=task_status)
-
     async with running_tasks(scene.reactor.run) as nursery:
-        await nursery.start(run)
+        await nursery.start(partial(scene.plane.run, may_listen=may_listen))
         await scene.plane.accepting.wait()
         yield scene
     scene.reactor.close()

@@ -31,7 +31,7 @@ from tests.runtime.proxy.listeners.forward_proxy import tunnel as forward_tunnel
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite, exchange, pair
-from tests.runtime.proxy.tunnels.opening import OPENING, SWITCHED, goes_on, tunnel
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, goes_on, tunnel
 from tests.runtime.proxy.upgrade.heir import heir_of, move
 from tests.runtime.proxy.wire import Wire
 
@@ -229,7 +229,7 @@ async def test_a_tunnel_that_was_asked_for_before_the_change_is_judged_too(
         await client.say(OPENING)
         backend = await rig.accept_request()
         await rig.reload((before, after))
-        await backend.say_in_vain(SWITCHED)
+        await backend.say_in_vain(ACCEPTING)
         if after:
             await client.gone()
             await backend.gone()
@@ -337,7 +337,7 @@ async def test_full_and_resumed_sessions_stay_exactly_if_a_new_handshake_succeed
             client = Wire(TlsEnd(tls))
             await client.say(OPENING)
             backend = await rig.accept_request()
-            await backend.say(SWITCHED)
+            await backend.say(ACCEPTING)
             await client.head()
             assert tls.session_reused == (number > 0)
             session = tls.session

@@ -29,7 +29,7 @@ from tests.runtime.proxy.listeners.client_certificates import Pki, connect, requ
 from tests.runtime.proxy.messages import ok
 from tests.runtime.proxy.rig import Rig, running, scripted
 from tests.runtime.proxy.tls import NAME, VERSIONS
-from tests.runtime.proxy.tunnels.opening import OPENING, SWITCHED, goes_on
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, goes_on
 from tests.runtime.proxy.wire import Message, Wire
 
 TELLING = """headers.set_request = { X-Subject = "{cert_subject}", X-Verify = "{cert_verify}", \
@@ -225,7 +225,7 @@ async def test_a_reload_revokes_connections_tunnels_and_tickets(tmp_path, pki, v
             tunnel = await connect(rig, context, resuming=idle)
             await tunnel.say(OPENING.replace(b"Host: ", b"Host: %b\r\nX-Was: " % NAME.encode()))
             backend = await rig.accept_request()
-            await backend.say(SWITCHED)
+            await backend.say(ACCEPTING)
             await tunnel.head()
             assert tls_of(tunnel).session_reused
             held.append((await connect(rig, context, resuming=tunnel), idle, tunnel, backend))

@@ -298,7 +298,8 @@ async def test_a_service_that_has_closed_an_idle_connection_is_asked_again(rig: 
     await service.message()
     await service.close()
     service = await rig.accept_request("l1")
-    await service.ask(backend, LETS_IN)
+    await service.say(LETS_IN)
+    await backend.message()
 
 
 async def test_a_service_is_asked_by_so_many_at_a_time_as_it_takes(rig: Rig):
@@ -370,7 +371,8 @@ async def test_each_client_stays_at_its_own_backend_of_the_service(tmp_path):
         cookie = b"Cookie: " + answer.all("set-cookie")[0].partition(b";")[0]
         await client.say(get(b"/app", cookie))
         assert "cookie" not in await service.message()
-        await service.ask(backend, LETS_IN)
+        await service.say(LETS_IN)
+        await backend.message()
         await backend.say(ok())
         assert (await client.message()).cookie == b"login=2"
 

@@ -8,7 +8,7 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import head, ok, post, post_chunked
 from tests.runtime.proxy.rig import LOGGED, Rig, log_lines, scripted
 from tests.runtime.proxy.routing.rigs import asks, routed, served
-from tests.runtime.proxy.tunnels.opening import SWITCHED, WEBSOCKET
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, WEBSOCKET
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ async def test_a_cookie_is_for_the_prefix_of_its_application_alone(tmp_path, mor
     async with scripted(tmp_path, listener=SHOPS.format(more=more)) as rig:
         for fields, answer in (
             ((), ok(b"", b"Connection: close", b"Set-Cookie: a=1; Path=/")),
-            (WEBSOCKET, SWITCHED.replace(b"\r\n\r\n", b"\r\nSet-Cookie: a=1; Path=/\r\n\r\n")),
+            (WEBSOCKET, ACCEPTING.replace(b"\r\n\r\n", b"\r\nSet-Cookie: a=1; Path=/\r\n\r\n")),
         ):
             client = await rig.exchange(asks(b"/wiki/a", b"shop", b"Cookie: a=1; a=2", *fields))
             backend = await rig.accept()

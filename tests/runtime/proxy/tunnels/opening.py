@@ -14,13 +14,6 @@ WEBSOCKET = (
     b"Sec-WebSocket-Version: 13",
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==",
 )
-SWITCHED = head(
-    b"HTTP/1.1 101 Switching Protocols",
-    b"Connection: Upgrade",
-    b"Upgrade: websocket",
-    b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=",
-)
-
 OPENING = get(b"/chat", *WEBSOCKET)
 ACCEPTING = head(
     b"HTTP/1.1 101 Switching Protocols",

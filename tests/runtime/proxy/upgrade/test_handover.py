@@ -16,7 +16,7 @@ from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import DictTable, Rig, eventually, scripted
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.opening import OPENING, SWITCHED, tunnel
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
 from tests.runtime.proxy.upgrade.heir import BY_HEADER, heir_of, move
 from tests.runtime.proxy.wire import Wire
 
@@ -243,7 +243,7 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         client = await site.client(rig)
         await client.say(OPENING)
         backend = await rig.accept_request()
-        await backend.say(SWITCHED)
+        await backend.say(ACCEPTING)
         await client.head()
         async with heir_of(rig) as heir:
             assert move(rig, heir) == 0

@@ -1,6 +1,6 @@
 """Health by traffic: a backend that fails clients rests, whichever way they came."""
 
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from meshlb.model import BackendState
-from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE
@@ -20,10 +19,7 @@ BROKEN = head(b"HTTP/1.1 500 Internal Server Error", b"Content-Length: 0")
 HALVES = [b"HTTP/1.1 200", b"nonsense\r\n\r\n", ok(b"half")[:-2]]
 
 
-@pytest.fixture(params=["1", "0"], ids=["compiled", "plain"], autouse=True)
-def native(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Whether the usual exchange is carried in C."""
-    yield from carried_by(monkeypatch, request.param)
+pytestmark = pytest.mark.usefixtures("either_way")
 
 
 class Moody:

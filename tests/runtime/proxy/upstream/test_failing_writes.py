@@ -5,14 +5,10 @@ import socket
 
 import pytest
 
-from tests.runtime.proxy.conftest import carried_by
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import scripted
 
-
-@pytest.fixture(autouse=True)
-def _in_python(monkeypatch):
-    yield from carried_by(monkeypatch, "0")
+pytestmark = pytest.mark.plain
 
 
 @pytest.mark.parametrize("number", [errno.ENOBUFS, errno.ENOMEM])

@@ -22,7 +22,7 @@ from meshlb.upstream.connections.http2 import (
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of, status_of
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.opening import SWITCHED, WEBSOCKET
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, WEBSOCKET
 from tests.runtime.proxy.wire import SILENCE_S, losing_packets
 
 LARGE = bytes(range(256)) * 80_000
@@ -563,7 +563,7 @@ async def test_a_websocket_has_a_connection_of_its_own_by_http1(rig: Rig):
     backend = await rig.accept()
     request = await backend.message()
     assert (request.line, request["upgrade"]) == (b"GET /chat HTTP/1.1", b"websocket")
-    await backend.say(SWITCHED)
+    await backend.say(ACCEPTING)
     assert (await client.message()).status == 101
     await client.say(b"ping")
     assert await backend.some(4) == b"ping"

@@ -19,7 +19,7 @@ from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.opening import GOING_AWAY, OPENING, SWITCHED
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, GOING_AWAY, OPENING
 from tests.runtime.proxy.upgrade.heir import BY_HEADER
 from tests.runtime.proxy.wire import Wire
 
@@ -54,7 +54,7 @@ async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, 
         client = await site.client(rig)
         await client.say(OPENING.replace(b"\r\n\r\n", b"\r\nX-Key: one\r\n\r\n"))
         backend = await rig.accept_request()
-        await backend.say(SWITCHED)
+        await backend.say(ACCEPTING)
         await client.head()
         node, there = ParcelService.pair()
         with trio.fail_after(PATIENCE_S):

@@ -27,11 +27,6 @@ from tests.memory import sparse_file
 from tests.unit.config.samples import tls_cluster_file
 
 
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
-
-
 def faults(authority: Authority, files: Files, /, **options: Any) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         parse(tls_cluster_file(files, authority.ca, **options), directory=authority.directory)

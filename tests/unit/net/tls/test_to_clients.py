@@ -25,11 +25,6 @@ from tests.fakes.certificates import DAY, Authority, Files, unverified
 SECRET = b"s" * 32
 
 
-@pytest.fixture
-def authority(tmp_path: Path) -> Authority:
-    return Authority(tmp_path)
-
-
 def settings(files: Files, **options: Any) -> TlsSettings:
     shown = {
         name: str(value) if isinstance(value, Path) else value for name, value in options.items()
