@@ -265,12 +265,16 @@ class Mesh:
         """
         return {member.name: member.boot_id for member in self.members()[1:] if member.is_live}
 
-    def lacking(self, feature: Feature) -> list[NodeName]:
-        """Return the live members that serve clients, and whose release lacks `feature`."""
+    def lacking(self, feature: Feature, *, or_dead: bool = False) -> list[NodeName]:
+        """Return the live members that serve clients, and whose release lacks `feature`.
+
+        With `or_dead`, include dead members, which may still serve behind a partition.
+        """
         return sorted(
             member.name
             for member in self.proxies()
-            if member.is_live and feature not in member.versions.features
+            if (member.is_live or (or_dead and member.state is MemberState.DEAD))
+            and feature not in member.versions.features
         )
 
     def watch_view(self, on_view: Callable[[], None]) -> None:

@@ -271,7 +271,9 @@ class Node:
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.follow(self.store)
         self.mesh.watch_view(
-            lambda: self.serving.merge_names(merges=not self.mesh.lacking(Feature.ROOM_NAMES))
+            lambda: self.serving.merge_names(
+                merges=not self.mesh.lacking(Feature.ROOM_NAMES, or_dead=True)
+            )
         )
         self.mesh.table.why_unusable = self._why_unusable
         plane = self.serving.plane

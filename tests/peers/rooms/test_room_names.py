@@ -1,6 +1,8 @@
 """A room is its name, at real nodes: after a response has created it, and next to release 0.6.0."""
 
 import asyncio
+import os
+import signal
 import subprocess
 from contextlib import ExitStack
 from dataclasses import replace
@@ -16,7 +18,7 @@ from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
-from tests.peers.harness.upgrades import upgraded
+from tests.peers.harness.upgrades import pid_of, upgraded
 
 QUERY = '{ by = "query", name = "pad", shared = true }'
 PATH = '{ by = "url-path", regex = "^/p/([^/]+)", shared = true }'
@@ -101,6 +103,15 @@ def test_names_merge_with_the_last_upgrade_and_keep_their_backends(
         assert_closed(each)
     assert home(old, f"/p/{name}") == home(new, f"/p/{name}")
     assert_open(editor)
+
+    unmerged = join(new, f"/p/{name}")
+    os.kill(pid_of(old), signal.SIGKILL)  # A member behind a partition is dead too.
+    wait_until(lambda: new.members()[old.name] == "dead", "the older node is dead")
+    assert home(new, f"/p/{name}") == unmerged.backend
+    assert_open(unmerged)
+    forgetting = meshlb(new, "forget", old.name, "--yes")
+    assert forgetting.returncode == 0, forgetting.stderr
+    assert_closed(unmerged)
 
     (tmp_path / "restored").mkdir()
     (restored := Mesh(tmp_path / "restored", plan, size=1)).start()
