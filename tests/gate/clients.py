@@ -11,9 +11,9 @@ import h2.config
 import h2.connection
 import h2.events
 
-from tests.bench.crowds import trusting
 from tests.bench.echo import FROM_BACKEND, FROM_CLIENT
 from tests.bench.https_load import BROWSER, HOST, MESSAGE, Fields
+from tests.fakes.certificates import unverified
 from tests.gate.lockstep import Lockstep
 
 STEP_S = 0.001
@@ -75,7 +75,7 @@ class Connection:
 
 
 def _context(protocol: str) -> ssl.SSLContext:
-    context = trusting()
+    context = unverified()
     context.set_ecdh_curve("prime256v1")  # P-384 would hide all other work.
     context.set_alpn_protocols([protocol])
     return context
