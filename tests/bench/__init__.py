@@ -34,8 +34,8 @@ run, unless another peer is named. `frame` says what a bench is.
 - Redis clients (`sessions`): CPU of a read, touch or write 1.0 of etcd, of a new key 1.3; of a
   publication 5 of Redis. The time of an Express request with its session 1.3 of Redis.
 
-These goals are missed: `memory`, after a high peak of live sessions; in `visits`, browsers, CONNECT
-and, narrowly, Socket.IO and UDP flows; most of `storm`; in `https`, new connections, WebSocket
+These goals are missed: `memory`, after a high peak of live sessions; in `visits`, browsers,
+Socket.IO and, narrowly, UDP flows; most of `storm`; in `https`, new connections, WebSocket
 messages, and HTTP/1.1 without cookies; in `deployed`, 100,000 addresses, on Debian 12 HTTP/2 to
 backends, and in some runs compression and `ingress`; in `options`, mapped URLs and cookies,
 `hash_by` and SOAP; in `ingresses`, a new host among 3,000 and the wait of other hosts; the CPU of
@@ -48,9 +48,10 @@ A client also waits longer than the intended 250 ms during the restore of a mill
 The figures are those of these commands, on a quiet machine, with Debian's Python
 (`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
 
+    export BENCH_RIVALS=installed OPENSSL_CONF=/dev/null     # Debian 12's peers, and X25519
     make bench BENCH=http BENCH_ARGS="--browsers --rounds 3 --seconds 2"
     make bench BENCH=deployed                 # and with --sessions 100000, and with --workers 2
-    make bench BENCH=visits BENCH_ARGS="--curve P-384"
+    make bench BENCH=storm BENCH_ARGS="--rounds 3"
     make bench BENCH=rooms                    # and with --proxies meshlb --workers 2
     make bench BENCH=https BENCH_ARGS="--rounds 3 --seconds 0.7"
     make bench BENCH=latency BENCH_ARGS="--rounds 4 --seconds 3"
