@@ -67,7 +67,7 @@ def passing(*tests: str, folder: Path, **variables: str) -> str:
     # Without `--basetemp`, pytest would end by deleting what other runs have left behind.
     with TemporaryDirectory() as temporary:
         tested = subprocess.run(
-            [sys.executable, "-m", "pytest", "-rfEs", *PLUGINS, f"--basetemp={temporary}", *tests],
+            [sys.executable, "-m", "pytest", "-rsfE", *PLUGINS, f"--basetemp={temporary}", *tests],
             cwd=folder,
             env={**os.environ, **variables},
             capture_output=True,
