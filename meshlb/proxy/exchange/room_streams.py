@@ -49,7 +49,7 @@ class RoomExchange(TimedExchange, Protocol):
 
 
 def join_if_stream(exchange: RoomExchange, *, is_sent: bool = True) -> None:
-    """Enter the exchange into the `RoomRegister` if it has a shared key, and is no download.
+    """Add the exchange to the `RoomRegister` if it has a shared key and is not a download.
 
     Until the request `is_sent`, a reused connection still describes its previous response.
     """

@@ -112,7 +112,7 @@ _CONFLICTS: Final = (ChangedError, _UndecidedError)
 
 _Callback: TypeAlias = Callable[[Any], None]
 _ReadSet: TypeAlias = Mapping[bytes, VersionedAnswer[Value | None]]
-"""The values that a transaction has read. Those that it has claimed have no version."""
+"""The values that a transaction has read. Claimed keys have no version."""
 
 
 class Commits(ValueLayer[SharedValues]):
