@@ -275,7 +275,7 @@ class Exchange(ResponseReceiver):
         # A reload replaces the cache; a decision made under the old settings must not enter it.
         if self._decisions is context.cache.decisions and decision and state.route.pool:
             context.remember(self._session_key, state.route.pool, decision, upstream.backend)
-        join_if_stream(self, is_sent=False)
+        join_if_stream(self)
         self._changed_body = None
         self.wants_plain_body = not self.takes_chunks
         if state.route.filters.change_body:

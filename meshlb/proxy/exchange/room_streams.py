@@ -48,14 +48,11 @@ class RoomExchange(TimedExchange, Protocol):
     def refuse_or_abort(self, status: int, location: bytes = b"") -> None: ...
 
 
-def join_if_stream(exchange: RoomExchange, *, is_sent: bool = True) -> None:
-    """Add the exchange to the `RoomRegister` if it has a shared key and is not a download.
-
-    Until the request `is_sent`, a reused connection still describes its previous response.
-    """
+def join_if_stream(exchange: RoomExchange) -> None:
+    """Add the exchange to the `RoomRegister` if it has a shared key and is not a download."""
     decision = exchange.state.decision
     if decision is not None and decision.rule is not None and decision.rule.is_shared:
-        _join(exchange, is_sent=is_sent)
+        _join(exchange)
 
 
 def join_earlier_streams(client: Abortable) -> None:
@@ -64,7 +61,7 @@ def join_earlier_streams(client: Abortable) -> None:
         _join(exchange)
 
 
-def _join(exchange: RoomExchange, *, is_sent: bool = True) -> None:
+def _join(exchange: RoomExchange) -> None:
     upstream, request, decision = exchange.upstream, exchange.state.request, exchange.state.decision
     if upstream is None or request is None or decision is None or request.upgrade:
         return
@@ -72,16 +69,15 @@ def _join(exchange: RoomExchange, *, is_sent: bool = True) -> None:
     pool = upstream.backend.whole.pool
     if not (key and rule and (rule.is_shared or rooms.is_shared(pool, rule.label))):
         return
-    is_answered, has_events = is_sent and upstream.answering, is_sent and upstream.sends_events
-    is_stream = is_conversation(request) or (has_events and request.method == b"GET")
-    if is_answered and not is_stream:
+    is_stream = is_conversation(request) or (upstream.sends_events and request.method == b"GET")
+    if upstream.answering and not is_stream:
         leave_room(exchange)
         return
     exchange.is_in_room = True
     # The node renews the pins of rooms, but one request must not make a trial pin last.
     ttl_s = rule.ttl_s if is_stream or exchange.state.pinned_to else min(rule.ttl_s, TRIAL_S)
     rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, ttl_s))
-    if is_answered:
+    if upstream.answering:
         rooms.end_write(exchange)
     elif request.method not in _READS:
         rooms.begin_write(exchange)

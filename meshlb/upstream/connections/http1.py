@@ -727,6 +727,7 @@ class Upstream(ReactorStream):
             or self.backlog
         ):
             return False
+        self.answering = False  # The next exchange looks at it before its request is sent.
         if not self.reused:
             self.reused = True
             self.prepare()

@@ -6,7 +6,16 @@ import trio
 from meshlb.model import POSITIONS
 from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
-from tests.runtime.proxy.messages import CHUNKS, EVENTS_START, get
+from tests.runtime.proxy.messages import (
+    CHUNKS,
+    EVENTS,
+    EVENTS_START,
+    get,
+    head,
+    ok,
+    ok_chunked,
+    post,
+)
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.opening import COME_BACK, tunnel
 
@@ -145,16 +154,37 @@ async def test_a_long_poll_is_redirected_to_its_own_url(tmp_path, target, locati
         await backend.gone()
 
 
+EARLIER_RESPONSES = {
+    "with a length": ok(b"page"),
+    "without a body": head(b"HTTP/1.1 204 No Content"),
+    "in chunks, with trailers": ok_chunked(b"page", trailers=(b"Checksum: 1",)),
+    "events": EVENTS + b"0\r\n\r\n",
+    "an error": head(b"HTTP/1.1 500 Oops", b"Content-Length: 0"),
+}
+
+
+@pytest.mark.usefixtures("either_way")
+@pytest.mark.parametrize("earlier", EARLIER_RESPONSES.values(), ids=EARLIER_RESPONSES)
+async def test_a_move_waits_for_a_write_on_a_reused_backend_connection(tmp_path, earlier):
+    async with scripted(tmp_path, sticky=BY_HOST) as rig:
+        client, backend = await rig.asked(get())
+        await backend.say(earlier)
+        await client.message()
+        await client.ask(backend, post(b"edit"))
+        await eventually(lambda: bool(rig.plane.tunnels.rooms.writes))
+        await backend.answer(client)
+        assert not rig.plane.tunnels.rooms.writes
+
+
 async def test_a_write_gets_its_time_and_no_invitation_to_repeat(tmp_path):
-    post = b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: 0\r\n\r\n"
     sticky = BY_HOST.replace("shared", 'finish_time = "200ms", shared')
     async with scripted(tmp_path, sticky=sticky) as rig:
-        client, backend = await rig.asked(post)
+        client, backend = await rig.asked(post(b""))
         await eventually(lambda: bool(rig.plane.tunnels.rooms.writes))
         close_all_rooms(rig)
         await backend.answer(client)
         assert not rig.plane.tunnels.rooms.writes
-        await client.say(post)
+        await client.say(post(b""))
         await until_rooms_are_closed(rig)
         answer = (await client.remains()).lower()
         assert answer.startswith(b"http/1.1 504 ")
