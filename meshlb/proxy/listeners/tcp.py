@@ -211,7 +211,11 @@ class TcpClient(ReactorStream):
         )
 
     async def _reach_target(self) -> tuple[Decision[Backend], Upstream]:
-        """Connect to a backend; try again if a pool of a split fails, or if the room has moved."""
+        """Connect to a backend; try again if a pool of a split fails, or if the room has moved.
+
+        After a reload, `_target` may lack the room's new place, and choosing with it would move the
+        room again. So a room's client is disconnected then, and follows when it reconnects.
+        """
         context, target, failed = self._context, self._target, list[Pool]()
         while True:
             if (pool := self._pool) is None or self._decision is None:
@@ -223,15 +227,26 @@ class TcpClient(ReactorStream):
             except UpstreamError as error:
                 if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
                     raise
+                if decision.is_shared and _is_replaced(pool):
+                    raise
                 failed.append(pool)
                 if not (decision.has_left_pool or target.open_pools(failed)):
                     raise
                 continue
-            if not (decision.is_shared and decision.has_moved(context.table, context.table_now)):
+            if not decision.is_shared:
+                return decision, upstream
+            is_rerouted = self._is_rerouted(pool)
+            if not (is_rerouted or decision.has_moved(context.table, context.table_now)):
                 return decision, upstream
             release(upstream, UNUSED, reusable=False)
-            if upstream.backend.is_retired:  # After a reload, `target` may lack the new backend.
+            if is_rerouted or upstream.backend.is_retired or _is_replaced(pool):
                 raise SharedKeyError("the room has moved while its client was connecting")
+
+    def _is_rerouted(self, pool: Pool) -> bool:
+        """Return whether a reload since the client's arrival sends it to other pools."""
+        gate = self._context.gate
+        pools = gate.guards.pools_for(self._admission) if self._asked_at <= gate.judged_at else ()
+        return bool(pools) and pool.name not in pools
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
         table = self._context.table
@@ -279,3 +294,8 @@ class TcpClient(ReactorStream):
                     self._context.recorder.connections.write(line)
             if self._scope is not None:
                 self._scope.cancel()
+
+
+def _is_replaced(pool: Pool) -> bool:
+    """Return whether a reload has replaced `pool` with a new object."""
+    return not pool.chooser.is_notified

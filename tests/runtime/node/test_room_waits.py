@@ -109,10 +109,11 @@ async def held_request(rig) -> Wire:
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
 @pytest.mark.parametrize("weight", ['"backup"', "0"])
 async def test_a_waiting_client_follows_its_room_to_another_pool(tmp_path, protocol, weight):
-    async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol=protocol) as rig:
+    sticky = TCP_ROOMS if protocol == "tcp" else ROOMS
+    async with scripted(tmp_path, "s1", "s2", sticky=sticky, protocol=protocol) as rig:
         split = f"split = {{ app = 1, green = {weight} }}"
         listener = split if protocol == "tcp" else f"routes = [{{ {split} }}]"
-        await reload_with_green(rig, tmp_path, listener, TCP_ROOMS)
+        await reload_with_green(rig, tmp_path, listener, sticky)
         await (await rig.asked())[1].answer(rig.clients[0])
         move_rooms(rig, "s2")
         client = await held_request(rig)
@@ -183,3 +184,50 @@ async def test_a_tcp_connection_follows_a_reload_to_another_pool(tmp_path):
         await reload_with_green(rig, tmp_path, 'pool = "green"', TCP_ROOMS)
         places = rig.plane.tunnels.rooms.places
         await eventually(lambda: [place.rule for place in places.values()] == [REROUTED])
+
+
+@pytest.mark.parametrize("is_room", [False, True])
+async def test_a_reload_keeps_only_a_rooms_connecting_client_from_its_old_pool(tmp_path, is_room):
+    sticky = TCP_ROOMS if is_room else 'sticky = [{ by = "source-ip" }]'
+    async with scripted(tmp_path, sticky=sticky, protocol="tcp") as rig:
+        rig.origins["s1"].close()
+        client = await rig.exchange(b"edit")
+        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await reload_with_green(rig, tmp_path, 'pool = "green"', sticky)
+        rig.origins["s1"].open()
+        await (client.broken() if is_room else (await rig.accept()).hear(b"edit"))
+
+
+@pytest.mark.parametrize(
+    ("protocol", "had_split", "heir", "comes_back"),
+    [
+        ("tcp", False, "g1", True),
+        ("tcp", False, "g1", False),
+        ("tcp", False, "s2", True),
+        ("tcp", True, "g1", True),
+        ("tcp", True, "g1", False),
+        ("http", False, "g1", False),
+    ],
+)
+async def test_a_client_from_before_a_reload_leaves_a_moved_room_where_it_is(
+    tmp_path, protocol, had_split, heir, comes_back
+):
+    async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol=protocol) as rig:
+        await rig.answered()
+        spare = f'backend = [{{ name = "x1", address = "127.0.0.1:{rig.origins["s2"].port}" }}]'
+        text = f"{rig.config.read_text()}[pool.spare]\n{TCP_ROOMS}\n{spare}\n"
+        earlier = "split = { app = 1, spare = 1 }" if had_split else 'pool = "app"'
+        rig.config.write_text(text.replace('pool = "app"', earlier))
+        await rig.reload()
+        rig.origins["s1"].close()
+        client = await rig.exchange(b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n")
+        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        rig.config.write_text(text)
+        split = SPLIT if protocol == "http" else "split = { app = 1, green = 1 }"
+        await reload_with_green(rig, tmp_path, split, TCP_ROOMS)
+        move_rooms(rig, version_name("green") if heir == "g1" else heir)
+        moved = dict(rig.table.pins)
+        if comes_back:
+            rig.origins["s1"].open()
+        await (client.broken() if protocol == "tcp" else rig.accept_request(heir))
+        assert {key: rig.table.pins[key] for key in moved} == moved
