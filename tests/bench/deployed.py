@@ -113,7 +113,7 @@ WITH_MANY_SESSIONS = "header-key,source-ip,forwarded-ip,ingress,everything"
 """One row for each kind of key, because it takes long to begin so many sessions."""
 
 
-def as_haproxy(site: RowSettings) -> Start:
+def as_haproxy(row: RowSettings) -> Start:
     strings = "stick-table type string len 64 size 1m expire 30m\n"
     sticky = {
         "cookie": "cookie LB insert indirect nocache",
@@ -124,13 +124,13 @@ def as_haproxy(site: RowSettings) -> Start:
         "certificate": "stick-table type binary len 20 size 1m expire 30m\nstick on ssl_c_sha1",
         "none": "",
     }
-    bind = f"ca-file {site.authority} verify required" * (site.sticky == "certificate")
+    bind = f"ca-file {row.authority} verify required" * (row.sticky == "certificate")
     lines = ["http-request set-header X-Forwarded-Proto https"]
-    if site.is_behind_proxy:
+    if row.is_behind_proxy:
         lines += ["http-request set-src req.hdr_ip(x-forwarded-for) if { src 127.0.0.0/8 }"]
-    if site.has_log:
+    if row.has_log:
         lines += ["log stdout format raw local0", "option httplog"]
-    if site.has_fields:
+    if row.has_fields:
         lines += [
             "http-request set-header X-Request-ID %[uuid]",
             "http-request set-header X-Real-IP %[src]",
@@ -142,14 +142,14 @@ def as_haproxy(site: RowSettings) -> Start:
             "http-request set-header X-Client-Subject %[ssl_c_s_dn(,0,rfc2253)]",
             "http-request set-header Client-Cert :%[ssl_c_der,base64]:",
         ]
-    if site.compresses:
+    if row.compresses:
         lines += ["compression algo gzip", "compression type text/html"]
-    if site.buffers:
+    if row.buffers:
         lines += ["option http-buffer-request"]
-    lines += [f"use_backend app if {{ path_beg /team-{n}/ }}" for n in range(site.routes)]
-    server = {"plain": "", "tls": "ssl verify none", "h2": "proto h2"}[site.backend]
+    lines += [f"use_backend app if {{ path_beg /team-{n}/ }}" for n in range(row.routes)]
+    server = {"plain": "", "tls": "ssl verify none", "h2": "proto h2"}[row.backend]
     return partial(
-        haproxy, frontend="\n".join(lines), sticky=sticky[site.sticky], server=server, bind=bind
+        haproxy, frontend="\n".join(lines), sticky=sticky[row.sticky], server=server, bind=bind
     )
 
 
@@ -160,7 +160,7 @@ NGINX_LOG = """
 """
 
 
-def as_nginx(site: RowSettings) -> Start:
+def as_nginx(row: RowSettings) -> Start:
     key = {
         "cookie": "$cookie_lb",
         "app-cookie": "$cookie_jsessionid",
@@ -168,41 +168,41 @@ def as_nginx(site: RowSettings) -> Start:
         "source-ip": "$remote_addr",
         "certificate": "$ssl_client_fingerprint",
         "none": "",
-    }[site.sticky]
+    }[row.sticky]
     forward = {
         "plain": "proxy_pass http://app;",
         "tls": "proxy_pass https://app;",
         "h2": "grpc_pass grpc://app;",  # nginx has no other way to speak HTTP/2 to a backend.
-    }[site.backend]
-    set_header = "grpc_set_header" if site.backend == "h2" else "proxy_set_header"
+    }[row.backend]
+    set_header = "grpc_set_header" if row.backend == "h2" else "proxy_set_header"
     lines = [f"{set_header} X-Forwarded-Proto $scheme;", "proxy_ssl_protocols TLSv1.3;"]
-    if site.backend == "h2":
+    if row.backend == "h2":
         lines += ["grpc_set_header Host $host; grpc_set_header X-Forwarded-For $remote_addr;"]
-    if site.is_behind_proxy:
+    if row.is_behind_proxy:
         lines += ["set_real_ip_from 127.0.0.0/8; real_ip_header X-Forwarded-For;"]
-    if site.has_log:
+    if row.has_log:
         lines += ["access_log access.log json buffer=64k flush=1s;"]
-    if site.has_fields:
+    if row.has_fields:
         lines += [
             f"{set_header} X-Request-ID $request_id; {set_header} X-Real-IP $remote_addr;",
             "add_header Strict-Transport-Security max-age=31536000;",
         ]
     http = NGINX_LOG
-    if site.sticky == "certificate":
-        http += f"ssl_client_certificate {site.authority}; ssl_verify_client on;"
+    if row.sticky == "certificate":
+        http += f"ssl_client_certificate {row.authority}; ssl_verify_client on;"
         lines += [
             f"{set_header} X-Client-Verify $ssl_client_verify;",
             f"{set_header} X-Client-Subject $ssl_client_s_dn;",
             f"{set_header} Client-Cert $ssl_client_escaped_cert;",
         ]
-    if site.compresses:
+    if row.compresses:
         lines += ["gzip on; gzip_comp_level 1;"]
-    lines += [f"location /team-{n}/ {{ {forward} }}" for n in range(site.routes)]
+    lines += [f"location /team-{n}/ {{ {forward} }}" for n in range(row.routes)]
     sticky = f"hash {key} consistent;" if key else ""
     return partial(nginx, http=http, location="\n".join(lines), sticky=sticky, forward=forward)
 
 
-def as_meshlb(site: RowSettings) -> Start:
+def as_meshlb(row: RowSettings) -> Start:
     sticky = {
         "cookie": '{ by = "cookie", name = "LB" }',
         "app-cookie": '{ by = "app-cookie", name = "JSESSIONID" }',
@@ -210,30 +210,32 @@ def as_meshlb(site: RowSettings) -> Start:
         "source-ip": '{ by = "source-ip" }',
         "certificate": '{ by = "certificate" }',
         "none": "",
-    }[site.sticky]
+    }[row.sticky]
     lines = []
-    if site.is_behind_proxy:
+    if row.is_behind_proxy:
         lines += ['trusted_proxies = ["127.0.0.0/8"]']
-    if site.has_log:
+    if row.has_log:
         lines += ['access_log = "access.log"']
-    if site.has_fields:
+    if row.has_fields:
         lines += [
             'headers.set_request = { X-Request-ID = "{request_id}", X-Real-IP = "{client}" }',
             'headers.set_response = { Strict-Transport-Security = "max-age=31536000" }',
         ]
-    if site.is_traced:
+    if row.is_traced:
         lines += ['tracing = { sample = "1%" }']
-    in_tls = f', client_ca = "{site.authority}"' * (site.sticky == "certificate")
+    in_tls = f', client_ca = "{row.authority}"' * (row.sticky == "certificate")
     if in_tls:
         lines += [
             'headers.set_request = { X-Client-Verify = "{cert_verify}",'
             ' X-Client-Subject = "{cert_subject}", Client-Cert = ":{cert_base64}:" }'
         ]
-    if site.compresses:
+    if row.compresses:
         lines += ["compress = true"]
-    lines += [route(f'path = "/team-{n}"') for n in range(site.routes)]
-    pool = {"plain": "", "tls": "tls = { verify = false }", "h2": 'protocol = "h2"'}[site.backend]
-    if site.buffers:
+    lines += [route(f'path = "/team-{n}"') for n in range(row.routes)]
+    pool = {"plain": "", "tls": "tls = { verify = false }", "h2": 'protocol = "h2"'}[row.backend]
+    # The rivals probe nothing. On a busy machine, a TLS handshake can outlast the usual timeout.
+    pool += '\nhealth = { timeout = "1m" }'
+    if row.buffers:
         pool += "\nbuffer_requests = true\nbuffer_responses = true"
     return partial(
         meshlb, listener="\n".join(lines), sticky=sticky, pool=pool, has_disk=True, in_tls=in_tls
@@ -243,20 +245,20 @@ def as_meshlb(site: RowSettings) -> Start:
 PROXIES = {"haproxy": as_haproxy, "nginx": as_nginx, "meshlb": as_meshlb}
 
 
-def load_of(site: RowSettings, sessions: int) -> Load:
-    request = replace(PAGES, paths=site.paths)
-    if site.buffers:
-        request = replace(FORM.request, paths=site.paths)
-    if site.compresses:
+def load_of(row: RowSettings, sessions: int) -> Load:
+    request = replace(PAGES, paths=row.paths)
+    if row.buffers:
+        request = replace(FORM.request, paths=row.paths)
+    if row.compresses:
         fields = {**dict(request.fields), "Accept-Encoding": "gzip"}
         request = replace(request, fields=tuple(fields.items()), answer_bytes=ANY_SIZE)
-    if site.is_behind_proxy:
+    if row.is_behind_proxy:
         request = replace(request, own_fields=(("X-Forwarded-For", "{address}"),))
-    login = "/login/{page}" if site.sticky == "app-cookie" else ""
+    login = "/login/{page}" if row.sticky == "app-cookie" else ""
     load = replace(BROWSERS, request=request, sessions=sessions, login=login)
-    if site.sticky == "certificate":
+    if row.sticky == "certificate":
         return replace(load, keeps_cookies=False, is_certified=True)
-    if sessions and site.sticky == "source-ip" and not site.is_behind_proxy:
+    if sessions and row.sticky == "source-ip" and not row.is_behind_proxy:
         return replace(load, addresses=sessions, closes=True, tls=False, http2=False, streams=1)
     return load
 
@@ -295,13 +297,13 @@ def bench(
     for column in (*kinds, "to the better"):
         table.add_column(column, justify="right")
     table.add_column("carried in Python")
-    for number, (name, site) in enumerate(wanted.items(), 1):
+    for number, (name, row) in enumerate(wanted.items(), 1):
         print(f"[{number}/{len(wanted)}] {name} ", end="", flush=True)
-        load = load_of(site, sessions)
-        with collector_for(site):
-            started = start(application, name, site, load, kinds, workers=workers)
+        load = load_of(row, sessions)
+        with collector_for(row):
+            started = start(application, name, row, load, kinds, workers=workers)
             with ending([*started.values()]):
-                result = measure(started, site, load, root, rounds=rounds, seconds=seconds)
+                result = measure(started, row, load, root, rounds=rounds, seconds=seconds)
         shutil.rmtree(root / name, ignore_errors=True)  # Logs are large.
         print(result.ratio, flush=True)
         figures = (f"{us:.1f}" for us in result.cpu_us.values())
@@ -311,9 +313,9 @@ def bench(
 
 
 @contextmanager
-def collector_for(site: RowSettings) -> Iterator[None]:
-    """Run a collector for the nodes that start meanwhile, if `site` is traced."""
-    if not site.is_traced:
+def collector_for(row: RowSettings) -> Iterator[None]:
+    """Run a collector for the nodes that start meanwhile, if `row` is traced."""
+    if not row.is_traced:
         yield
         return
     with collecting() as collector:
@@ -327,18 +329,18 @@ def collector_for(site: RowSettings) -> Iterator[None]:
 def start(
     application: Application,
     name: str,
-    site: RowSettings,
+    row: RowSettings,
     load: Load,
     kinds: Mapping[str, Callable[[RowSettings], Start]],
     *,
     workers: int = 0,
 ) -> dict[str, Backend]:
     """Start the proxies of one row, in a folder of that name."""
-    site = replace(site, authority=application.authority)
+    row = replace(row, authority=application.authority)
     return side_by_side(
         application.root / name,
-        {kind: configure(site) for kind, configure in kinds.items()},
-        application.backends(site.backend),
+        {kind: configure(row) for kind, configure in kinds.items()},
+        application.backends(row.backend),
         files=application.files if load.tls else None,
         http2=load.http2,
         workers=workers,
@@ -347,7 +349,7 @@ def start(
 
 def measure(
     proxies: Mapping[str, Backend],
-    site: RowSettings,
+    row: RowSettings,
     load: Load,
     root: Path,
     *,
@@ -360,7 +362,7 @@ def measure(
         proxy, clients = subject
         before = Scheduling.of(proxy)
         count = clients.run(seconds).requests
-        if (site.has_log or site.is_traced) and proxy is node:
+        if (row.has_log or row.is_traced) and proxy is node:
             time.sleep(LOG_FLUSH_S)
         requests[proxy.name] += count
         return [1e6 * (Scheduling.of(proxy) - before).running_s / count]
@@ -373,7 +375,7 @@ def measure(
         for _, clients in subjects.values():
             clients.warm_up(load, min(WARM_UP_S, seconds))
         in_python = python_requests(node) if node else Counter()
-        if site.has_log or site.is_traced or load.sessions:
+        if row.has_log or row.is_traced or load.sessions:
             time.sleep(LOG_FLUSH_S)
         medians = in_turn(rounds, subjects, cpu_us, warm_up=False)
     reasons = (

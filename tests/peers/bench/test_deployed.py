@@ -28,10 +28,10 @@ def application(tmp_path: Path) -> Application:
 
 @pytest.mark.parametrize("name", ["bare", "header-key", "source-ip", "forwarded-ip", "everything"])
 def test_each_session_has_its_own_key(application: Application, name: str) -> None:
-    site = replace(deployed.ROWS[name], has_log=True)
-    load = replace(deployed.load_of(site, SESSIONS), connections=1)
-    proxies = deployed.start(application, name, site, load, deployed.PROXIES)
-    result = deployed.measure(proxies, site, load, application.root, rounds=1, seconds=0.02)
+    row = replace(deployed.ROWS[name], has_log=True)
+    load = replace(deployed.load_of(row, SESSIONS), connections=1)
+    proxies = deployed.start(application, name, row, load, deployed.PROXIES)
+    result = deployed.measure(proxies, row, load, application.root, rounds=1, seconds=0.02)
     assert min(result.cpu_us[kind] for kind in deployed.PROXIES) > 0
     proxies["meshlb"].terminate()
     lines = (proxies["meshlb"].folder / "access.log").read_text().splitlines()
