@@ -189,14 +189,14 @@ def init(
     _check_option("backend", ("pool", "app", "backend", 0, "address"), *backends)
     _check_option("floating", ("cluster", "addresses", 0), *floating)
     check_unused(floating)
-    own, tls_line = _own(address), TLS if tls else ""
-    wildcard = "[::]" if ":" in own else "0.0.0.0"
+    local_ip, tls_line = _local_ip(address), TLS if tls else ""
+    wildcard = "[::]" if ":" in local_ip else "0.0.0.0"
     text = (
         LINK
         + FIRST.format(
             data_dir="/var/lib/meshlb" if folder == HOME else "data",
             name=name,
-            address=own,
+            address=local_ip,
             floating=FLOATING.format(json.dumps(floating)) if floating else "",
             tls=tls_line,
         )
@@ -208,12 +208,12 @@ def init(
             pool_lines=[f"health = {{ path = {json.dumps(health)} }}"] if health else [],
         )
     )
-    files = _first_files(folder, text, own, tls=tls, redis=redis)
+    files = _first_files(folder, text, local_ip, tls=tls, redis=redis)
     with new_node(folder, files) as settings:
         token = _token(folder / CONFIG, settings)
     if tls:
         echo(f"Clients such as Prometheus need the CA in {folder / CA}.", err=True)
-    print_records(settings, own)
+    print_records(settings, local_ip)
     click.echo("On the next machine:\n")
     click.echo(f"    meshlb join {token}\n")
     click.echo(
@@ -225,15 +225,15 @@ def init(
 
 
 def _first_files(
-    folder: Path, text: str, own: str, *, tls: bool, redis: bool
+    folder: Path, text: str, local_ip: str, *, tls: bool, redis: bool
 ) -> dict[str, tuple[int, bytes]]:
     """Return the mode and the content of each file of a node with the configuration `text`."""
     files = {
         "secret": (SECRET, _secret(folder / "secret")),
         "token": (SECRET, _secret(folder / "token")),
-        ENVIRONMENT: (PUBLIC, _environment(folder, own, has_tls=tls).encode()),
+        ENVIRONMENT: (PUBLIC, _environment(folder, local_ip, has_tls=tls).encode()),
         CONFIG: (PUSHED | PUBLIC, text.encode()),
-        "own.toml": (PUBLIC, OWN.format(address=own).encode()),
+        "own.toml": (PUBLIC, OWN.format(address=local_ip).encode()),
     }
     if tls:
         files |= authority_files(folder)
@@ -242,9 +242,9 @@ def _first_files(
     return files
 
 
-def _environment(folder: Path, own: str, *, has_tls: bool) -> str:
+def _environment(folder: Path, local_ip: str, *, has_tls: bool) -> str:
     """Return the variables with which commands reach the node."""
-    url = f"{'https' if has_tls else 'http'}://{own}:{ADMIN_PORT}"
+    url = f"{'https' if has_tls else 'http'}://{local_ip}:{ADMIN_PORT}"
     text = f"MESHLB_ADMIN={url}\nMESHLB_TOKEN_FILE={folder}/token\n"
     return f"{text}MESHLB_ADMIN_CA={folder / CA}\n" if has_tls else text
 
@@ -308,9 +308,11 @@ def join(
             raise CommandUsageError("--renumber takes OLD=NEW, and no --address")
         renumbering.renumber(folder, words)
         return
-    if any(witness or "=" not in each for each in words[1:]):
+    pairs = words[1:]
+    are_all_pairs = all("=" in each for each in pairs)  # Only OLD=NEW may follow the token.
+    if not are_all_pairs or (witness and pairs):  # A witness takes the token alone.
         raise CommandUsageError("expected one TOKEN, or --renumber with pairs of addresses")
-    changes = renumbering.parse_pairs(words[1:])
+    changes = renumbering.parse_pairs(pairs)
     refuse_second(folder)
     try:
         invitation = JoinToken.parse(secret_argument(None, None, words[0]) or "")
@@ -320,22 +322,22 @@ def join(
         files = open_sealed(sealed, invitation.key)
     except InvitationError as error:
         raise NodeRefusedError(str(error)) from None
-    own = _own(address, to=urlsplit(invitation.members[0]).hostname)
+    local_ip = _local_ip(address, to=urlsplit(invitation.members[0]).hostname)
     if witness:
-        with new_node(folder, dict(_witness_files(files, own, folder))):
+        with new_node(folder, dict(_witness_files(files, local_ip, folder))):
             pass
         echo(
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
         return
-    made = _member_files(files, own, folder, is_first=False, changes=changes)
+    made = _member_files(files, local_ip, folder, is_first=False, changes=changes)
     with new_node(folder, made) as settings:
         own_facts.warn_of_copied_options(files, folder)
         _refuse_duplicate_name(
-            files, settings.node.name, own, will_start=is_service(folder / CONFIG)
+            files, settings.node.name, local_ip, will_start=is_service(folder / CONFIG)
         )
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
-    site_addresses.print_records(settings, own)
+    site_addresses.print_records(settings, local_ip)
 
 
 def init_from(
@@ -344,48 +346,41 @@ def init_from(
     """Set up the first node of a cluster with the files of a member that no longer exists."""
     from meshlb.cli.setup.own_facts import warn_of_copied_options
 
-    own = _own(address, to=files.own)
-    with new_node(folder, _member_files(files, own, folder, is_first=True, changes=changes)):
+    local_ip = _local_ip(address, to=files.own)
+    with new_node(folder, _member_files(files, local_ip, folder, is_first=True, changes=changes)):
         warn_of_copied_options(files, folder, "dns.addresses")
 
 
 def _member_files(
     files: "InvitationFiles",
-    own: str,
+    local_ip: str,
     folder: Path,
     *,
     is_first: bool,
     changes: "Renumbering" = MappingProxyType({}),
 ) -> Files:
-    """Return a member's files, adapted to this machine with the address `own`."""
+    """Return a member's files, adapted to this machine with the address `local_ip`."""
     from meshlb.cli.setup import own_lines
     from meshlb.cli.setup.own_facts import warn_of_copied_addresses, without_local_backends
-    from meshlb.config import json_schema, paths
-    from meshlb.config.common_files import redis_keys
+    from meshlb.config import json_schema
     from meshlb.text.saved_files import text_of
 
-    own_file, own_keys = files.own_file(folder), files.own_keys(folder)
-    _require(folder, own_keys)
-    shared = redis_keys(files.document(files.config), folder)
-    own_keys |= {name for name in shared if os.path.exists(folder / name)}
-    before = in_brackets(files.own)
-    binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
-    port = next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
-
-    def own_admin(line: re.Match[str]) -> str:
-        return own_lines.moved(own_lines.renumbered(line[0], changes), before, own)
+    own_file = files.own_file(folder)
+    own_keys = _keys_to_keep(files, folder)
+    member_ip = in_brackets(files.own)
+    port = _cluster_port(files, own_file)
 
     def adapted(name: str, text: str) -> str:
         if name == ENVIRONMENT:
-            text = re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", own_admin, text)
-            return _with_paths_in(folder, _leading_to(own, text), files)
+            text = _with_admin_moved(text, member_ip, local_ip, changes)
+            return _with_paths_in(folder, _leading_to(local_ip, text), files)
         text = own_lines.with_own_addresses(text, changes)
         if name == own_file:
-            text = own_lines.adapt_own_file(text, before, own, socket.gethostname())
+            text = own_lines.adapt_own_file(text, member_ip, local_ip, socket.gethostname())
         text = own_lines.with_option(text, "cluster.size", None)  # It was about the first nodes.
         if is_first:
-            return own_lines.with_option(text, "cluster.join", [f"{own}:{port}"])
-        warn_of_copied_addresses(name, text, own, changes)
+            return own_lines.with_option(text, "cluster.join", [f"{local_ip}:{port}"])
+        warn_of_copied_addresses(name, text, local_ip, changes)
         text = without_local_backends(files, name, text)
         return own_lines.with_seeds(text, _seeds(files, port), are_all=True)
 
@@ -398,8 +393,52 @@ def _member_files(
             with suppress(ValueError):  # The check of the new files names the fault.
                 data = adapted(name, text_of(Path(name), data)).encode()
         is_main = name == files.config
-        made[CONFIG if is_main else name] = mode & PUBLIC | (PUSHED if is_main else SECRET), data
+        made[CONFIG if is_main else name] = _mode_of_copy(mode, is_main=is_main), data
     return made
+
+
+def _keys_to_keep(files: "InvitationFiles", folder: Path) -> set[str]:
+    """Return the names of the certificates and keys in `folder` that no copy may replace.
+
+    Raises:
+        NodeRefusedError: a file that each machine must have for itself is missing.
+    """
+    from meshlb.config.common_files import redis_keys
+
+    own_keys = files.own_keys(folder)
+    _require(folder, own_keys)
+    shared = redis_keys(files.document(files.config), folder)
+    return own_keys | {name for name in shared if os.path.exists(folder / name)}
+
+
+def _cluster_port(files: "InvitationFiles", own_file: str) -> str:
+    """Return the port of the member's `cluster.bind`, or the default port."""
+    from meshlb.config import paths
+
+    binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
+    return next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
+
+
+def _with_admin_moved(
+    environment: str, member_ip: str, local_ip: str, changes: "Renumbering"
+) -> str:
+    """Replace the member's addresses with this machine's in the MESHLB_ADMIN line."""
+    from meshlb.cli.setup import own_lines
+
+    def moved(line: re.Match[str]) -> str:
+        return own_lines.moved(own_lines.renumbered(line[0], changes), member_ip, local_ip)
+
+    return re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", moved, environment)
+
+
+def _mode_of_copy(mode_at_member: int, *, is_main: bool) -> int:
+    """Return the mode for this machine's copy of a member's file.
+
+    Other users may read the copy only if they may read the original. The group may always read it,
+    and may write only the main configuration, which the node overwrites at a push.
+    """
+    at_least = PUSHED if is_main else SECRET
+    return (mode_at_member & PUBLIC) | at_least
 
 
 def _seeds(files: "InvitationFiles", port: str) -> list[str]:
@@ -408,13 +447,13 @@ def _seeds(files: "InvitationFiles", port: str) -> list[str]:
     return live or [f"{in_brackets(files.own)}:{port}"]
 
 
-def _leading_to(own: str, environment: str) -> str:
+def _leading_to(local_ip: str, environment: str) -> str:
     """Point MESHLB_ADMIN at this machine; otherwise `meshlb leave` would stop the inviter."""
     found = re.search(r"""(?m)^(MESHLB_ADMIN=["']?https?://)(\[.*\]|[\w.-]+)""", environment)
-    if found is None or found[2] in (own, "localhost", "127.0.0.1", "[::1]"):
+    if found is None or found[2] in (local_ip, "localhost", "127.0.0.1", "[::1]"):
         return environment
-    echo(f"meshlb: warning: commands use {own}, not {found[2]}; see {ENVIRONMENT}", err=True)
-    return environment.replace(found[0], found[1] + own)
+    echo(f"meshlb: warning: commands use {local_ip}, not {found[2]}; see {ENVIRONMENT}", err=True)
+    return environment.replace(found[0], found[1] + local_ip)
 
 
 def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> str:
@@ -436,11 +475,11 @@ def _require(folder: Path, own_keys: set[str]) -> None:
 
 
 def _refuse_duplicate_name(
-    files: "InvitationFiles", name: str, own: str, *, will_start: bool
+    files: "InvitationFiles", name: str, local_ip: str, *, will_start: bool
 ) -> None:
     """Refuse a name that a live member already has, as that member would reject this node."""
     for member, address in files.members:
-        if member == name and address.rpartition(":")[0] != own:
+        if member == name and address.rpartition(":")[0] != local_ip:
             text = (
                 f"{address} is already called {name}: give this machine a different name"
                 " (`hostnamectl hostname NAME`)"
@@ -451,7 +490,7 @@ def _refuse_duplicate_name(
 
 
 def _witness_files(
-    files: "InvitationFiles", own: str, folder: Path
+    files: "InvitationFiles", local_ip: str, folder: Path
 ) -> Iterator[tuple[str, tuple[int, bytes]]]:
     """Yield the files of a witness: a member's cluster settings, and the files that they name.
 
@@ -477,7 +516,7 @@ def _witness_files(
         raise NodeRefusedError(f"{message}. Nothing was written") from None
     seeds = [*cluster.get("join", ()), *_seeds(files, port)]
     text = LINK + WITNESS.format(
-        data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=f"{own}:{port}"
+        data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=f"{local_ip}:{port}"
     )
     kept = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}
     for key, value in {**kept, "join": list(dict.fromkeys(seeds))}.items():
@@ -505,8 +544,10 @@ def _without_command(name: str, content: bytes) -> bytes:
     return with_option(text_of(Path(name), content), OPTION, None).encode()
 
 
-def _own(address: str | None, to: str | None = None) -> str:
+def _local_ip(address: str | None, to: str | None = None) -> str:
     """Return `address`, or else the address from which this machine reaches `to`.
+
+    An IPv6 address is returned in brackets, so that a port can follow.
 
     Raises:
         CommandUsageError: other machines could not reach this one at that address.

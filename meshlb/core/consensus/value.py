@@ -3,6 +3,10 @@
 A Redis command such as INCR passes a `Change`, a function from the old value to the new one, to
 `SharedValues`. Each voter keeps the result as a `Record` in its `RecordStore`. An *attempt* is one
 round of Paxos, identified by its ballot.
+
+A change normally needs a majority of the voters. But a *minority*, members that cannot reach a
+majority, can also create and change keys. Such a change is not final: it is agreed on once a
+majority can be reached, and gives way to an attempt that did not see it (see `upkeep`).
 """
 
 from collections.abc import Callable, Mapping
@@ -34,7 +38,10 @@ class VotersList(NamedTuple):
 
     number: int
     origin: int
-    """The origin; lists with the same number but different origins belong to two clusters."""
+    """An id that is chosen when the cluster is founded, and again after it has lost most voters.
+
+    Lists with the same number but different origins belong to two clusters.
+    """
     names: tuple[NodeName, ...]
     may_lease: bool
     """Whether this member has a vote, and no next list is being decided on.
@@ -215,7 +222,10 @@ class SharedValues(Protocol):
         """
 
     def delete_hidden(self, key: bytes) -> None:
-        """Keep a value that has expired only by a guess of the time from coming back.
+        """Delete the value of `key` for good if it is hidden.
+
+        Until the cluster's clock is set, a value that seems expired is only *hidden* from clients,
+        and comes back if this member's clock turns out to be fast (see `guesses`).
 
         Call this when a client has deleted `key` by name, even if it seemed to have no value.
         """

@@ -102,20 +102,35 @@ class Waiter:
 
 @dataclass(slots=True)
 class PendingPin:
-    """A key whose pin is being made; while `pin` is None, its claims wait for the barrier."""
+    """A key whose pin is being made.
+
+    The states in the module's diagram show in the fields as follows:
+
+        parked                        `pin` is None
+        proposed                      `pin` and `backup` are set, and `is_unanswered`
+        waiting to be proposed        `pin` and `backup` are set, and not `is_unanswered`
+        answered without agreement    `silent_at` has passed, and `waiters` has been emptied
+
+    A hedged claim is also parked while this node waits for the pin of a slow primary.
+    """
 
     key: SessionKey
     waiters: list[Waiter]
     """The claims that wait for the pin. There are few, because a member has one claim per key at a
     time."""
     deadline: float
+    """When to drop this pending pin, and to answer any remaining claims without agreement. It is
+    `MAKING_TIMEOUT_S` after the first claim, and is extended once if the backup is silent."""
     silent_at: float
     """When to answer even if the backup is still silent. An answer that the backup gives later is
     still used."""
     pin: Pin | None = None
+    """The pin to propose to `backup`."""
     backup: NodeName | None = None
     request: int = 0
+    """The request number of the latest proposal; 0 until one has been sent."""
     is_unanswered: bool = False
+    """Whether a proposal has been sent, and the backup has not answered it yet."""
     is_overdue: bool = False
     """Whether `deadline` has been extended by `LATE_ANSWER_S`."""
 
@@ -259,17 +274,22 @@ class Primary:
     def _replicate(self, pending: PendingPin, now: float) -> None:
         assert pending.pin is not None
         assert pending.backup is not None
-        life = self._node.lives.get(pending.backup)
-        if life is None:
+        run = self._node.lives.get(pending.backup)
+        if run is None:
             return  # `peer_caught_up` proposes the pin on the next stream
         self._pending.by_request.pop(pending.request, None)
         pending.request, pending.is_unanswered = self._node.next_request(), True
         self._pending.by_request[pending.request] = pending
-        self._unconfirmed.proposed(pending.key, pending.pin, pending.request, life, now)
+        self._unconfirmed.proposed(pending.key, pending.pin, pending.request, run, now)
         record = record_from_pin(pending.key, pending.pin, now=now)
         self._node.send(pending.backup, Replicate(pending.request, self._node.view_id, record))
 
     def replicated(self, sender: NodeName, answer: ReplicateAnswer, now: float) -> None:
+        """Handle the backup's answer to a proposed pin.
+
+        DONE confirms the pin. EXISTS brings the backup's own pin, and the claims are decided again.
+        After any other verdict the pin is proposed again in `RETRY_S`, unless time has run out.
+        """
         pending = self._pending.by_request.get(answer.request)
         if pending is not None and sender != pending.backup:
             pending = None
@@ -550,30 +570,37 @@ class HolderQueries:
 
     def ask(self, key: SessionKey, pin: Pin, now: float) -> None:
         """Ask each connected member that may hold `pin`, which this node has proposed."""
-        for life in sorted(self._unconfirmed.possible_holders(key)):
-            if self._node.lives.get(life.name) != life:
-                if self._is_gone(life):
-                    self._unconfirmed.give_up(key, life)
+        for run in sorted(self._unconfirmed.possible_holders(key)):
+            if self._node.lives.get(run.name) != run:
+                if self._is_gone(run):
+                    self._unconfirmed.give_up(key, run)
                 continue
-            asked, at = self._asked_at.get((key, life), (0, -QUESTION_S))
+            asked, at = self._asked_at.get((key, run), (0, -QUESTION_S))
             if now < at + QUESTION_S:
                 continue
             self._forget(asked)
             while len(self._questions) >= QUESTIONS_MAX:
                 self._forget(next(iter(self._questions)))
             request = self._node.next_request()
-            self._questions[request] = (key, life)
-            self._asked_at[key, life] = (request, now)
+            self._questions[request] = (key, run)
+            self._asked_at[key, run] = (request, now)
             proposal = proposal_from_pin(key, pin, now=now)
             claim = claim_from_proposal(proposal, request=request, is_hedged=True)
-            self._node.send(life.name, claim)
+            self._node.send(run.name, claim)
 
-    def _is_gone(self, life: PeerRun) -> bool:
-        """Return whether the disconnected peer process `life` can no longer announce its pins."""
+    def _is_gone(self, run: PeerRun) -> bool:
+        """Return whether the disconnected peer process `run` can no longer announce its pins.
+
+        That takes a complete barrier, and a view that agrees with the streams: either the member is
+        in the view and a new process of it is connected, or it is neither in the view nor
+        connected. An excused member owns no slots, but it is alive, so it counts as in the view.
+        """
         node = self._node
-        is_owner = life.name in node.slots.owners or life.name == node.excused
-        has_restarted = life.name in node.lives
-        return node.barrier.is_complete and is_owner == has_restarted
+        is_in_view = run.name in node.slots.owners or run.name == node.excused
+        has_restarted = run.name in node.lives  # The stream is not to `run`, so to another process.
+        is_replaced = is_in_view and has_restarted
+        has_left = not is_in_view and not has_restarted
+        return node.barrier.is_complete and (is_replaced or has_left)
 
     def answered(self, sender: NodeName, answer: ClaimAnswer) -> bool:
         """Return whether `answer` ends a query; if so, `sender` holds no pin proposed earlier."""

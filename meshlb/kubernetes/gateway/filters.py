@@ -30,8 +30,11 @@ from meshlb.records import dataclass
 CORS_AGE_S_MAX: Final = 365 * 86_400
 """The most that `cors.max_age` accepts. A longer one is shortened, as browsers do anyway."""
 
-_COOKIE: Final = "cookie"
-"""The key in `headers` for an added `Set-Cookie`, which the schema refuses; see `headers_of`."""
+_ADDED_SET_COOKIE: Final = "cookie"
+"""The key in the `headers` option that holds the value of a `Set-Cookie` to add to responses.
+
+The schema refuses that field in `add_response`, so `_combined` puts it there after validation.
+"""
 
 _PORTS: Final = {"http": 80, "https": 443}
 _NEVER_REMOVED: Final = OWN_HEADERS - {"cookie", "set-cookie"} | {"host"}
@@ -57,7 +60,12 @@ class Filters:
     replaces_prefix: bool = False
 
     def routes(self, match: Match, scheme: str, port: int) -> Iterator[Options]:
-        """Yield the routes for `match` at a listener, without their host and backends."""
+        """Yield the routes for `match` at a listener, without their host and backends.
+
+        Replacing the prefix `/old` with `/new` takes two routes. One rewrites `/old/*` to
+        `/new/{1}`, where `{1}` stands for the text that `*` matched. The other rewrites exactly
+        `/old` to `/new`.
+        """
         places = [(match.place, self.path)]
         if self.replaces_prefix and match.prefix is not None:
             places = [(below(match.prefix), f"{self.path}/{{1}}")]
@@ -105,19 +113,29 @@ def headers_of(of_rule: Options, by_pool: Mapping[PoolName, Options]) -> HeaderS
 
 def _combined(*levels: Options) -> HeaderSettings:
     """Merge header edits into one set that has the effect of applying `levels` in order."""
-    made: Options = {}
+    merged: Options = {}
     for level in levels:
-        read = HeaderSettings.model_validate({k: v for k, v in level.items() if k != _COOKIE})
+        in_schema = {key: each for key, each in level.items() if key != _ADDED_SET_COOKIE}
+        validated = HeaderSettings.model_validate(in_schema)
         for side in ("request", "response"):
-            setting, adding, removing = (f"{each}_{side}" for each in ("set", "add", "remove"))
-            gone = {name.lower() for key in (setting, removing) for name in level.get(key, ())}
-            made[removing] = (*made.get(removing, ()), *getattr(read, removing))
-            for key in (setting, adding):
-                kept = [each for each in made.get(key, ()) if each[0].lower() not in gone]
-                if key == "add_response" and _COOKIE in level:
-                    kept.append(("Set-Cookie", level[_COOKIE]))
-                made[key] = HeaderFields((*kept, *getattr(read, key)))
-    return HeaderSettings.model_construct(**{key: each for key, each in made.items() if each})
+            merged |= _merged_side(side, merged, level, validated)
+    return HeaderSettings.model_construct(**{key: each for key, each in merged.items() if each})
+
+
+def _merged_side(side: str, earlier: Options, level: Options, validated: HeaderSettings) -> Options:
+    """Return the edits of requests or of responses: the `earlier` ones, then those of `level`.
+
+    If `level` sets or removes a field, earlier edits that set or add this field are dropped.
+    """
+    setting, adding, removing = f"set_{side}", f"add_{side}", f"remove_{side}"
+    overridden = {name.lower() for key in (setting, removing) for name in level.get(key, ())}
+    edits: Options = {removing: (*earlier.get(removing, ()), *getattr(validated, removing))}
+    for key in (setting, adding):
+        fields = [each for each in earlier.get(key, ()) if each[0].lower() not in overridden]
+        if key == "add_response" and _ADDED_SET_COOKIE in level:
+            fields.append(("Set-Cookie", level[_ADDED_SET_COOKIE]))
+        edits[key] = HeaderFields((*fields, *getattr(validated, key)))
+    return edits
 
 
 def _add_headers(side: str, filters: Filters, raw: object, where: str) -> None:
@@ -133,7 +151,7 @@ def _add_headers(side: str, filters: Filters, raw: object, where: str) -> None:
                 raise UnsupportedError(here, "a request has only one `Host`; use URLRewrite")
             if (option, name.lower()) == ("add_response", "set-cookie"):
                 accepted(f"headers.{option}", {"value": value}, here)
-                headers[_COOKIE] = value
+                headers[_ADDED_SET_COOKIE] = value
             else:
                 checked = accepted(f"headers.{option}", {name: value}, here)
                 headers.setdefault(option, {}).update(checked)
@@ -200,6 +218,9 @@ def _add_cors(filters: Filters, raw: object, where: str) -> None:
     asked = fields_of(raw, where, allowCredentials=bool, maxAge=int, **dict.fromkeys(lists, list))
     credentials, age_s = asked.get("allowCredentials", False), asked.get("maxAge", 5)
     cors: Options = {option: asked.get(key, []) for key, option in lists.items()}
+    # The Gateway API's `*` spans any number of labels, like meshlb's `**`: `https://*.example.com`
+    # becomes `https://**.example.com`. A lone `*` stays, unless credentials are allowed: then
+    # browsers require the response to name the origin, which a lone `**` does.
     cors["origins"] = [
         each.replace("*", "**") if credentials or each != "*" else each
         for each in map(str, cors["origins"])

@@ -25,6 +25,8 @@ from tests.unit.cli.setup.first_steps import NODE, made_files
 async def test_stalled_handshakes_make_room_and_time_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mock_clock: trio.testing.MockClock
 ) -> None:
+    # A client in its handshake takes two places, one for each of its descriptors. So there is room
+    # for two clients, and the third evicts the oldest.
     monkeypatch.setattr(server, "STRANGERS_MAX", 4)
     made_files(tmp_path)
     table = 'redis = { bind = "127.0.0.1:0", tls = { issuer_file = "issuer.pem" } }'
@@ -38,10 +40,12 @@ async def test_stalled_handshakes_make_room_and_time_out(
             await trio.testing.wait_all_tasks_blocked(0.01)
         oldest, stalled, honest = clients
         assert await oldest.read_to_the_end() == b""
-        await stalled.stream.send_all(b"\x16")
+        await stalled.stream.send_all(b"\x16")  # Only the first byte of a ClientHello.
         secure = trio.SSLStream(honest.stream, trust, server_hostname="localhost")
         await secure.do_handshake()
-        for _ in range(int(20 * HANDSHAKE_S)):  # The node would not count one long jump.
+        # Twice the time-out passes in steps of 0.1 s. The node would take one long jump for a stall
+        # of its own, and not count it.
+        for _ in range(int(20 * HANDSHAKE_S)):
             await secure.send_all(b"PING\r\n")
             assert await secure.receive_some() == b"+PONG\r\n"
             mock_clock.jump(0.1)
@@ -50,12 +54,19 @@ async def test_stalled_handshakes_make_room_and_time_out(
 
 @pytest.mark.parametrize("pause_s", [GAVE_UP_S / 4, 1.5 * GAVE_UP_S])
 async def test_a_request_that_is_still_unread_counts_as_the_last_one(pause_s: float) -> None:
+    """A client has given up if it closes `GAVE_UP_S` or more after its last request.
+
+    The kernel sees close_notify as data too, but the pause must be measured from the request.
+    """
     with (
         socket.create_server(("127.0.0.1", 0)) as listening,
         socket.create_connection(listening.getsockname()) as client,
         listening.accept()[0] as sock,
     ):
-        liveness = TlsClientLiveness(sock, StallDetector(), lambda: False, lambda: -math.inf)
+        # The server has read nothing: neither the end of the stream nor any request.
+        liveness = TlsClientLiveness(
+            sock, StallDetector(), has_ended=lambda: False, asked_at=lambda: -math.inf
+        )
         began_at = trio.current_time()
         client.sendall(b"request")
         assert liveness.is_waiting()
@@ -63,7 +74,8 @@ async def test_a_request_that_is_still_unread_counts_as_the_last_one(pause_s: fl
         client.sendall(b"close_notify")
         client.shutdown(socket.SHUT_WR)
         is_waiting = liveness.is_waiting()
-        if pause_s < 0.8 * GAVE_UP_S < trio.current_time() - began_at:
+        elapsed_s, nearly_given_up_s = trio.current_time() - began_at, 0.8 * GAVE_UP_S
+        if pause_s < nearly_given_up_s < elapsed_s:
             pytest.skip("the machine is too busy for a short pause")
         assert is_waiting == (pause_s < GAVE_UP_S)
 
@@ -138,10 +150,12 @@ async def test_requests_of_a_client_that_has_closed_do_not_begin_late(monkeypatc
         await trio.testing.wait_all_tasks_blocked(0.02)
         await trio.sleep(0.2)  # No majority answers.
         await trio.testing.wait_all_tasks_blocked(0.02)
-        held.pop()()
+        held.pop()()  # The first SET completes; the second must not begin now.
         await trio.testing.wait_all_tasks_blocked(0.02)
-        late = [begin() for begin in held]
-    assert not late
+        late_changes = len(held)
+        for release in held:  # Leave no request waiting when the server stops.
+            release()
+    assert late_changes == 0
 
 
 @pytest.mark.parametrize("has_tls", [True, False])
