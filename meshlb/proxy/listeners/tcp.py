@@ -227,7 +227,7 @@ class TcpClient(ReactorStream):
             except UpstreamError as error:
                 if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
                     raise
-                if decision.is_shared and _is_replaced(pool):
+                if decision.has_left_pool and self._is_outdated(pool):
                     raise
                 failed.append(pool)
                 if not (decision.has_left_pool or target.open_pools(failed)):
@@ -235,17 +235,21 @@ class TcpClient(ReactorStream):
                 continue
             if not decision.is_shared:
                 return decision, upstream
-            is_rerouted = self._is_rerouted(pool)
-            if not (is_rerouted or decision.has_moved(context.table, context.table_now)):
+            has_moved = decision.has_moved(context.table, context.table_now)
+            if not (has_moved or self._is_rerouted(pool)):
                 return decision, upstream
             release(upstream, UNUSED, reusable=False)
-            if is_rerouted or upstream.backend.is_retired or _is_replaced(pool):
+            if upstream.backend.is_retired or self._is_outdated(pool):
                 raise SharedKeyError("the room has moved while its client was connecting")
 
+    def _is_outdated(self, pool: Pool) -> bool:
+        """Return whether a reload has changed the listener or `pool` since the client arrived."""
+        return self._asked_at <= self._context.gate.judged_at or not pool.chooser.is_notified
+
     def _is_rerouted(self, pool: Pool) -> bool:
-        """Return whether a reload since the client's arrival sends it to other pools."""
-        gate = self._context.gate
-        pools = gate.guards.pools_for(self._admission) if self._asked_at <= gate.judged_at else ()
+        """Return whether such a reload sends the client to other pools."""
+        guards = self._context.gate.guards
+        pools = guards.pools_for(self._admission) if self._is_outdated(pool) else ()
         return bool(pools) and pool.name not in pools
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
@@ -294,8 +298,3 @@ class TcpClient(ReactorStream):
                     self._context.recorder.connections.write(line)
             if self._scope is not None:
                 self._scope.cancel()
-
-
-def _is_replaced(pool: Pool) -> bool:
-    """Return whether a reload has replaced `pool` with a new object."""
-    return not pool.chooser.is_notified

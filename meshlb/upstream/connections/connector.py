@@ -583,8 +583,8 @@ class Connector:
             except UpstreamError as error:
                 if error.status == 503:
                     raise  # This node is out of descriptors or memory, whichever backend it tries.
-                if (backend.is_retired or decision.is_shared) and not self._chooser.is_notified:
-                    raise  # A reload may have changed its address, or where its room can be.
+                if backend.is_retired and not self._chooser.is_notified:
+                    raise  # A reload has happened meanwhile, which may have changed its address.
                 failed[backend.name] = error
                 timeout_s = self._connect_timeout_s
                 on_failed(backend)

@@ -231,3 +231,18 @@ async def test_a_client_from_before_a_reload_leaves_a_moved_room_where_it_is(
             rig.origins["s1"].open()
         await (client.broken() if protocol == "tcp" else rig.accept_request(heir))
         assert {key: rig.table.pins[key] for key in moved} == moved
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+async def test_a_claim_from_before_a_reload_leaves_a_moved_room_where_it_is(tmp_path, protocol):
+    async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol=protocol) as rig:
+        await rig.answered()
+        move_rooms(rig, "s2")
+        client = await held_request(rig)
+        split = SPLIT if protocol == "http" else "split = { app = 1, green = 1 }"
+        await reload_with_green(rig, tmp_path, split, TCP_ROOMS)
+        move_rooms(rig, version_name("green"))
+        moved = dict(rig.table.pins)
+        rig.table.answers.set()
+        await (client.broken() if protocol == "tcp" else rig.accept_request("g1"))
+        assert {key: rig.table.pins[key] for key in moved} == moved
