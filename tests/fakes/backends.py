@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast
 
-import trio
 from hypercorn.config import Config
 from hypercorn.trio import serve
 from hypercorn.typing import ASGIFramework
@@ -13,6 +12,7 @@ from meshlb.demo.backend import ChatRoom, build_app
 from meshlb.demo.shop import ShopSessions
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.kit import serving
+from tests.tasks import running_tasks
 
 NODES = {"lb-1": "127.0.0.1:8080", "lb-2": "127.0.0.1:8081"}
 SECURE_NODES = {"lb-1": "127.0.0.1:8443", "lb-2": "127.0.0.1:8444"}
@@ -26,7 +26,7 @@ async def backends(
     addresses: dict[str, str] = {}
     async with (
         serving(values=values or ValuesInMemory()) as redis,
-        trio.open_nursery() as nursery,
+        running_tasks() as nursery,
     ):
         sessions = ShopSessions([str(redis)])
         for name in names:
@@ -37,4 +37,3 @@ async def backends(
             (bound,) = await nursery.start(serve, app, config)
             addresses[name] = bound.removeprefix("http://")
         yield addresses
-        nursery.cancel_scope.cancel()

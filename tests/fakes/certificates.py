@@ -39,6 +39,12 @@ class Files:
     cert: Path
     key: Path
 
+    def server_context(self) -> ssl.SSLContext:
+        """Return the context of a TLS server that presents this certificate."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(self.cert, self.key)
+        return context
+
 
 class Authority:
     """Signs certificates, and writes them to a directory of its own."""

@@ -9,7 +9,7 @@ from tests.fakes.certificates import unverified
 
 
 def hello_of(name: str | None, version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3) -> bytes:
-    """What OpenSSL says first to a server of that name."""
+    """Return the real ClientHello that OpenSSL sends to a server of that name."""
     context = unverified()
     context.maximum_version = version
     outgoing = ssl.MemoryBIO()
@@ -28,7 +28,7 @@ def vector(size: int, content: bytes) -> bytes:
 
 
 def hello(*, extensions: bytes | None = b"", tail: bytes = b"") -> bytes:
-    """The record of a small ClientHello, by hand."""
+    """Return a minimal ClientHello record, built by hand so that a test can malform it."""
     body = b"\x03\x03" + bytes(32) + vector(1, b"") + vector(2, b"\x13\x01") + vector(1, b"\0")
     if extensions is not None:
         body += vector(2, extensions)

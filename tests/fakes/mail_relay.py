@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 import email
 import email.policy
-import ssl
 from collections.abc import Iterator
 from email.message import Message
 
@@ -50,9 +49,7 @@ def relaying(scheme: str = "smtp", tls: Files | None = None) -> Iterator[tuple[s
 
     how = {"authenticator": check, "auth_require_tls": scheme != "smtps"}
     if tls is not None:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(tls.cert, tls.key)
-        how["ssl_context" if scheme == "smtps" else "tls_context"] = context
+        how["ssl_context" if scheme == "smtps" else "tls_context"] = tls.server_context()
     port, login = free_port(), "me%40x:s3cret@" if tls else ""
     relay = Controller(Handler(), "127.0.0.1", port, server_hostname="r", ready_timeout=60, **how)
     relay.start()

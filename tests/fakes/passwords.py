@@ -9,3 +9,5 @@ HASH_BY_TOOL = {
     "mkpasswd -m sha-512": "$6$meshlb$2wMVBAs3WyCYLA/5TFgm/j5h42eVQo.hEAqCR2JBFSt.CSUgp8C4cvJf"
     "jcmX8VjcRWmHEszKZu8gkEOzAzt4D/",
 }
+HASH = HASH_BY_TOOL["openssl passwd -5"]
+"""The hash for tests in which its kind does not matter."""

@@ -55,7 +55,7 @@ class RedisClient:
 
 
 class Ear:
-    """A subscriber."""
+    """A fake pub/sub subscriber, which keeps the encoded messages that it gets in `heard`."""
 
     def __init__(self, dialect: ReplyDialect = RESP2) -> None:
         self.dialect = dialect

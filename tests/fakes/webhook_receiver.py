@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import ssl
 from collections.abc import Iterator, Sequence
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
@@ -46,8 +45,6 @@ def receiving(
 
     with ThreadingTCPServer((host, 0), Handler) as server:
         if tls is not None:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(tls.cert, tls.key)
-            server.socket = context.wrap_socket(server.socket, server_side=True)
+            server.socket = tls.server_context().wrap_socket(server.socket, server_side=True)
         with in_thread(server):
             yield f"{'https' if tls else 'http'}://{host}:{server.server_address[1]}", posts

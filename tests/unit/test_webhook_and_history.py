@@ -10,13 +10,12 @@ from meshlb.config.loader import parse
 from meshlb.config.redaction import redact_settings
 from meshlb.config.schema.webhook import WebhookSettings
 from meshlb.config.table_digests import table_digests
-from meshlb.errors import ConfigError
 from meshlb.monitoring.history_files import HistoryFile
 from meshlb.net.webhook_client import ping, post
 from tests.fakes.certificates import Authority
 from tests.fakes.data_dir import DAMAGES
 from tests.fakes.webhook_receiver import receiving
-from tests.unit.config.samples import MINIMAL
+from tests.unit.config.samples import MINIMAL, faults_of
 
 
 def test_a_proxy_gets_its_login_and_only_a_file_with_a_scheme_is_sent(tmp_path: Path) -> None:
@@ -68,13 +67,9 @@ def test_a_secret_url_is_neither_shown_nor_compared(line: str, tmp_path: Path) -
     shown = [differences(old, new) for old in earlier]
     shown.append(redact_settings(tomllib.loads(text), tmp_path))
     for typo in (("://", ":/"), ("url", "urll"), ('"', ""), (" = ", " "), ("url", "url.x")):
-        with pytest.raises(ConfigError) as caught:
-            parse(text.replace(line, line.replace(*typo)), directory=tmp_path)
-        shown.append(caught.value.faults)
+        shown.append(faults_of(text.replace(line, line.replace(*typo)), tmp_path))
     for option in ("heartbeat", "format"):
-        with pytest.raises(ConfigError) as caught:
-            parse(text.replace(line, f"{option} ={line.partition('=')[2]}"), directory=tmp_path)
-        shown.append(caught.value.faults)
+        shown.append(faults_of(text.replace(line, f"{option} ={line.partition('=')[2]}"), tmp_path))
     assert [each for each in shown if "s3cret" in str(each)] == []
     assert table_digests(text.encode(), {}) == table_digests(other.encode(), {})
 

@@ -15,7 +15,7 @@ from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, PYTHON, Child, wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.mesh import new_secret
-from tests.peers.harness.network import Namespace
+from tests.peers.harness.network import Namespace, skip_without_namespaces
 
 CONFIG = """
 node = {{ name = "lb-1", workers = {workers} }}
@@ -41,10 +41,8 @@ GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 def machine() -> Iterator[Namespace]:
     """One without a network but for its loopback."""
     require("ip")
-    try:
+    with skip_without_namespaces():
         namespace = Namespace()
-    except OSError as error:
-        pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
     namespace.ip("link set lo up")
     yield namespace
     namespace.close()

@@ -20,7 +20,7 @@ class Shoppers:
 
     def __init__(self, host: Host, address: str, *, count: int = 6) -> None:
         self._host, self._address = host, address
-        self.answered, self.lost, self.longest_s = 0, [], 0.0
+        self.answered, self.lost = 0, []
         self._ends = threading.Event()
         self._threads = [
             threading.Thread(target=self._shop, args=(number % 2 == 0,)) for number in range(count)
@@ -55,7 +55,6 @@ class Shoppers:
         with self._host.entered():
             client = HTTPConnection(self._address, 80, timeout=60.0)
             while not self._ends.wait(0.01):
-                asked_at = time.monotonic()
                 try:
                     client.request("GET", "/shop", headers={} if keeps else {"Connection": "close"})
                     answer = client.getresponse()
@@ -65,7 +64,6 @@ class Shoppers:
                     client.close()
                 else:
                     self.answered += 1
-                    self.longest_s = max(self.longest_s, time.monotonic() - asked_at)
             client.close()
 
 

@@ -120,8 +120,7 @@ def tables(node: Node) -> str:
 def mesh(tmp_path: Path) -> Mesh:
     plan = Plan(tables=tables, secret=new_secret(), workers=1, redis_port=0)
     started = Mesh(tmp_path, plan, size=2)
-    started.start()
-    started.wait_for_votes()
+    started.start_voting()
     return started
 
 

@@ -51,7 +51,7 @@ def captured(host: Host) -> Iterator[bytearray]:
 
 
 def refusal(client: EmptyMachine, *words: str) -> str:
-    done = client.says("members", *words)
+    done = client.meshlb("members", *words)
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stderr
 
@@ -103,11 +103,11 @@ def test_a_capture_has_secrets_only_without_tls(machines, scheme, tmp_path):
             return subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE_S).stdout
 
     with captured(first.host) as at_first, captured(second.host) as at_second:
-        invitation = first.begins(*INIT, "--redis", *["--tls"] * has_tls).split()[-1]
+        invitation = first.set_up(*INIT, "--redis", *["--tls"] * has_tls).split()[-1]
         names = ("token", "redis-password", "secret")
         secrets = {name: (folder / name).read_text().strip() for name in names}
         with captured(second.host) as of_join:
-            second.begins("join", invitation)
+            second.set_up("join", invitation)
         wait_until(lambda: first.members() == second.members() == 2, "the nodes see each other")
         assert "lb-1" in run(client, "members", *flags(second, scheme))
         run(client, "push", str(folder / "node.toml"), *flags(second, scheme))
@@ -126,7 +126,7 @@ def test_a_capture_has_secrets_only_without_tls(machines, scheme, tmp_path):
 
 def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(machines, tmp_path):
     first, second, client = machines
-    second.begins("join", first.begins(*INIT).split()[-1])
+    second.set_up("join", first.set_up(*INIT).split()[-1])
     wait_until(lambda: first.members() == second.members() == 2, "the nodes see each other")
     config, token = first.folder / "node.toml", (first.folder / "token").read_text().strip()
     text = config.read_text() + STATUS_PAGE
@@ -187,19 +187,19 @@ def test_pushes_switch_a_running_cluster_to_tls_and_then_to_client_certificates(
 
 def test_a_witness_has_tls_with_a_certificate_from_a_file(machines):
     first, witness, client = machines
-    witness.begins("join", "--witness", first.begins(*INIT, "--tls").split()[-1])
+    witness.set_up("join", "--witness", first.set_up(*INIT, "--tls").split()[-1])
     assert not (witness.folder / "issuer.pem").exists()
     own, config = Authority(witness.folder, "ca").sign("localhost"), witness.folder / "node.toml"
     config.write_text(f'{config.read_text()}[admin.tls]\ncert = "{own.cert}"\nkey = "{own.key}"\n')
     run(witness, "reload", "--admin=http://localhost:7900")
     secure = ("--admin=localhost:7900", f"--admin-ca={witness.folder / 'ca.pem'}")
     own.key.write_text("half a file")
-    assert "admin.tls.key" in witness.says("reload", *secure).stderr
+    assert "admin.tls.key" in witness.meshlb("reload", *secure).stderr
     assert "lb-2" in run(witness, "members", *secure)
-    assert "mismatch" in witness.says("members", "--admin=127.0.0.1:7900", secure[1]).stderr
+    assert "mismatch" in witness.meshlb("members", "--admin=127.0.0.1:7900", secure[1]).stderr
 
     def status() -> str:
-        return client.says("status", *flags(first)).stdout
+        return client.meshlb("status", *flags(first)).stdout
 
     wait_until(
         lambda: "localhost.pem" in status(), "the cluster warns that it expires in nine days"

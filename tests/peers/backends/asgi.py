@@ -4,7 +4,6 @@ It says by which version of HTTP it was asked, as a page and as the first messag
 whose messages it echoes.
 """
 
-import argparse
 from typing import cast
 
 import trio
@@ -16,6 +15,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocket
+
+from tests.peers.backends.arguments import parse_arguments
 
 
 async def page(request: Request) -> PlainTextResponse:
@@ -30,12 +31,7 @@ async def chat(socket: WebSocket) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--name", required=True)
-    parser.add_argument("--port", type=int, required=True)
-    parser.add_argument("--cert", help="a file with a certificate; with --key: speak TLS")
-    parser.add_argument("--key")
-    given = parser.parse_args()
+    given = parse_arguments(cert=None, key=None)  # With both, it speaks TLS.
     config = Config()
     config.bind = [f"127.0.0.1:{given.port}"]
     config.certfile, config.keyfile = given.cert, given.key

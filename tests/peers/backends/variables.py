@@ -3,11 +3,12 @@
 Run as `python -m tests.peers.backends.variables --name NAME --port PORT`.
 """
 
-import argparse
 import json
 from collections.abc import Iterable
 from typing import Any
 from wsgiref.simple_server import make_server
+
+from tests.peers.backends.arguments import parse_arguments
 
 
 def application(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
@@ -18,7 +19,4 @@ def application(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--name")
-    parser.add_argument("--port", type=int)
-    make_server("127.0.0.1", parser.parse_args().port, application).serve_forever()
+    make_server("127.0.0.1", parse_arguments().port, application).serve_forever()

@@ -275,8 +275,7 @@ def test_another_cluster_with_the_same_keys_overwrites_nothing_unless_it_is_trus
     wait_until(lambda: '"POST /v1/backup"' in mesh.nodes[0].output(), "it is logged")
     (folder := tmp_path / "other").mkdir()
     other = Mesh(folder, replace(mesh.plan, secret=new_secret(), redis_port=free_port()), size=1)
-    other.start()
-    other.wait_for_votes()
+    other.start_voting()
     client(other.plan.redis_port).set("a", "staging")
     for way in ("backup", "restore"):
         assert "another meshlb" in run(other.nodes[0], way, *at_redis(port, state), status=1)

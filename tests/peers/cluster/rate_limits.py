@@ -16,7 +16,10 @@ def is_refused(door: Door) -> bool:
 
 
 def let_in_before_it_knows(door: Door) -> int:
-    """How many requests a node lets in that has begun anew, until the others have told it."""
+    """Count the requests that a new process admits before it learns the client's usage.
+
+    The client has already used up its limit at the other nodes.
+    """
     answers: list[bool] = []
 
     def is_told() -> bool:

@@ -13,7 +13,7 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import COOKIE, HEADER, Mesh, Node, new_secret, replace_in_file
-from tests.peers.harness.operating import listed, rotate
+from tests.peers.harness.operating import secret_states, switch_secret
 from tests.peers.harness.sessions import ask_anybody
 
 KEYS = [f"key-{number}" for number in range(60)]
@@ -40,8 +40,8 @@ def test_a_rotation_keeps_every_client_also_when_all_nodes_are_killed_after_it(
     first = asyncio.run(cookies_of(mesh, []))
     secret = new_secret()
 
-    old, new = rotate(mesh, secret)
-    assert set(listed(mesh.nodes[0])[new].values()) == {"sealing"}
+    old, new = switch_secret(mesh, secret)
+    assert set(secret_states(mesh.nodes[0])[new].values()) == {"sealing"}
     second = asyncio.run(cookies_of(mesh, [cookie for cookie, _ in first]))
     assert [backend for _, backend in second] == [backend for _, backend in first]
     assert all(one[0] != other[0] for one, other in zip(first, second, strict=True))
@@ -52,7 +52,9 @@ def test_a_rotation_keeps_every_client_also_when_all_nodes_are_killed_after_it(
     removed = meshlb(mesh.nodes[2], "keys", "remove", old, "--force")
     assert removed.returncode == 0, removed.stderr
     for node in mesh.nodes:
-        wait_until(lambda node=node: set(listed(node)) == {new}, f"{node.name} has forgotten")
+        wait_until(
+            lambda node=node: set(secret_states(node)) == {new}, f"{node.name} has forgotten"
+        )
     assert asyncio.run(cookies_of(mesh, [cookie for cookie, _ in second])) == second
     assert asyncio.run(ask_anybody(mesh.ports, KEYS)) == before
 
@@ -80,11 +82,11 @@ def test_a_secret_stays_while_a_stopped_node_needs_it(start_mesh: StartMesh) -> 
     mesh = start_mesh(nginx=1, sticky=[HEADER])
     wait_until(lambda: all(len(each.status()["voters"]) == 3 for each in mesh.nodes), "all vote")
     node, _, stopped = mesh.nodes
-    (old,) = listed(node)
+    (old,) = secret_states(node)
     stopped.terminate()
     wait_until(lambda: node.members().get(stopped.name, "left") == "left", "it has left")
     assert meshlb(node, "keys", "install", "-", given=new_secret()).returncode == 0
-    (new,) = set(listed(node)) - {old}
+    (new,) = set(secret_states(node)) - {old}
     assert meshlb(node, "keys", "use", new).returncode == 0
     assert f"need the secret {old}: {stopped.name}" in meshlb(node, "keys", "remove", old).stderr
     assert meshlb(node, "forget", stopped.name).returncode == 0

@@ -9,23 +9,23 @@ from tests.peers.harness.empty_machines import EmptyMachine
 
 def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
     first, second, witness = machines
-    printed = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
+    printed = first.set_up("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
     found = re.search(r"meshlb join (\S+)", printed)
     assert found is not None
-    second.begins("join", found[1])
-    witness.begins("join", "--witness", found[1])
+    second.set_up("join", found[1])
+    witness.set_up("join", "--witness", found[1])
     assert {path.name for path in witness.folder.iterdir()} >= {"node.toml", "secret"}
     assert not (witness.folder / "token").exists()
     voters = ["lb-1", "lb-2", "lb-3"]
     wait_until(lambda: second.status()["voters"] == voters, "all three vote")
     assert witness.status()["listeners"] == {}
     where = ("--admin", f"http://{first.host.address}:7900")
-    told = first.says("status", *where, "--token-file", str(first.folder / "token")).stdout
+    told = first.meshlb("status", *where, "--token-file", str(first.folder / "token")).stdout
     assert "lb-1, lb-2, lb-3 (witness)" in told
     config = first.folder / "node.toml"
     config.write_text(config.read_text().replace("[cluster]", '[cluster]\nprofile = "wan"'))
     push = ("push", "--dry-run", str(config), *where, f"--token-file={first.folder}/token")
-    assert re.search(r"witness lb-3 .* cluster.profile: lan → wan", first.says(*push).stderr)
+    assert re.search(r"witness lb-3 .* cluster.profile: lan → wan", first.meshlb(*push).stderr)
     config.write_text(config.read_text().replace('\nprofile = "wan"', ""))
     for lost, left in ((witness, first), (first, second)):
         lost.node.kill()
@@ -38,28 +38,28 @@ def test_of_two_nodes_and_a_witness_any_may_be_lost(machines):
 
 def test_a_machine_with_a_node_or_with_the_name_of_a_member_cannot_join(machines):
     first, second, _ = machines
-    token = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
+    token = first.set_up("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
     wait_until(lambda: first.members() == 1, "the first node runs")
     own = first.folder / "own.toml"
     own.write_text(own.read_text().replace('name = "lb-1"', ""))
     config = first.folder / "node.toml"  # `join` leaves the common file as it is.
     config.write_text(config.read_text().replace("[node]", '[node]\nname = "lb-1"'))
-    twin = second.says("join", token, "--folder", str(second.folder))
+    twin = second.meshlb("join", token, "--folder", str(second.folder))
     assert "is already called lb-1" in twin.stderr
-    again = first.says("join", token, "--folder", str(first.folder))
+    again = first.meshlb("join", token, "--folder", str(first.folder))
     assert again.returncode == 1
     assert "this machine has a node" in again.stderr
 
 
 def test_machines_that_leave_for_good_lose_their_votes(machines):
     first, *others = machines
-    token = first.begins("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
+    token = first.set_up("init", "--listen", "8080", "--backend", "127.0.0.1:9001").split()[-1]
     for machine in others:
-        machine.begins("join", token)
+        machine.set_up("join", token)
 
     def leave(machine: EmptyMachine) -> subprocess.CompletedProcess[str]:
         admin = f"--admin=http://{machine.host.address}:7900"
-        return machine.says("leave", "--forget", admin, f"--token-file={first.folder}/token")
+        return machine.meshlb("leave", "--forget", admin, f"--token-file={first.folder}/token")
 
     wait_until(lambda: len(first.status()["voters"]) == 3, "all three vote")
     for machine, left in zip(others, (["lb-1", "lb-3"], ["lb-1"]), strict=True):

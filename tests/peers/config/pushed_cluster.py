@@ -81,7 +81,7 @@ backend = [
         patience_s = 3 * START_PATIENCE_S
         return meshlb(self.nodes[at], "push", str(file), *options, patience_s=patience_s)
 
-    def run_by(self, *backends: str) -> bool:
+    def all_have_backends(self, *backends: str) -> bool:
         """Whether every node that runs has exactly these backends, in its memory and its file."""
         running = [node for node in self.nodes if node.is_running]
         return all(sorted(node.backend_states()) == [*backends] for node in running) and all(

@@ -9,7 +9,7 @@ from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
-from tests.unit.config.samples import team, write_files
+from tests.unit.config.samples import team_file, write_files
 
 
 def test_included_routes_reach_all_nodes_or_none(
@@ -21,8 +21,8 @@ def test_included_routes_reach_all_nodes_or_none(
     )
     first, _, third = cluster.nodes
     main = 'include = ["conf.d/*.toml"]\n' + cluster.text("s1")
-    login = team("a", backends[0].port).replace("path", 'users_file = "conf.d/users"\npath')
-    write_files(tmp_path, a=login, b=team("b", backends[0].port))
+    login = team_file("a", backends[0].port).replace("path", 'users_file = "conf.d/users"\npath')
+    write_files(tmp_path, a=login, b=team_file("b", backends[0].port))
     (tmp_path / "conf.d/users").write_text("nobody:!")
 
     def asks_for_login() -> list[bool]:

@@ -39,7 +39,7 @@ def test_a_file_reaches_all_nodes_or_none(cluster: PushedCluster, tmp_path: Path
     first, second, third = cluster.nodes
     pushed = cluster.push(cluster.text("s1", "s2"))
     assert pushed.stdout == "push 1: applied by lb-1, lb-2, lb-3\n", pushed.stderr
-    assert cluster.run_by("s1", "s2")
+    assert cluster.all_have_backends("s1", "s2")
 
     # A fault is told with its line, once.
     told = cluster.refused(cluster.text("s1").replace('pool = "app"', 'pool = "gone"'))
@@ -69,7 +69,7 @@ def test_a_file_reaches_all_nodes_or_none(cluster: PushedCluster, tmp_path: Path
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", ports[first])).close()
     assert cluster.push(cluster.text("s1", more=more), at=2).returncode == 0
-    assert cluster.run_by("s1")
+    assert cluster.all_have_backends("s1")
     for port in ports.values():
         socket.create_connection(("127.0.0.1", port)).close()
     for node, text in before.items():
@@ -86,7 +86,7 @@ def test_a_file_reaches_all_nodes_or_none(cluster: PushedCluster, tmp_path: Path
     # As Notepad saves it.
     text = cluster.text("s1", "s3").replace("\n", "\r\n")
     assert cluster.push(text, encoding="utf-16").returncode == 0
-    assert cluster.run_by("s1", "s3")
+    assert cluster.all_have_backends("s1", "s3")
 
 
 def test_certificates_go_with_the_file_that_names_them(
@@ -135,7 +135,7 @@ def test_two_pushes_at_once_leave_one_file(cluster: PushedCluster) -> None:
             done = [texts[at] for at, pushed in results.items() if pushed.returncode == 0]
             assert done, results
             assert {node.config.read_text() for node in cluster.nodes} <= {*done}
-            assert cluster.run_by("s1", "s2") or cluster.run_by("s1", "s3")
+            assert cluster.all_have_backends("s1", "s2") or cluster.all_have_backends("s1", "s3")
             told = "".join(pushed.stderr for pushed in results.values())
             assert len(done) == 2 or "another push" in told
 
@@ -150,7 +150,7 @@ def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: PushedCluste
     assert "edited after push 1" in differing(third)["lb-2"]
     assert "--force" in cluster.refused(cluster.text("s1"))
     assert cluster.push(cluster.text("s1"), "--force").returncode == 0
-    assert cluster.run_by("s1")
+    assert cluster.all_have_backends("s1")
     copies = {path.name: path.read_text() for path in second.folder.glob("node.toml.*")}
     assert copies == {
         "node.toml.before-push-1": cluster.text("s1"),
@@ -188,7 +188,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: PushedCluste
     pushed = cluster.push(cluster.text("s1", "s3"))
     assert pushed.stdout == "push 2: applied by lb-1, lb-2; lb-3 will apply it on returning\n"
     cluster.mesh.start_again([third])
-    assert cluster.run_by("s1", "s3"), "before it lets clients in"
+    assert cluster.all_have_backends("s1", "s3"), "before it lets clients in"
 
     # It refuses what it has missed, and goes on.
     third.kill()
@@ -207,7 +207,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: PushedCluste
     assert sorted(third.backend_states()) == ["s1", "s3"]
     (third.folder / "files").mkdir()
     assert third.ask("/v1/reload", method="POST")[0] == 200
-    wait_until(lambda: cluster.run_by("s1"), "lb-3 has caught up")
+    wait_until(lambda: cluster.all_have_backends("s1"), "lb-3 has caught up")
 
     for node in (second, third):
         node.kill()
@@ -227,7 +227,7 @@ def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends)
         assert cluster.push(cluster.text("s1", "s2")).returncode == 0
         assert [*third.backend_states()] == ["s1"]
         network.heal()
-        wait_until(lambda: cluster.run_by("s1", "s2"), "lb-3 has caught up")
+        wait_until(lambda: cluster.all_have_backends("s1", "s2"), "lb-3 has caught up")
 
 
 def test_a_node_that_dies_in_the_middle_leaves_nothing_undecided(cluster: PushedCluster) -> None:
@@ -242,9 +242,9 @@ def test_a_node_that_dies_in_the_middle_leaves_nothing_undecided(cluster: Pushed
         wait_until(lambda: is_on_trial(first), "nodes are trying the file out")
         third.kill()
         assert pushed.result().returncode == 0, pushed.result()
-        assert cluster.run_by("s1", "s2", "slow")
+        assert cluster.all_have_backends("s1", "s2", "slow")
         cluster.mesh.start_again([third])
-        wait_until(lambda: cluster.run_by("s1", "s2", "slow"), "lb-3 has caught up")
+        wait_until(lambda: cluster.all_have_backends("s1", "s2", "slow"), "lb-3 has caught up")
 
         again = slow.replace('"slow"', '"slower"')
         pushed = pool.submit(cluster.push, again)
@@ -254,9 +254,9 @@ def test_a_node_that_dies_in_the_middle_leaves_nothing_undecided(cluster: Pushed
         wait_until(lambda: second.members()["lb-1"] == "dead", "lb-1 is missed")
         pushed = cluster.push(cluster.text("s1"), at=1)
         assert pushed.returncode == 0, pushed.stderr
-        assert cluster.run_by("s1")
+        assert cluster.all_have_backends("s1")
         cluster.mesh.start_again([first])
-        wait_until(lambda: cluster.run_by("s1"), "lb-1 has caught up")
+        wait_until(lambda: cluster.all_have_backends("s1"), "lb-1 has caught up")
 
 
 def is_on_trial(node: Node) -> bool:

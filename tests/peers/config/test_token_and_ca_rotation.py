@@ -19,9 +19,9 @@ SHARED = ("graphs.token", "redis-password", "issuer.pem", "ca.pem")
 
 @pytest.fixture
 def machines(machines: list[EmptyMachine]) -> list[EmptyMachine]:
-    invitation = machines[0].begins(*INIT, "--tls", "--redis").split()[-1]
+    invitation = machines[0].set_up(*INIT, "--tls", "--redis").split()[-1]
     for machine in machines[1:]:
-        machine.begins("join", invitation)
+        machine.set_up("join", invitation)
     wait_until(lambda: all(each.members() == 3 for each in machines), "the nodes see each other")
     return machines
 
@@ -61,12 +61,12 @@ def test_each_credential_is_replaced_on_all_nodes_that_share_it(machines, tmp_pa
     (own.folder / "token").write_text("its-own")
     text = config.read_text() + STATUS_PAGE + NAMED
     config.write_text(text)
-    wait_until(lambda: not first.says("push", str(config), *flags(first)).returncode, "a push")
+    wait_until(lambda: not first.meshlb("push", str(config), *flags(first)).returncode, "a push")
     old = shutil.copytree(new, tmp_path / "checkout", ignore=shutil.ignore_patterns("data"))
     config.write_text(text + "an edit that is not finished")
 
     (away.folder / "token").write_text("not-in-force")
-    refused = first.says("keys", "rotate", "token", *flags(first))
+    refused = first.meshlb("keys", "rotate", "token", *flags(first))
     assert refused.returncode == 1
     assert f"lb-3: {away.folder / 'token'} was edited" in refused.stderr
     assert (new / "token").read_text() == (old / "token").read_text()

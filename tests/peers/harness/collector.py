@@ -9,7 +9,7 @@ from typing import Any
 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
-from tests.fakes.servers import Quiet
+from tests.fakes.servers import Quiet, in_thread
 
 STALL_S_MAX = 60
 
@@ -74,10 +74,8 @@ class Collector(ThreadingHTTPServer):
 
 @contextmanager
 def collecting() -> Iterator[Collector]:
-    with Collector() as collector:
-        threading.Thread(target=collector.serve_forever, args=(0.01,), daemon=True).start()
+    with in_thread(Collector()) as collector:
         try:
             yield collector
         finally:
             collector.answers.set()
-            collector.shutdown()

@@ -21,7 +21,7 @@ routes = [{ status_page = true, from = ["10.0.0.0/8"] }]
 
 
 class EmptyMachine:
-    """An empty machine."""
+    """A machine on which meshlb is installed, but has no configuration yet."""
 
     def __init__(self, host: Host, folder: Path) -> None:
         self.host, self.folder = host, folder / "meshlb"
@@ -29,13 +29,13 @@ class EmptyMachine:
         folder.mkdir()
         self.node = Child(folder.name, argv, folder / "log", place=host)
 
-    def says(self, *words: str) -> subprocess.CompletedProcess[str]:
+    def meshlb(self, *words: str) -> subprocess.CompletedProcess[str]:
         """Run a command of meshlb there."""
         return command(*words, place=self.host)
 
-    def begins(self, *words: str) -> str:
-        """Make the node with a command, and start it; returns what that printed."""
-        done = self.says(*words, "--folder", str(self.folder), "--address", self.host.address)
+    def set_up(self, *words: str) -> str:
+        """Run `meshlb init` or `meshlb join` and start the node; return the command's output."""
+        done = self.meshlb(*words, "--folder", str(self.folder), "--address", self.host.address)
         assert done.returncode == 0, done.stderr
         # All machines of the test have one name.
         own = self.folder / ("node.toml" if "--witness" in words else "own.toml")
@@ -48,18 +48,19 @@ class EmptyMachine:
         return done.stdout
 
     def members(self) -> int:
-        """How many are alive, as this one sees it."""
-        return sum(each["state"] == "alive" for each in self.tells("members").get("members", ()))
+        """Return the number of members that this node sees alive."""
+        members = self.ask_json("members").get("members", ())
+        return sum(each["state"] == "alive" for each in members)
 
     def status(self) -> dict[str, Any]:
-        """What it says of itself."""
-        return self.tells("status")
+        """Return the node's status, which is empty while the node does not answer."""
+        return self.ask_json("status")
 
-    def tells(self, what: str) -> dict[str, Any]:
-        """An answer of its admin API; a witness has that for its own machine alone."""
+    def ask_json(self, what: str) -> dict[str, Any]:
+        """Return the output of `meshlb WHAT --json`. A witness answers only locally."""
         token = self.folder / "token"
         where = ("--admin", f"http://{self.host.address}:7900", "--token-file", str(token))
-        done = self.says(what, *(where if token.exists() else ()), "--json")
+        done = self.meshlb(what, *(where if token.exists() else ()), "--json")
         return dict(json.loads(done.stdout)) if done.returncode == 0 else {}
 
 
@@ -72,7 +73,7 @@ def flags(node: EmptyMachine, scheme: str = "https") -> tuple[str, ...]:
 
 
 def run(machine: EmptyMachine, *words: str) -> str:
-    done = machine.says(*words)
+    done = machine.meshlb(*words)
     assert done.returncode == 0, done.stderr
     return done.stdout
 

@@ -23,7 +23,7 @@ from tests.fakes.certificates import Authority
 from tests.peers.harness.backends import accepts, require
 from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, Child, wait_until
 from tests.peers.harness.kubelet import MACHINE, POD_NETWORK, POD_PORT
-from tests.peers.harness.network import Namespace
+from tests.peers.harness.network import Namespace, skip_without_namespaces
 
 PROGRAMS = Path(os.environ.get("MESHLB_TEST_KUBERNETES") or REPOSITORY / "build/kubernetes/bin")
 """Where `.ci/kubernetes` installs them; PATH is searched next."""
@@ -82,10 +82,8 @@ class Cluster:
         for name in ("kube-apiserver", "kube-controller-manager", "kubectl", "etcd"):
             program(name)
         require("ip")
-        try:
+        with skip_without_namespaces():
             self.place = Namespace()
-        except OSError as error:
-            pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
         self.place.ip("link set lo up", f"route add local {POD_NETWORK} dev lo")
         self.folder = folder
         self.url = f"https://127.0.0.1:{API_PORT}"

@@ -11,15 +11,16 @@ import random
 import socket
 import subprocess
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from tests.fakes.servers import Quiet
+from tests.peers.harness.backends import require
 from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.mesh import new_secret
-from tests.peers.harness.network import Namespace
+from tests.peers.harness.network import Namespace, skip_without_namespaces
 
 NODE = """
 node = {{ name = "lb-{number}", workers = {workers} }}
@@ -51,7 +52,7 @@ class AddressServer:
     `/login` begins a session of its own, and `/to/HOST:PORT` redirects there.
     """
 
-    def __init__(self, town: "NamedNetwork", ip: str) -> None:
+    def __init__(self, network: "NamedNetwork", ip: str) -> None:
         self.ip = ip
         self.is_dead = threading.Event()
         is_dead = self.is_dead
@@ -68,16 +69,16 @@ class AddressServer:
                 if is_away:
                     self.send_header("Location", f"http://{place}/")
                 if self.path == "/login":
-                    self.send_header("Set-Cookie", f"SID={next(town.sessions)}")
+                    self.send_header("Set-Cookie", f"SID={next(network.sessions)}")
                 self.send_header("Content-Length", str(len(ip)))
                 self.end_headers()
                 self.wfile.write(ip.encode())
 
-        with town.entered():
+        with network.entered():
             self.server = http.server.ThreadingHTTPServer((ip, 8000), Answer)
             self.datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             self.datagrams.bind((ip, 8001))
-        town.machines.append(self)
+        network.machines.append(self)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         threading.Thread(target=self._echo, daemon=True).start()
 
@@ -205,6 +206,16 @@ class NamedNetwork(Namespace):
         pool = next(pool for pool in pools["pools"] if pool["name"] == "app")
         found: dict[str, Any] = pool["backends"][0]
         return found
+
+
+@contextlib.contextmanager
+def named_network(folder: Path) -> Iterator[NamedNetwork]:
+    """Make a network that ends with the block, or skip the test if this machine cannot."""
+    require("ip", "unshare")
+    with skip_without_namespaces():
+        network = NamedNetwork(folder)
+    with contextlib.closing(network):
+        yield network
 
 
 def mounts_with(file: Path, at: str) -> int:

@@ -76,6 +76,15 @@ class Namespace(Place):
         os.close(self.descriptor)
 
 
+@contextmanager
+def skip_without_namespaces() -> Iterator[None]:
+    """Skip the test if the block fails to make a namespace."""
+    try:
+        yield
+    except OSError as error:
+        pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
+
+
 class Host(Namespace):
     """A host with one address on the network, and a loopback of its own."""
 
@@ -105,10 +114,8 @@ class Network:
     def __init__(self) -> None:
         """Make a switch without hosts; skip the test where that cannot be."""
         require("ip")
-        try:
+        with skip_without_namespaces():
             self._switch = Namespace()
-        except OSError as error:
-            pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
         self._numbers = itertools.count(1)
         self.hosts: list[Host] = []
         self._switch.ip("link add switch type bridge", "link set switch up")

@@ -11,8 +11,6 @@ from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Mesh, Node
 
-HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
-
 
 def refused_start(node: Node) -> str:
     """Start a node that must end with status 1 and one line; returns that line."""
@@ -33,19 +31,19 @@ def workers(node: Node) -> list[dict[str, Any]]:
     return list(node.status()["workers"])
 
 
-def listed(node: Node) -> dict[str, dict[str, str]]:
-    """What each member does with each secret, as this node knows it."""
+def secret_states(node: Node) -> dict[str, dict[str, str]]:
+    """Return the state of each cluster secret at each member, as this node knows it."""
     keys: list[dict[str, Any]] = node.ask("/v1/keys")[1]["keys"]
     return {key["id"]: key["members"] for key in keys}
 
 
-def rotate(mesh: Mesh, secret: str) -> tuple[str, str]:
-    """Each step at another node; returns the ids of the old secret and of the new one."""
+def switch_secret(mesh: Mesh, secret: str) -> tuple[str, str]:
+    """Install `secret` at one node and switch to it at another; return the old and the new id."""
     one, two = mesh.nodes[:2]
-    (old,) = listed(one)
+    (old,) = secret_states(one)
     installed = meshlb(one, "keys", "install", "-", given=secret)
     assert installed.returncode == 0, installed.stderr
-    (new,) = set(listed(two)) - {old}
+    (new,) = set(secret_states(two)) - {old}
     assert all(f"{node.name} holds {new}" in installed.stdout for node in mesh.nodes)
     early = meshlb(two, "keys", "remove", old)
     assert early.returncode == 1

@@ -60,8 +60,8 @@ def node_is_ready(node: Node) -> bool:
         return False
 
 
-def tunnels(node: Node) -> float:
-    return node.metric("meshlb_connections", kind="tunnels")
+def tunnels(node: Node) -> int:
+    return int(node.metric("meshlb_connections", kind="tunnels"))
 
 
 async def all_moved(node: Node, going: Live) -> None:

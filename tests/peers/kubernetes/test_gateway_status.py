@@ -1,7 +1,5 @@
 """A node that runs while the Gateway API is installed: what it reports, and BackendTLSPolicy."""
 
-import ssl
-import threading
 from collections.abc import Iterator
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -9,6 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from tests.fakes.certificates import Authority
+from tests.fakes.servers import in_thread
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.gateway_definitions import define_gateway_api
@@ -90,8 +89,7 @@ class _Pod(BaseHTTPRequestHandler):
 def server_names(cluster: Cluster) -> Iterator[set[str]]:
     """Run the Service `default/safe`, whose pod speaks TLS; yield the names that it is sent."""
     files, names = cluster.authority.sign("pod", names=("pod.test", "spiffe://test/pod")), set()
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
+    context = files.server_context()
     context.sni_callback = lambda _socket, name, _context: names.add(name)
     with cluster.place.entered():
         server = ThreadingHTTPServer((POD_IP, POD_PORT), _Pod)
@@ -99,16 +97,14 @@ def server_names(cluster: Cluster) -> Iterator[set[str]]:
         server.socket, server_side=True, do_handshake_on_connect=False
     )
     server.handle_error = lambda *_: None
-    threading.Thread(target=server.serve_forever, daemon=True).start()
     named = metadata("default/safe", labels={"kubernetes.io/service-name": "safe"})
     pods = {"ports": [{"port": POD_PORT}], "endpoints": [{"addresses": [POD_IP]}]}
     cluster.create(
         {"kind": "Service", "metadata": named, "spec": {"ports": [{"port": 80}]}},
         {"kind": "EndpointSlice", "metadata": named, "addressType": "IPv4", **pods},
     )
-    with server:
+    with in_thread(server):
         yield names
-        server.shutdown()
 
 
 def test_pods_are_verified_as_their_policy_says_also_without_the_api_server(

@@ -401,7 +401,10 @@ def test_socketio_clients_keep_their_server_and_hear_those_of_the_other(
     servers = [chat_server(name, tmp_path) for name in ("io-1", "io-2")]
     recipe = Recipe(SOCKET_IO, two_servers("10.0.1.{}:3000", servers) | redis_password(tmp_path))
     mesh = start_mesh(tables=recipe.tables, size=2)
-    brokers = recipe.ports(mesh, 6379) if broker == "nodes" else [real_redis(tmp_path).port] * 2
+    if broker == "nodes":
+        brokers = recipe.ports(mesh, 6379)
+    else:
+        brokers = [backends.start_redis(tmp_path, "--requirepass", PASSWORD)] * 2
     (tmp_path / "node_modules").symlink_to(socketio.FOLDER / "node_modules")
     for server, port in zip(servers, brokers, strict=True):
         places = {"PASSWORD": PASSWORD, "mesh.internal:6379": f"127.0.0.1:{port}"}
@@ -425,15 +428,6 @@ def test_socketio_clients_keep_their_server_and_hear_those_of_the_other(
             ),
             "everybody has heard what was said at each server",
         )
-
-
-def real_redis(folder: Path) -> Backend:
-    require("redis-server")
-    port = free_port()
-    argv = [tool("redis-server"), "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    redis = Backend("redis", [*argv, "--requirepass", PASSWORD], folder, port)
-    backends.start([redis])
-    return redis
 
 
 def chat_server(name: str, folder: Path) -> Backend:

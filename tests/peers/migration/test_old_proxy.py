@@ -4,8 +4,8 @@ import random
 import re
 import secrets
 import socket
-import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
 from pathlib import Path
@@ -14,7 +14,7 @@ import pytest
 
 from meshlb.migration.convert import convert
 from meshlb.native import is_compiled
-from tests.fakes.servers import Quiet
+from tests.fakes.servers import Quiet, in_thread
 from tests.peers.conftest import StartMesh
 from tests.peers.harness.backends import Backend, nginx_with, require, start, tool
 from tests.peers.harness.child import wait_until
@@ -48,15 +48,13 @@ class Shop(Quiet, BaseHTTPRequestHandler):
 def shops() -> Iterator[dict[str, str]]:
     """The addresses of three shops, by their names."""
     servers = {f"s{n}": ThreadingHTTPServer(("127.0.0.1", 0), Shop) for n in (1, 2, 3)}
-    for name, server in servers.items():
-        server.name, server.logins = name, set()
-        server.handle_error = lambda *_: None  # Health checks reset their connections.
-        server.socket.listen(128)
-        threading.Thread(target=server.serve_forever, args=(0.05,)).start()
-    yield {name: f"127.0.0.1:{server.server_port}" for name, server in servers.items()}
-    for server in servers.values():
-        server.shutdown()
-        server.server_close()
+    with ExitStack() as stack:
+        for name, server in servers.items():
+            server.name, server.logins = name, set()
+            server.handle_error = lambda *_: None  # Health checks reset their connections.
+            server.socket.listen(128)
+            stack.enter_context(in_thread(server))
+        yield {name: f"127.0.0.1:{server.server_port}" for name, server in servers.items()}
 
 
 def click(port: int, jar: dict[str, str], path: str = "/", *, client: str = "") -> str:

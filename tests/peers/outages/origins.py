@@ -93,10 +93,8 @@ class Origin:
 
     def present(self, files: Files) -> ssl.SSLContext:
         """Speak TLS with this certificate from now on."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(files.cert, files.key)
-        self.tls = context
-        return context
+        self.tls = files.server_context()
+        return self.tls
 
     def stop(self) -> None:
         with suppress(OSError), self._socket:

@@ -2,7 +2,6 @@
 
 import json
 import socket
-import ssl
 import threading
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler
@@ -30,8 +29,7 @@ class Services:
         self.host, self.edition, self.is_closed = host, 1, False
         self.changed = threading.Condition()
         self.intruders: list[str] = []
-        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.tls.load_cert_chain(files.cert, files.key)
+        self.tls = files.server_context()
         servers = [_Server(self, host, port) for port in (HTTP_PORT, OTHER_PORT)]
         with node.entered():  # There it has a name for its certificate: localhost.
             servers.append(_Server(self, "127.0.0.1", TLS_PORT))

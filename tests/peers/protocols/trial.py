@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import ssl
 import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -73,8 +72,7 @@ def _make_cells(
     folder: Path, only: str, stack: ExitStack
 ) -> tuple[dict[Cell, Story], dict[int, list[Cell]]]:
     """Return the check of each cell, and the cells by the size of their cluster."""
-    files, tls = Authority(folder).sign(SERVER_NAME), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(files.cert, files.key)
+    tls = Authority(folder).sign(SERVER_NAME).server_context()
     stories, groups = {}, {}
     for row in ROWS:
         for kind in COLUMNS:

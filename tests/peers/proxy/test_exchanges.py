@@ -50,8 +50,7 @@ class ExchangeSite:
         self.exchanges = Exchanges()
         self._authority = Authority(folder)
         self._files = self._authority.sign("a.example")
-        serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        serving.load_cert_chain(self._files.cert, self._files.key)
+        serving = self._files.server_context()
         trusting = ssl.create_default_context(cafile=self._authority.ca)
         self._pools = {
             f"{protocol}{kind}": self.exchanges.backend(is_websocket=protocol == "http", tls=tls)

@@ -11,10 +11,11 @@ from tests.peers.conftest import StartMesh
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.backends import Backend
 from tests.peers.harness.child import wait_until
-from tests.peers.harness.mesh import COOKIE, Node
+from tests.peers.harness.mesh import COOKIE
 from tests.peers.harness.operating import redis_clients, start_behind
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.socketio import FOLDER, SocketIOClients
+from tests.peers.harness.upgrades import tunnels
 
 CLIENTS = 24
 """So many that each node has some, though each client takes any node."""
@@ -108,10 +109,6 @@ def test_who_loses_the_connection_gets_what_was_said_meanwhile(
         users = range(CLIENTS)
         everybody = {(one, by) for one in users for by in users if one % ROOMS == by % ROOMS}
         wait_until(lambda: heard() == everybody, "all have heard all")
-
-
-def tunnels(node: Node) -> int:
-    return int(node.metric("meshlb_connections", kind="tunnels"))
 
 
 def test_whoever_emits_at_one_node_reaches_the_clients_of_python_servers_at_others(

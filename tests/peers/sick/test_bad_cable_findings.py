@@ -1,10 +1,10 @@
 """What operators see of a sick node, at real nodes with one bad cable between two of them."""
 
 import json
-import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
+from tests.fakes.servers import in_thread
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Mesh, Plan, new_secret
@@ -24,17 +24,13 @@ def test_a_bad_cable_shows_in_commands_metrics_and_the_webhook(tmp_path: Path) -
         *hosts, outside = (network.host() for _ in range(4))
         with outside.entered():
             server = HTTPServer(("", 80), Webhook)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
+        with in_thread(server):
             tables = f'[webhook]\nurl = "http://{outside.address}/"\ndelay = "1s"'
             mesh = Mesh(tmp_path, Plan(secret=new_secret(), tables=lambda _: tables), places=hosts)
             mesh.start()
             network.cut([hosts[1]], [hosts[2]])
             text = "The network between lb-2 and lb-3 is cut"
             wait_until(lambda: any(text in each for each in posted), "the finding is posted")
-        finally:
-            server.shutdown()
-            server.server_close()
         healthy, _, sick = mesh.nodes
         wait_until(lambda: "lb-3" in healthy.status()["duties_given_up"], "lb-3 gives up duties")
         with healthy.place.entered():

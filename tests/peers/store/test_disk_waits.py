@@ -16,6 +16,7 @@ import pytest
 from meshlb.store.files import overrides_file
 from meshlb.wire.seal import cluster_label
 from tests.fakes.certificates import DAY, Authority, unverified
+from tests.fakes.passwords import HASH
 from tests.fakes.webhook_receiver import receiving
 from tests.peers.config.pushed_cluster import own_part
 from tests.peers.conftest import StartBackends
@@ -27,7 +28,7 @@ from tests.peers.harness.ingress_nodes import IngressNodes, pools
 from tests.peers.harness.kubernetes import Cluster
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.network import Network
-from tests.peers.harness.operating import HASH, rename_onto
+from tests.peers.harness.operating import rename_onto
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.upgrades import upgraded
 from tests.peers.harness.workloads import App, host_of, namespace, site, tls_secret

@@ -9,11 +9,12 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.fakes.certificates import DAY, Authority, Files, unverified
+from tests.fakes.passwords import HASH
 from tests.peers.harness import backends
 from tests.peers.harness.backends import NGINX_WITH_TLS
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.mesh import Mesh, Node, Plan, alive, new_secret
-from tests.peers.harness.operating import HASH, rename_onto
+from tests.peers.harness.operating import rename_onto
 from tests.peers.harness.ports import free_port
 
 LISTENER = """

@@ -17,7 +17,7 @@ from tests.peers.harness.backends import NGINX_WITH_TLS
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Mesh, Node, new_secret
-from tests.peers.harness.operating import rotate
+from tests.peers.harness.operating import switch_secret
 from tests.peers.harness.ports import free_port
 
 NAME = "shop.example"
@@ -68,7 +68,7 @@ def test_a_session_goes_on_at_another_node_through_a_rotation_and_a_restart(
         assert not resumed
         assert ask(trust, there, session)[0]
         sessions.append(session)
-    old, _ = rotate(mesh, new_secret())
+    old, _ = switch_secret(mesh, new_secret())
     there.terminate()
     mesh.start_again([there])
     for trust, session in zip(trusts, sessions, strict=True):

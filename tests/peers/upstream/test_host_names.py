@@ -10,69 +10,71 @@ from pathlib import Path
 
 import pytest
 
-from tests.peers.harness.backends import require
 from tests.peers.harness.child import Child, wait_until
-from tests.peers.harness.named_network import MACHINES, AddressServer, NamedNetwork, asked
+from tests.peers.harness.named_network import (
+    MACHINES,
+    AddressServer,
+    NamedNetwork,
+    asked,
+    named_network,
+)
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Iterator[NamedNetwork]:
-    require("ip", "unshare")
-    try:
-        town = NamedNetwork(tmp_path)
-    except OSError as error:
-        pytest.skip(f"network namespaces cannot be made here: {error.strerror}")
-    yield town
-    town.close()
+def network(tmp_path: Path) -> Iterator[NamedNetwork]:
+    with named_network(tmp_path) as network:
+        yield network
 
 
 def test_all_nodes_and_workers_lead_a_session_to_one_machine_of_a_name_whatever_its_rule(
-    town: NamedNetwork,
+    network: NamedNetwork,
 ) -> None:
-    machines = [AddressServer(town, ip) for ip in MACHINES]
-    town.start(3, workers=(0, 2, 0))
-    first = {key: town.ask(town.nodes[0], X_S=key) for key in map(str, range(40))}
+    machines = [AddressServer(network, ip) for ip in MACHINES]
+    network.start(3, workers=(0, 2, 0))
+    first = {key: network.ask(network.nodes[0], X_S=key) for key in map(str, range(40))}
     assert set(first.values()) == set(MACHINES), "the machines share the sessions"
-    for node in town.nodes:
+    for node in network.nodes:
         for key, machine in first.items():
-            assert town.ask(node, X_S=key) == machine
-        assert town.backend(node)["endpoints"] == MACHINES
-        assert town.backend(node)["pins"] == len(first)
-        assert town.told(node, "/v1/explain?pool=app&key=7")["endpoint"] == first["7"]
+            assert network.ask(node, X_S=key) == machine
+        assert network.backend(node)["endpoints"] == MACHINES
+        assert network.backend(node)["pins"] == len(first)
+        assert network.told(node, "/v1/explain?pool=app&key=7")["endpoint"] == first["7"]
 
     # Sessions that the application begins are where they began.
     for turn in range(12):
-        client = town.client(town.nodes[turn % 3])
+        client = network.client(network.nodes[turn % 3])
         client.request("GET", "/login")
         answer = client.getresponse()
         cookies = [cookie.partition(";")[0] for cookie in answer.headers.get_all("Set-Cookie")]
         machine, sid = answer.read().decode(), next(c for c in cookies if c.startswith("SID"))
-        for node in town.nodes:
-            assert town.ask(node, Cookie=sid) == machine
+        for node in network.nodes:
+            assert network.ask(node, Cookie=sid) == machine
 
     # TCP and UDP, by the client's address.
-    assert len({raw(town, node) for node in town.nodes}) == 1
-    assert len({datagram(town, node) for node in town.nodes}) == 1
+    assert len({raw(network, node) for node in network.nodes}) == 1
+    assert len({datagram(network, node) for node in network.nodes}) == 1
 
     # One that is dead loses its sessions, all of them to the same ones from each node.
     dead = machines[0]
     dead.stop()
-    second = {key: town.ask(town.nodes[1], X_S=key) for key in first}
+    second = {key: network.ask(network.nodes[1], X_S=key) for key in first}
     assert all(second[key] == first[key] for key in first if first[key] != dead.ip)
     assert dead.ip not in second.values()
-    for node in town.nodes:
+    for node in network.nodes:
         for key, machine in second.items():
-            assert town.ask(node, X_S=key) == machine
-        assert town.backend(node)["state"] == "up"
-    wait_until(lambda: dead.ip in str(town.backend(town.nodes[0])["reason"]), "the reason names it")
+            assert network.ask(node, X_S=key) == machine
+        assert network.backend(node)["state"] == "up"
+    wait_until(
+        lambda: dead.ip in str(network.backend(network.nodes[0])["reason"]), "the reason names it"
+    )
 
 
-def raw(town: NamedNetwork, node: str) -> str:
-    return asked(town.client(node, 9090))
+def raw(network: NamedNetwork, node: str) -> str:
+    return asked(network.client(node, 9090))
 
 
-def datagram(town: NamedNetwork, node: str) -> str:
-    with town.entered():
+def datagram(network: NamedNetwork, node: str) -> str:
+    with network.entered():
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     with client:
         client.settimeout(60)
@@ -81,30 +83,32 @@ def datagram(town: NamedNetwork, node: str) -> str:
 
 
 def test_sessions_follow_a_name_also_on_open_connections_and_stay_when_machines_are_added(
-    town: NamedNetwork,
+    network: NamedNetwork,
 ) -> None:
     for ip in MACHINES:
-        AddressServer(town, ip)
+        AddressServer(network, ip)
     old, new, third = MACHINES
-    town.places = [old]
-    town.start(2, workers=(0, 2))
-    clients = [town.client(node) for node in town.nodes]
+    network.places = [old]
+    network.start(2, workers=(0, 2))
+    clients = [network.client(node) for node in network.nodes]
     keys = [str(number) for number in range(30)]
 
     def places() -> Counter[str]:
         return Counter(asked(client, X_S=key) for client in clients for key in keys)
 
     assert places() == {old: 60}
-    tunnels = [town.client(node, 9090) for node in town.nodes]
+    tunnels = [network.client(node, 9090) for node in network.nodes]
     assert [asked(tunnel) for tunnel in tunnels] == [old, old]
-    assert {datagram(town, node) for node in town.nodes} == {old}
-    town.places = [new]  # The old one still answers.
+    assert {datagram(network, node) for node in network.nodes} == {old}
+    network.places = [new]  # The old one still answers.
     wait_until(lambda: places() == {new: 60}, "all sessions have followed")
     assert [asked(tunnel) for tunnel in tunnels] == [old, old], "tunnels stay"
-    wait_until(lambda: {raw(town, node) for node in town.nodes} == {new}, "new ones do not")
-    wait_until(lambda: {datagram(town, node) for node in town.nodes} == {new}, "nor datagrams")
+    wait_until(lambda: {raw(network, node) for node in network.nodes} == {new}, "new ones do not")
+    wait_until(
+        lambda: {datagram(network, node) for node in network.nodes} == {new}, "nor datagrams"
+    )
     pinned_before = places()
-    town.places = [new, third]
+    network.places = [new, third]
     fresh = itertools.count(1_000)
     wait_until(
         lambda: all(
@@ -117,44 +121,44 @@ def test_sessions_follow_a_name_also_on_open_connections_and_stay_when_machines_
 
 
 def test_a_backend_whose_name_nobody_resolves_says_so_and_one_that_is_known_stays(
-    town: NamedNetwork,
+    network: NamedNetwork,
 ) -> None:
-    machine = AddressServer(town, MACHINES[0])
-    town.places, town.is_silent = [machine.ip], True
-    (node,) = town.start(1)
-    address = town.nodes[0]
-    assert town.backend(address)["state"] == "down"
-    assert town.backend(address)["reason"] == (
+    machine = AddressServer(network, MACHINES[0])
+    network.places, network.is_silent = [machine.ip], True
+    (node,) = network.start(1)
+    address = network.nodes[0]
+    assert network.backend(address)["state"] == "down"
+    assert network.backend(address)["reason"] == (
         "the name app.test does not resolve: the name servers do not answer"
     )
-    town.is_silent = False
-    wait_until(lambda: town.backend(address)["state"] == "up", "the name is known")
-    town.is_silent = True
+    network.is_silent = False
+    wait_until(lambda: network.backend(address)["state"] == "up", "the name is known")
+    network.is_silent = True
     said = node.output().count("the name servers do not answer")
     wait_until(
         lambda: node.output().count("the name servers do not answer") > said, "they are silent"
     )
-    assert town.ask(address, X_S="1") == machine.ip
-    assert town.backend(address)["state"] == "up"
+    assert network.ask(address, X_S="1") == machine.ip
+    assert network.backend(address)["state"] == "up"
 
 
-def test_sessions_stay_at_their_machine_over_a_reload_and_an_upgrade(town: NamedNetwork) -> None:
+def test_sessions_stay_at_their_machine_over_a_reload_and_an_upgrade(network: NamedNetwork) -> None:
     for ip in MACHINES:
-        AddressServer(town, ip)
-    nodes = town.start(2, workers=(0, 2))
+        AddressServer(network, ip)
+    nodes = network.start(2, workers=(0, 2))
     keys = [str(number) for number in range(30)]
-    first = [town.ask(town.nodes[0], X_S=key) for key in keys]
-    tunnels = [town.client(node, 9090) for node in town.nodes]
+    first = [network.ask(network.nodes[0], X_S=key) for key in keys]
+    tunnels = [network.client(node, 9090) for node in network.nodes]
     reached = [asked(tunnel) for tunnel in tunnels]
-    for node, address in zip(nodes, town.nodes, strict=True):
-        config = town.folder / f"{node.name[-1]}.toml"
+    for node, address in zip(nodes, network.nodes, strict=True):
+        config = network.folder / f"{node.name[-1]}.toml"
         config.write_text(config.read_text().replace('"500ms"', '"400ms"'))
         node.signal(signal.SIGHUP)
         wait_until(partial(has_reloaded, node), "it has reloaded")
-        assert [town.ask(address, X_S=key) for key in keys] == first
+        assert [network.ask(address, X_S=key) for key in keys] == first
         node.signal(signal.SIGUSR2)
         wait_until(partial(has_followed, node), "the new process serves")
-        assert [town.ask(address, X_S=key) for key in keys] == first
+        assert [network.ask(address, X_S=key) for key in keys] == first
     assert [asked(tunnel) for tunnel in tunnels] == reached
 
 

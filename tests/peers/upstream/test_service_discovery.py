@@ -38,7 +38,7 @@ class PodPlace(Place):
         self.address = f"127.0.1.{number + 1}"
 
 
-class Town:
+class Deployment:
     """Pods, and a name server for each node: caches do not all hear of a change at once."""
 
     def __init__(self, folder: Path) -> None:
@@ -92,10 +92,10 @@ health = {{ interval = "500ms", timeout = "3s", rise = 1, fall = 2 }}
 
 
 @pytest.fixture
-def town(tmp_path: Path) -> Iterator[Town]:
-    town = Town(tmp_path / "pods")
-    yield town
-    town.close()
+def deployment(tmp_path: Path) -> Iterator[Deployment]:
+    deployment = Deployment(tmp_path / "pods")
+    yield deployment
+    deployment.close()
 
 
 def taking(node: Node) -> list[str]:
@@ -103,8 +103,8 @@ def taking(node: Node) -> list[str]:
     return sorted(name for name, state in node.backend_states().items() if state == "up")
 
 
-def start(start_mesh: StartMesh, town: Town, *, workers: int = 0) -> Mesh:
-    mesh = start_mesh(size=2, workers=workers, tables=town.tables())
+def start(start_mesh: StartMesh, deployment: Deployment, *, workers: int = 0) -> Mesh:
+    mesh = start_mesh(size=2, workers=workers, tables=deployment.tables())
     for node in mesh.nodes:
         wait_until(lambda node=node: taking(node) == STAYING, f"{node.name} has the pods")
     return mesh
@@ -117,20 +117,20 @@ async def ask(node: Node, session: str) -> str:
 
 
 def test_nobody_moves_and_nothing_fails_while_pods_come_and_go(
-    start_mesh: StartMesh, town: Town
+    start_mesh: StartMesh, deployment: Deployment
 ) -> None:
-    mesh = start(start_mesh, town, workers=2)
+    mesh = start(start_mesh, deployment, workers=2)
     draw = random.Random(CHANGES)
 
     async def change(pods: list[str]) -> None:
         """One node after the other hears of it; some answers fail meanwhile."""
         for node in draw.sample(mesh.nodes, len(mesh.nodes)):
-            server = town.servers[node.name]
+            server = deployment.servers[node.name]
             server.rcode = draw.choice([dns.rcode.NOERROR, dns.rcode.SERVFAIL])
-            town.name(server, [] if draw.random() < 0.2 else pods)
+            deployment.name(server, [] if draw.random() < 0.2 else pods)
             await asyncio.sleep(draw.random())
             server.rcode = dns.rcode.NOERROR
-            town.name(server, pods)
+            deployment.name(server, pods)
         for node in mesh.nodes:
             await eventually(lambda node=node: taking(node) == sorted(pods), f"{pods} are known")
 
@@ -154,7 +154,9 @@ def test_nobody_moves_and_nothing_fails_while_pods_come_and_go(
         ):
             visits = [group.create_task(visit(enough, homes))]
             await change(STAYING + CHANGING)
-            await eventually(lambda: len(set(homes.values())) == len(town.pods), "all have some")
+            await eventually(
+                lambda: len(set(homes.values())) == len(deployment.pods), "all have some"
+            )
             for _ in range(CHANGES - 1):
                 await change(STAYING + [name for name in CHANGING if draw.random() < 0.5])
             enough.set()
@@ -166,11 +168,11 @@ def test_nobody_moves_and_nothing_fails_while_pods_come_and_go(
 
 
 def test_a_session_at_a_pod_that_one_node_has_not_heard_of_stays_there(
-    start_mesh: StartMesh, town: Town
+    start_mesh: StartMesh, deployment: Deployment
 ) -> None:
-    mesh = start(start_mesh, town, workers=2)
+    mesh = start(start_mesh, deployment, workers=2)
     early, late = mesh.nodes
-    town.name(town.servers[early.name], [*STAYING, "app-3"])
+    deployment.name(deployment.servers[early.name], [*STAYING, "app-3"])
     wait_until(lambda: "app-3" in taking(early), "one node knows it")
 
     async def scenario() -> None:
@@ -185,20 +187,20 @@ def test_a_session_at_a_pod_that_one_node_has_not_heard_of_stays_there(
 
 
 def test_the_sessions_of_a_pod_that_ends_move_and_those_of_others_stay(
-    start_mesh: StartMesh, town: Town
+    start_mesh: StartMesh, deployment: Deployment
 ) -> None:
-    mesh = start(start_mesh, town)
+    mesh = start(start_mesh, deployment)
 
     async def scenario() -> None:
         homes = {f"s-{n}": await ask(mesh.nodes[n % 2], f"s-{n}") for n in range(12)}
         assert set(homes.values()) == set(STAYING)
         # Kubernetes takes a pod out of the answer first, and the pod serves on for a while.
-        for server in town.servers.values():
-            town.name(server, STAYING[:2])
+        for server in deployment.servers.values():
+            deployment.name(server, STAYING[:2])
         for node in mesh.nodes:
             wait_until(lambda node=node: taking(node) == STAYING[:2], "it leaves")
             assert {session: await ask(node, session) for session in homes} == homes
-        town.pods["app-2"].kill()
+        deployment.pods["app-2"].kill()
         for node in mesh.nodes:
             after = {session: await ask(node, session) for session in homes}
             assert "app-2" not in after.values()
@@ -208,10 +210,10 @@ def test_the_sessions_of_a_pod_that_ends_move_and_those_of_others_stay(
 
 
 def test_a_name_server_that_fails_is_said_and_changes_nothing(
-    start_mesh: StartMesh, town: Town
+    start_mesh: StartMesh, deployment: Deployment
 ) -> None:
-    mesh = start(start_mesh, town)
-    node, server = mesh.nodes[0], town.servers[mesh.nodes[0].name]
+    mesh = start(start_mesh, deployment)
+    node, server = mesh.nodes[0], deployment.servers[mesh.nodes[0].name]
     assert f"3 backends from srv:{SERVICE}" in meshlb(node, "status").stdout
     server.rcode = dns.rcode.SERVFAIL
     wait_until(lambda: "SERVFAIL" in meshlb(node, "status").stdout, "the status has it")

@@ -21,6 +21,7 @@ from meshlb.net.admin_port.listening import AdminSocket
 from meshlb.net.descriptors import left_to_strangers
 from meshlb.views import PinView
 from tests.fakes.node import FakeNode
+from tests.tasks import running_tasks
 
 
 @asynccontextmanager
@@ -28,13 +29,12 @@ async def served(node: FakeNode, token: str | None = None, **toml: str) -> Async
     """Where the admin API of `node` is bound; it ends with the block."""
     settings, door = AdminSettings.model_validate(toml), AdminSocket(Address("127.0.0.1", 0))
     try:
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             await nursery.start(
                 partial(serve, settings, build_app(node.parts()), door=door, token=lambda: token)
             )
             assert isinstance(door.place, Address)
             yield door.place
-            nursery.cancel_scope.cancel()
     finally:
         door.close()
 

@@ -11,7 +11,7 @@ from meshlb.cli.commands import SUMMARIES, main
 from tests.peers.cli.exit_codes import EXCEPTIONS, FAILURES, READS_ONLY
 from tests.peers.harness.child import REPOSITORY
 from tests.unit.cli.conftest import Invoke, one_line
-from tests.unit.config.samples import SMALLEST
+from tests.unit.config.samples import MINIMAL_WITHOUT_DNS
 
 HEAVY = {"asyncio", "httpx", "hypercorn", "lmdb", "pydantic", "starlette", "structlog", "trio"}
 """What nodes need, and takes longer to import than a command takes."""
@@ -46,7 +46,7 @@ def test_the_list_of_commands_has_the_first_sentence_of_each_help() -> None:
 
 
 def test_checking_a_file_imports_what_reads_it_and_no_more(tmp_path: Path) -> None:
-    (file := tmp_path / "meshlb.toml").write_text(SMALLEST)
+    (file := tmp_path / "meshlb.toml").write_text(MINIMAL_WITHOUT_DNS)
     imported = imported_by("check", str(file))
     assert sorted(imported & {"rich", *HEAVY}) == ["pydantic"]
 

@@ -12,8 +12,8 @@ from meshlb.wire.seal import key_id_of
 
 ME, B, C = NodeName("me"), NodeName("b"), NodeName("c")
 OVERRIDE = BackendOverride(PoolName("app"), BackendName("s1"), BackendState.DRAINING, 7, B)
-OLD, NEW = ClusterSecret(b"o" * 32), ClusterSecret(b"n" * 32)
-OLD_ID, NEW_ID = key_id_of(OLD), key_id_of(NEW)
+OLD_SECRET, NEW_SECRET = ClusterSecret(b"o" * 32), ClusterSecret(b"n" * 32)
+OLD_ID, NEW_ID = key_id_of(OLD_SECRET), key_id_of(NEW_SECRET)
 
 
 class GossipingMember(ClusterFile[Iterable[BackendOverride]]):

@@ -13,11 +13,12 @@ from meshlb.model import BootId, SessionKey
 from meshlb.store import LmdbPins
 from meshlb.store.pins.bulk import LIFETIME_MS_MAX
 from meshlb.wire.messages import Delta, DeltaAck, PackedEnds, PackedPins, PullRequest, TableRun
-from tests.unit.cluster.pins.replicator import A, Replicator, key, pin
+from tests.fakes.pins import a_key
+from tests.unit.cluster.pins.replicator import A, Replicator, pin
 
 
-class CopyingRig(Replicator):
-    """With a real store that can be copied to, and a member whose table is copied."""
+class CopyReceiver(Replicator):
+    """A node with a real store, which receives a copy of a peer's table, `theirs`."""
 
     def __init__(self, folder: Path) -> None:
         self.store, self.theirs = LmdbPins(folder / "own"), LmdbPins(folder / "theirs")
@@ -46,81 +47,81 @@ class CopyingRig(Replicator):
 
 
 @pytest.fixture
-def copying(tmp_path: Path) -> Iterator[CopyingRig]:
-    rig = CopyingRig(tmp_path)
-    yield rig
-    rig.store.close()
-    rig.theirs.close()
+def receiver(tmp_path: Path) -> Iterator[CopyReceiver]:
+    receiver = CopyReceiver(tmp_path)
+    yield receiver
+    receiver.store.close()
+    receiver.theirs.close()
 
 
 def test_pins_of_a_replaced_table_are_replicated_unless_deleted_meanwhile(
-    copying: CopyingRig,
+    receiver: CopyReceiver,
 ) -> None:
     for number, stamp_ms in ((1, 50), (2, 50), (3, 200)):
-        copying.store.put(key(number), pin(stamp_ms=stamp_ms))
-    copying.store.put(key(4), replace(pin(stamp_ms=300), expires_at=5.0))
-    copying.store.commit()
-    copying.theirs.put(key(2), pin(stamp_ms=50))
-    copying.theirs.commit()
-    copying.replication.away_since_ms = 100
-    copying.copy(now=10.0)
-    assert copying.told() == [key(3)]
-    assert [k for k, _ in copying.store.scan(None, 10)] == [key(2), key(3)]
-    assert copying.replication.has_pulled_synced
-    assert copying.replication.away_since_ms is None
+        receiver.store.put(a_key(number), pin(stamp_ms=stamp_ms))
+    receiver.store.put(a_key(4), replace(pin(stamp_ms=300), expires_at=5.0))
+    receiver.store.commit()
+    receiver.theirs.put(a_key(2), pin(stamp_ms=50))
+    receiver.theirs.commit()
+    receiver.replication.away_since_ms = 100
+    receiver.copy(now=10.0)
+    assert receiver.told() == [a_key(3)]
+    assert [k for k, _ in receiver.store.scan(None, 10)] == [a_key(2), a_key(3)]
+    assert receiver.replication.has_pulled_synced
+    assert receiver.replication.away_since_ms is None
 
 
 def test_pins_received_during_a_copy_to_an_empty_node_are_not_replicated_again(
-    copying: CopyingRig,
+    receiver: CopyReceiver,
 ) -> None:
-    copying.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
-    copying.store.put(key(1), pin())
-    copying.store.commit()
-    run = CopySender(copying.theirs, 1).next_part(stamp_ms=0, now=0.0)
-    copying.replication.run_arrived(A, run, 0.0)
-    copying.replication.replay(0.0)
-    assert copying.store.get(key(1)) == pin()
-    assert copying.told() == []
+    receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
+    receiver.store.put(a_key(1), pin())
+    receiver.store.commit()
+    run = CopySender(receiver.theirs, 1).next_part(stamp_ms=0, now=0.0)
+    receiver.replication.run_arrived(A, run, 0.0)
+    receiver.replication.replay(0.0)
+    assert receiver.store.get(a_key(1)) == pin()
+    assert receiver.told() == []
 
 
-def test_a_copy_that_comes_to_nothing_is_followed_by_chunks(copying: CopyingRig) -> None:
-    copying.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
+def test_a_copy_that_comes_to_nothing_is_followed_by_chunks(receiver: CopyReceiver) -> None:
+    receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
     bad = TableRun(1, 0, 0, (), PackedPins(bytes(39)), PackedEnds(b""), (), last=False)
-    copying.replication.run_arrived(A, bad, 0.0)
-    assert copying.replication.pulling_from is None
-    copying.said(A)
-    copying.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
-    assert copying.said(A) == [PullRequest(2, packed=False)]
+    receiver.replication.run_arrived(A, bad, 0.0)
+    assert receiver.replication.pulling_from is None
+    receiver.said(A)
+    receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
+    assert receiver.said(A) == [PullRequest(2, packed=False)]
 
 
 def test_a_copy_ends_with_its_stream_or_when_it_stalls_but_not_once_it_is_in_use(
-    copying: CopyingRig,
+    receiver: CopyReceiver,
 ) -> None:
-    copying.store.put(key(1), pin())
-    copying.store.commit()
-    copying.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
-    run = CopySender(copying.theirs, 1).next_part(stamp_ms=0, now=0.0)
-    copying.replication.run_arrived(A, replace(run, last=False), 0.0)
-    copying.replication.closed(A)
-    assert copying.replication.pulling_from is None
-    assert copying.store.get(key(1)) == pin()
-    copying.replication.opened(A)
-    copying.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
-    copying.replication.run_arrived(A, replace(run, request=2), 0.0)
-    copying.replication.closed(A)
-    copying.replication.give_up_stalled(100.0)
-    assert copying.replication.is_replaying
-    copying.replication.replay(100.0)
-    assert copying.store.get(key(1)) == pin()
+    receiver.store.put(a_key(1), pin())
+    receiver.store.commit()
+    receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
+    run = CopySender(receiver.theirs, 1).next_part(stamp_ms=0, now=0.0)
+    receiver.replication.run_arrived(A, replace(run, last=False), 0.0)
+    receiver.replication.closed(A)
+    assert receiver.replication.pulling_from is None
+    assert receiver.store.get(a_key(1)) == pin()
+    receiver.replication.opened(A)
+    receiver.replication.pull(A, is_synced=True, now=0.0, may_copy=True)
+    receiver.replication.run_arrived(A, replace(run, request=2), 0.0)
+    receiver.replication.closed(A)
+    receiver.replication.give_up_stalled(100.0)
+    assert receiver.replication.is_replaying
+    receiver.replication.replay(100.0)
+    assert receiver.store.get(a_key(1)) == pin()
 
 
 @pytest.mark.parametrize(("lifetimes", "is_taken"), [(0.5, True), (8, False)])
 def test_a_copy_with_a_pin_that_lives_too_long_is_refused(
-    copying: CopyingRig, lifetimes: float, is_taken: bool
+    receiver: CopyReceiver, lifetimes: float, is_taken: bool
 ) -> None:
-    copying.theirs.put(
-        key(1), dataclasses.replace(pin(), expires_at=lifetimes * LIFETIME_MS_MAX / 1_000)
+    receiver.theirs.put(
+        a_key(1), dataclasses.replace(pin(), expires_at=lifetimes * LIFETIME_MS_MAX / 1_000)
     )
-    copying.theirs.commit()
-    copying.copy()
-    assert (copying.store.get(key(1)) is not None) == is_taken
+    receiver.theirs.commit()
+    receiver.copy()
+    assert (receiver.store.get(a_key(1)) is not None) == is_taken

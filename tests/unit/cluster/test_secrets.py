@@ -16,7 +16,7 @@ from meshlb.store.files import KEYRING_FILE, keyring_file
 from meshlb.store.values.value_key import KEY_FILE, ValueKey
 from meshlb.wire.limits import KEY_OVERRIDES_MAX, KEYRING_SECRETS_MAX
 from meshlb.wire.seal import Keyring, cluster_label
-from tests.unit.cluster.saved_state import NEW, NEW_ID, OLD, OLD_ID
+from tests.unit.cluster.saved_state import NEW_ID, NEW_SECRET, OLD_ID, OLD_SECRET
 
 A, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 
@@ -24,7 +24,7 @@ A, B, C = NodeName("a"), NodeName("b"), NodeName("c")
 def keys_of(name: NodeName = A, *configured: bytes, data_dir: Path | None = None) -> ClusterKeys:
     return ClusterKeys(
         name,
-        configured or (OLD,),
+        configured or (OLD_SECRET,),
         file=keyring_file(data_dir, cluster_label("shop")),
         wall_ms=lambda: 1_000,
     )
@@ -48,7 +48,7 @@ def refused(order: object) -> str:
 def test_a_rotation_step_by_step() -> None:
     a, b = keys_of(A), keys_of(B)
     talk(a, b)
-    a.install(NEW)
+    a.install(NEW_SECRET)
     assert refused(lambda: a.use(NEW_ID, live=[A, B], force=False)) == "not_installed"
     talk(a, b)
     a.use(NEW_ID, live=[A, B], force=False)
@@ -56,25 +56,25 @@ def test_a_rotation_step_by_step() -> None:
     talk(a, b)
     b.remove(OLD_ID, members=[A, B], force=False)
     talk(a, b)
-    assert a.keyring.secrets == b.keyring.secrets == (NEW,)
+    assert a.keyring.secrets == b.keyring.secrets == (NEW_SECRET,)
 
 
 def test_a_secret_is_not_removed_while_a_member_that_is_away_may_need_it() -> None:
     a, b = keys_of(A), keys_of(B)
     talk(a, b)
-    a.install(NEW)
+    a.install(NEW_SECRET)
     talk(a, b)
     a.use(NEW_ID, live=[A, B], force=False)
     talk(a, b)
     assert refused(lambda: a.remove(OLD_ID, members=[A, B, C], force=False)) == "in_use"
     a.remove(OLD_ID, members=[A, B, C], force=True)
-    assert a.keyring.secrets == (NEW,)
+    assert a.keyring.secrets == (NEW_SECRET,)
 
 
 def test_the_secret_that_seals_is_not_removed_even_by_force() -> None:
-    a = keys_of(A, OLD, NEW)
+    a = keys_of(A, OLD_SECRET, NEW_SECRET)
     assert refused(lambda: a.remove(OLD_ID, members=[A], force=True)) == "in_use"
-    assert a.keyring.secrets == (OLD, NEW)
+    assert a.keyring.secrets == (OLD_SECRET, NEW_SECRET)
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -88,7 +88,7 @@ def test_no_more_secrets_are_installed_than_a_keyring_holds() -> None:
     a = keys_of()
     for number in range(1, KEYRING_SECRETS_MAX):
         a.install(ClusterSecret(bytes([number]) * 32))
-    assert refused(lambda: a.install(NEW)) == "too_many"
+    assert refused(lambda: a.install(NEW_SECRET)) == "too_many"
     a.install(ClusterSecret(bytes([1]) * 32))  # known already: told again
 
 
@@ -96,7 +96,7 @@ def test_gossip_about_a_key_change_stops_once_members_agree() -> None:
     a, b = keys_of(A), keys_of(B)
     told = []
     a.begin(lambda: None, lambda: told.append(a.state))
-    a.install(NEW)
+    a.install(NEW_SECRET)
     b.receive(A, a.state)
     a.receive(B, b.state)
     a.receive(B, b.state)
@@ -106,28 +106,28 @@ def test_gossip_about_a_key_change_stops_once_members_agree() -> None:
 def test_an_installed_secret_survives_a_restart(tmp_path: Path) -> None:
     a = keys_of(data_dir=tmp_path)
     a.serve()
-    a.install(NEW)
+    a.install(NEW_SECRET)
     a.use(NEW_ID, live=[A], force=False)
     again = keys_of(A, b"x" * 32, data_dir=tmp_path)
-    assert again.keyring.secrets == (NEW, b"x" * 32)
+    assert again.keyring.secrets == (NEW_SECRET, b"x" * 32)
     assert again.hash_key == a.hash_key
 
 
 def test_a_node_that_held_nothing_but_removed_secrets_does_not_start(tmp_path: Path) -> None:
-    a = keys_of(A, OLD, NEW, data_dir=tmp_path)
+    a = keys_of(A, OLD_SECRET, NEW_SECRET, data_dir=tmp_path)
     a.use(NEW_ID, live=[A], force=False)
     a.remove(OLD_ID, members=[A], force=False)
     with capture_logs() as lines, pytest.raises(StoreError, match="configure one"):
-        keys_of(A, OLD, data_dir=tmp_path)
+        keys_of(A, OLD_SECRET, data_dir=tmp_path)
     assert lines[0]["key"] == OLD_ID.hex()
 
 
 def test_a_key_update_that_would_leave_no_secret_is_ignored() -> None:
     a = keys_of()
-    word = KeyBook.of((NEW,)).remove(OLD_ID, by=B, wall_ms=1).state()
+    word = KeyBook.of((NEW_SECRET,)).remove(OLD_ID, by=B, wall_ms=1).state()
     with capture_logs() as lines:
         a.receive(B, word)
-    assert a.keyring.secrets == (OLD,)
+    assert a.keyring.secrets == (OLD_SECRET,)
     assert [line["log_level"] for line in lines] == ["error"]
 
 
@@ -138,7 +138,7 @@ def test_a_keyring_that_a_disk_did_not_take_is_written_once_it_has_room(tmp_path
     full.unlink(missing_ok=True)
     full.mkdir()
     with capture_logs() as lines:
-        a.install(NEW)
+        a.install(NEW_SECRET)
         a.use(NEW_ID, live=[A], force=False)
         a.save()
     assert [line["log_level"] for line in lines].count("error") == 1
@@ -146,11 +146,11 @@ def test_a_keyring_that_a_disk_did_not_take_is_written_once_it_has_room(tmp_path
     full.rmdir()
     a.save()
     assert a.state.sealing == NEW_ID
-    assert keys_of(data_dir=tmp_path).keyring.secrets == (NEW, OLD)
+    assert keys_of(data_dir=tmp_path).keyring.secrets == (NEW_SECRET, OLD_SECRET)
 
 
 def test_two_clusters_that_become_one_say_whose_pins_are_lost() -> None:
-    older, younger = keys_of(A, OLD), keys_of(B, NEW, OLD)
+    older, younger = keys_of(A, OLD_SECRET), keys_of(B, NEW_SECRET, OLD_SECRET)
     older.serve()
     younger.serve()
     ordered = sorted((older, younger), key=lambda keys: keys.hash_key)
@@ -163,12 +163,12 @@ def test_two_clusters_that_become_one_say_whose_pins_are_lost() -> None:
 def test_no_log_line_tells_a_secret() -> None:
     a, b = keys_of(A), keys_of(B)
     with capture_logs() as lines:
-        a.install(NEW)
+        a.install(NEW_SECRET)
         talk(a, b)
         a.use(NEW_ID, live=[A, B], force=False)
         a.remove(OLD_ID, members=[A], force=False)
     assert lines
-    for secret in (OLD, NEW):
+    for secret in (OLD_SECRET, NEW_SECRET):
         assert secret.hex() not in str(lines)
         assert base64.b64encode(secret).decode() not in str(lines)
         assert secret.decode() not in str(lines)
@@ -188,7 +188,7 @@ def test_a_rotation_by_the_file_alone_step_by_step() -> None:
     a, b = keys_of(A), keys_of(B)
     told: list[bytes] = []
     a.begin(lambda: told.append(a.keyring.key_ids[0]), lambda: None)
-    for secrets in ((OLD, NEW), (NEW, OLD), (NEW,)):
+    for secrets in ((OLD_SECRET, NEW_SECRET), (NEW_SECRET, OLD_SECRET), (NEW_SECRET,)):
         for keys in (a, b):
             assert keys.refusal_of(secrets) is None
             keys.configure(secrets)
@@ -200,12 +200,12 @@ def test_a_rotation_by_the_file_alone_step_by_step() -> None:
 
 
 def test_operator_key_changes_override_the_configuration_file() -> None:
-    keys = keys_of(A, OLD, NEW)
+    keys = keys_of(A, OLD_SECRET, NEW_SECRET)
     keys.use(NEW_ID, live=[A], force=False)
     keys.remove(OLD_ID, members=[A], force=False)
-    assert "removed from the cluster" in (keys.refusal_of((OLD,)) or "")
-    keys.configure((OLD, NEW))
-    assert keys.keyring.secrets == (NEW,)
+    assert "removed from the cluster" in (keys.refusal_of((OLD_SECRET,)) or "")
+    keys.configure((OLD_SECRET, NEW_SECRET))
+    assert keys.keyring.secrets == (NEW_SECRET,)
 
 
 def rotate(keys: ClusterKeys, number: int) -> bytes:
@@ -251,14 +251,14 @@ def test_values_are_readable_after_a_crash_at_any_moment_of_a_forced_rotation(
     with monkeypatch.context() as patched:
         patched.setattr(os, "replace", replace)
         asked = b if is_at_once else a
-        asked.install(NEW)
+        asked.install(NEW_SECRET)
         asked.use(NEW_ID, live=[A], force=True)
         asked.remove(OLD_ID, members=[A], force=True)
         a.receive(B, b.state)
     assert crashes
     a.save()
     with pytest.raises(UnusableStoreError):
-        ValueKey(folder, Keyring((OLD,)))
+        ValueKey(folder, Keyring((OLD_SECRET,)))
     for each in (*crashes, folder):
         assert ValueKey(each, keys_of(data_dir=each).keyring).decrypt(sealed, b"") == b"basket"
 
@@ -267,7 +267,7 @@ def test_values_are_readable_after_a_crash_at_any_moment_of_a_forced_rotation(
 def test_a_keyring_that_a_bug_keeps_from_being_applied_is_confirmed_only_later() -> None:
     keys, divisors = keys_of(), [1, 0]
     keys.begin(lambda: 1 // divisors.pop(), lambda: None)
-    keys.install(NEW)
+    keys.install(NEW_SECRET)
     assert NEW_ID not in keys.state.held
     keys.save()
     assert (NEW_ID in keys.state.held, divisors) == (True, [])

@@ -13,7 +13,7 @@ from tests.fakes.certificates import Files
 
 SECRET = base64.b64encode(bytes(range(32))).decode()
 
-CONTRACT = f"""
+FULL_FILE = f"""
 [node]
 name = "lb-1"
 data_dir = "state"
@@ -89,7 +89,7 @@ bind = ["203.0.113.1:53"]
 names = ["www.shop.example"]
 nameservers = ["lb-1.shop.example"]
 """
-MAIN = f'include = ["conf.d/*.toml"]\n{MINIMAL}'
+MAIN_FILE = f'include = ["conf.d/*.toml"]\n{MINIMAL}'
 
 NO_CREDENTIALS = """
 [[listener]]
@@ -107,7 +107,7 @@ bind = "127.0.0.1:6379"
 password_file = "password"
 """
 
-SMALLEST = MINIMAL.replace("backend.internal", "127.0.0.1")
+MINIMAL_WITHOUT_DNS = MINIMAL.replace("backend.internal", "127.0.0.1")
 
 
 def faults_of(text: str, directory: Path = Path("/nowhere")) -> list[str]:
@@ -147,7 +147,8 @@ address = "127.0.0.1:9001"
     return list(warnings(parse(text, directory=Path())))
 
 
-def team(name: str, port: int = 9002) -> str:
+def team_file(name: str, port: int = 9002) -> str:
+    """Return a file for `MAIN_FILE` to include, with one team's route and pool."""
     return f"""[[listener]]
 name = "web"
 [[listener.routes]]
@@ -158,7 +159,7 @@ backend = [{{ name = "{name}1", address = "127.0.0.1:{port}" }}]
 """
 
 
-def write_files(folder: Path, main: str = MAIN, **teams: str) -> Path:
+def write_files(folder: Path, main: str = MAIN_FILE, **teams: str) -> Path:
     (folder / "conf.d").mkdir(parents=True, exist_ok=True)
     for name, text in teams.items():
         (folder / "conf.d" / f"{name}.toml").write_text(text)

@@ -2,8 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.config import parse
-from meshlb.errors import ConfigError
+from tests.unit.config.samples import faults_of
 
 FILE = """
 listener = [{ name = "web", bind = "127.0.0.1:80", routes = [{ refuse = 404 }] }]
@@ -31,8 +30,6 @@ admin.tokens = [
 def test_a_faulty_token_is_one_error(tmp_path: Path, old: str, new: str, words: str) -> None:
     for name in ("main", "one", "two"):
         (tmp_path / name).write_text(f"s3cret-{name}\n")
-    with pytest.raises(ConfigError) as caught:
-        parse(FILE.replace(old, new), directory=tmp_path)
-    (fault,) = caught.value.faults
+    (fault,) = faults_of(FILE.replace(old, new), tmp_path)
     assert words in fault
     assert "s3cret" not in fault

@@ -4,7 +4,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.values.kinds import BACKEND_SOURCE
-from tests.unit.config.samples import CONTRACT, FORWARD, MINIMAL, SECRET, UDP, faults_of
+from tests.unit.config.samples import FORWARD, FULL_FILE, MINIMAL, SECRET, UDP, faults_of
 from tests.unit.transcript import rows
 
 HTTP2 = MINIMAL.replace("[[pool.app.backend]]", '[pool.app]\nprotocol = "h2"\n[[pool.app.backend]]')
@@ -49,25 +49,25 @@ REFUSED = {
         )
     },
     "max_age below the default ttl": (
-        CONTRACT.replace('"12h"', '"19m"').replace('ttl = "20m"', ""),
+        FULL_FILE.replace('"12h"', '"19m"').replace('ttl = "20m"', ""),
         'pool.app.sticky[0].max_age = "19m": expected at least `ttl`, which is 20m, the default',
     ),
     "no secrets": (
-        CONTRACT.replace(f'secrets = ["{SECRET}"]', ""),
+        FULL_FILE.replace(f'secrets = ["{SECRET}"]', ""),
         "cluster.secrets: required, or `secrets_file`: members authenticate each other with a "
         "shared secret; `meshlb keygen` makes one",
     ),
     "an empty list of secrets": (
-        CONTRACT.replace(f'["{SECRET}"]', "[]"),
+        FULL_FILE.replace(f'["{SECRET}"]', "[]"),
         "cluster.secrets: required, or `secrets_file`: members authenticate each other with a "
         "shared secret; `meshlb keygen` makes one",
     ),
     "too many secrets": (
-        CONTRACT.replace(f'["{SECRET}"]', str([SECRET] * 9)),
+        FULL_FILE.replace(f'["{SECRET}"]', str([SECRET] * 9)),
         "cluster.secrets: too many secrets; expected at most 8",
     ),
     "a wildcard that is not advertised": (
-        CONTRACT.replace('"127.0.0.1:7946"', '"0.0.0.0:7946"').replace("advertise", "#"),
+        FULL_FILE.replace('"127.0.0.1:7946"', '"0.0.0.0:7946"').replace("advertise", "#"),
         'cluster.advertise: required, because `bind` = "0.0.0.0:7946" is a wildcard',
     ),
     "a destination without a port": (
@@ -116,15 +116,15 @@ HTTP2: bind -> protocol = "tcp"; bind
     on unchanged
 HTTP2: protocol = "h2" -> health = { protocol = "grpc" }
     pool.app.health.protocol = "grpc": requires `protocol = "h2"`
-CONTRACT: "12h" -> "19m"
+FULL_FILE: "12h" -> "19m"
     pool.app.sticky[0].max_age = "19m": expected at least `ttl`, which is 20m
 MINIMAL: 8080 -> 7900
     listener[0].bind = "127.0.0.1:7900": admin.bind is already bound to "127.0.0.1:7900"
 MINIMAL: pool = "app" -> pool = "apq"
     listener[0].pool = "apq": there is no such pool; did you mean "app"?
-CONTRACT: secrets = -> secrets_file = "x"; secrets =
+FULL_FILE: secrets = -> secrets_file = "x"; secrets =
     cluster: has both `secrets` and `secrets_file`; expected one of them
-CONTRACT: "10.0.0.1:7946" -> "[::]:7946"
+FULL_FILE: "10.0.0.1:7946" -> "[::]:7946"
     cluster.advertise = "[::]:7946": expected an address that members can reach
 MINIMAL: bind -> from = ["10.0.0.0/8"]; bind
     listener[0].from: only for `protocol = "tcp"` or "udp" or "forward"; for HTTP, set it in a route
@@ -148,7 +148,7 @@ MINIMAL: [[pool -> protocol = "tcp"; from = []; [[pool
 
 FILES = {
     "MINIMAL": MINIMAL,
-    "CONTRACT": CONTRACT,
+    "FULL_FILE": FULL_FILE,
     "UDP": UDP,
     "FORWARD": FORWARD,
     "HTTP2": HTTP2,
@@ -352,7 +352,7 @@ def test_wildcards_of_the_two_families_do_not_collide() -> None:
 
 
 def test_a_node_without_listeners_may_be_a_member() -> None:
-    cluster_only = CONTRACT[: CONTRACT.index("[[listener]]")]
+    cluster_only = FULL_FILE[: FULL_FILE.index("[[listener]]")]
     assert parse(cluster_only, directory=Path("/nowhere")).listeners == ()
 
 

@@ -7,14 +7,20 @@ from meshlb.config import load
 from meshlb.config.credential_files import digest_of
 from meshlb.node.config.rotations import Rotation
 from meshlb.node.credentials import NodeSecrets
-from tests.unit.node.config.credential_files import contents, follow, in_force, node_in, replace_all
+from tests.unit.node.config.credential_files import (
+    apply_rotations,
+    contents,
+    in_force,
+    node_in,
+    replace_all,
+)
 
 
 def test_after_a_theft_machines_make_the_same_credentials_but_for_own_tokens(
     tmp_path: Path,
 ) -> None:
     config = node_in(tmp_path)
-    follow(config, "redis-password", Rotation.of(in_force(config, "redis-password"), 1))
+    apply_rotations(config, "redis-password", Rotation.of(in_force(config, "redis-password"), 1))
     stolen = contents(config)
     twin, other = (
         shutil.copytree(config.parent, config.parents[1] / name) / config.name for name in "ab"

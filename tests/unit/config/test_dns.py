@@ -10,7 +10,7 @@ from meshlb.config.schema import Settings
 from meshlb.config.schema.dns import DnsSettings
 from meshlb.config.values.kinds import CLIENT_ADDRESS, DELEGATED_NAME, NAME_CHARACTERS_MAX
 from meshlb.model import Address
-from tests.unit.config.samples import CONTRACT, DNS, MINIMAL, faults_of
+from tests.unit.config.samples import DNS, FULL_FILE, MINIMAL, faults_of
 
 
 def settings(text: str) -> Settings:
@@ -19,7 +19,7 @@ def settings(text: str) -> Settings:
 
 def test_names_are_kept_as_dns_has_them() -> None:
     written = '["WWW.Shop.Example.", "Büro.example", "straße.example"]'
-    dns = settings(CONTRACT + DNS.replace('["www.shop.example"]', written)).dns
+    dns = settings(FULL_FILE + DNS.replace('["www.shop.example"]', written)).dns
     assert isinstance(dns, DnsSettings)
     assert dns.names == ("www.shop.example", "xn--bro-hoa.example", "xn--strae-oqa.example")
     assert dns.bind == (Address("203.0.113.1", 53),)
@@ -27,12 +27,12 @@ def test_names_are_kept_as_dns_has_them() -> None:
 
 
 def test_client_addresses_default_to_the_cluster_address() -> None:
-    assert settings(CONTRACT).client_addresses == ()
-    assert settings(CONTRACT + DNS).client_addresses == ("10.0.0.1",)
-    without = CONTRACT.replace('advertise = "10.0.0.1:7946"\n', "")
+    assert settings(FULL_FILE).client_addresses == ()
+    assert settings(FULL_FILE + DNS).client_addresses == ("10.0.0.1",)
+    without = FULL_FILE.replace('advertise = "10.0.0.1:7946"\n', "")
     assert settings(without + DNS).client_addresses == ("127.0.0.1",)
     said = 'addresses = ["203.0.113.1", "2001:DB8::1"]\n'
-    assert settings(CONTRACT + DNS + said).client_addresses == ("203.0.113.1", "2001:db8::1")
+    assert settings(FULL_FILE + DNS + said).client_addresses == ("203.0.113.1", "2001:db8::1")
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_client_addresses_default_to_the_cluster_address() -> None:
     ],
 )
 def test_a_fault_says_what_is_expected(change: tuple[str, str], fault: str) -> None:
-    found = faults_of(CONTRACT + DNS.replace(*change))
+    found = faults_of(FULL_FILE + DNS.replace(*change))
     assert any(line.startswith(fault) for line in found), found
 
 
@@ -83,10 +83,10 @@ def test_a_standalone_node_must_set_dns_addresses() -> None:
 
 
 def test_a_reload_changes_all_but_the_ports() -> None:
-    old = settings(CONTRACT + DNS)
-    new = settings(CONTRACT + DNS.replace("www", "shop").replace("lb-1", "ns") + 'ttl = "9s"')
+    old = settings(FULL_FILE + DNS)
+    new = settings(FULL_FILE + DNS.replace("www", "shop").replace("lb-1", "ns") + 'ttl = "9s"')
     assert [each.needs_restart for each in differences(old, new)] == [False] * 3
     for other in (DNS.replace(":53", ":5353"), ""):
-        (difference,) = differences(old, settings(CONTRACT + other))
+        (difference,) = differences(old, settings(FULL_FILE + other))
         assert difference.needs_restart
         assert not difference.needs_another_node

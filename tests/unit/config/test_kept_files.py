@@ -8,8 +8,8 @@ import pytest
 from meshlb.config import Settings, parse
 from meshlb.config.kept_files import contents_of, with_contents
 from tests.fakes.certificates import Authority
+from tests.fakes.passwords import HASH
 
-HASH = "$5$meshlb$wC6P1pNCUR735aOiyztetcqZ1ztD91WPnNUlGVsxv19"
 CONFIG = """
 [[listener]]
 name = "web"

@@ -11,11 +11,11 @@ from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
 from meshlb.model import Address, KeySource, PoolName
 from tests.memory import allocating_below, sparse_file
-from tests.unit.config.samples import CONTRACT, MINIMAL, SECRET, faults_of
+from tests.unit.config.samples import FULL_FILE, MINIMAL, SECRET, faults_of
 
 
 def test_the_contracts_example_becomes_typed_settings() -> None:
-    settings = parse(CONTRACT, directory=Path("/etc/meshlb"))
+    settings = parse(FULL_FILE, directory=Path("/etc/meshlb"))
     assert settings.node.data_dir == Path("/etc/meshlb/state")
     assert settings.node.shutdown_timeout_s == 10.0
     assert settings.cluster is not None
@@ -54,7 +54,7 @@ def test_an_omitted_option_has_the_documented_default() -> None:
 
 def test_strict_mode_reaches_the_cluster() -> None:
     for mode, is_strict in (("available", False), ("strict", True)):
-        text = CONTRACT.replace('mode = "available"', f'mode = "{mode}"')
+        text = FULL_FILE.replace('mode = "available"', f'mode = "{mode}"')
         settings = parse(text, directory=Path("/nowhere"))
         assert settings.cluster is not None
         assert ClusterOptions.of(settings.cluster).is_strict is is_strict
@@ -76,7 +76,7 @@ def test_settings_cannot_be_changed() -> None:
 
 
 def test_all_faults_of_a_file_are_reported_at_once() -> None:
-    text = CONTRACT.replace("lb-1", "lb 1").replace("127.0.0.1:9001", "9001")
+    text = FULL_FILE.replace("lb-1", "lb 1").replace("127.0.0.1:9001", "9001")
     text = text.replace('"20m"', '"20"').replace("rise = 2", "rise = 0")
     text = text.replace('pool = "app"', 'pool = "ap"').replace("fall", "fal")
     faults = faults_of(text)
@@ -134,11 +134,11 @@ def test_a_file_is_read_as_windows_and_editors_save_it(tmp_path: Path) -> None:
 def test_a_secret_never_appears_in_a_fault() -> None:
     secret = "c2VjcmV0LXNlY3JldC1zZWNyZXQ="
     for text in (
-        CONTRACT.replace(SECRET, secret),
-        CONTRACT.replace(f'["{SECRET}"]', f'"{secret}"'),
-        CONTRACT.replace("secrets =", f'secret = "{secret}"\nsecrets ='),
-        CONTRACT.replace(f'["{SECRET}"]', f'[["{secret}"]]'),
-        CONTRACT.replace("[cluster]", "[[cluster]]").replace(SECRET, secret),
+        FULL_FILE.replace(SECRET, secret),
+        FULL_FILE.replace(f'["{SECRET}"]', f'"{secret}"'),
+        FULL_FILE.replace("secrets =", f'secret = "{secret}"\nsecrets ='),
+        FULL_FILE.replace(f'["{SECRET}"]', f'[["{secret}"]]'),
+        FULL_FILE.replace("[cluster]", "[[cluster]]").replace(SECRET, secret),
     ):
         faults = faults_of(text)
         assert faults
@@ -146,7 +146,7 @@ def test_a_secret_never_appears_in_a_fault() -> None:
 
 
 def test_secrets_do_not_show_when_settings_are_printed() -> None:
-    settings = parse(CONTRACT, directory=Path("/nowhere"))
+    settings = parse(FULL_FILE, directory=Path("/nowhere"))
     assert "secrets=" not in repr(settings)
     assert str(bytes(range(32))) not in repr(settings)
 
@@ -155,7 +155,7 @@ def test_secrets_can_come_from_a_file_beside_the_configuration(tmp_path: Path) -
     windows = f"\ufeff# the cluster's\r\n\r\n{SECRET}\r\n"
     (tmp_path / "secrets").write_bytes(windows.encode())
     config = tmp_path / "node.toml"
-    config.write_text(CONTRACT.replace(f'secrets = ["{SECRET}"]', 'secrets_file = "secrets"'))
+    config.write_text(FULL_FILE.replace(f'secrets = ["{SECRET}"]', 'secrets_file = "secrets"'))
     settings = load(config)
     assert settings.cluster is not None
     assert settings.cluster.secrets == (bytes(range(32)),)
@@ -175,7 +175,7 @@ def test_a_bad_secrets_file_is_a_fault_without_its_content(
 ) -> None:
     if content is not None:
         (tmp_path / "secrets").write_text(content)
-    text = CONTRACT.replace(f'secrets = ["{SECRET}"]', 'secrets_file = "secrets"')
+    text = FULL_FILE.replace(f'secrets = ["{SECRET}"]', 'secrets_file = "secrets"')
     (fault,) = faults_of(text, tmp_path)
     assert fault.startswith("cluster.secrets_file: ")
     assert expected in fault

@@ -6,6 +6,7 @@ from meshlb.demo.client import DemoClient, SharedByClients
 from meshlb.demo.story import Score, Story, StoryEvent
 from meshlb.testbed.judgement import Outages
 from tests.fakes.backends import backends
+from tests.tasks import running_tasks
 
 
 def ignore(event: StoryEvent) -> None:
@@ -31,13 +32,12 @@ async def play(
             report_delay_s=0.1,
         )
         with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
+            async with running_tasks() as nursery:
                 nursery.start_soon(DemoClient("c", world).run)
                 while True:
                     await trio.sleep(0.01)
                     if score.kept >= 3 or score.losses or score.moved >= 2:
                         break
-                nursery.cancel_scope.cancel()
     return score
 
 

@@ -40,7 +40,8 @@ virtual_server 10.0.0.101 3306 {
     real_server 10.0.1.2 3306 { weight 0 }
 }
 """
-NGINX = "nginx.ingress.kubernetes.io/"
+NGINX_ANNOTATION = "nginx.ingress.kubernetes.io/"
+"""The prefix of the annotations of ingress-nginx."""
 
 INGRESS = """
 kind: Ingress
@@ -57,7 +58,7 @@ spec:
 """
 SYSLOG = "syslog:server=192.0.2.1:514,facility=local0"
 
-CLOSED_BY_NGINX = """
+NGINX_SERVER = """
 server {
     listen 80;
     location / { proxy_pass http://10.0.0.1; }
@@ -80,17 +81,18 @@ def nginx(line: str, name: str = "a", port: int = 80) -> str:
 
 
 def ingress(key: str, value: str, *, on_service: bool = False, **spec: str) -> str:
-    plain, annotated = {"name": "a"}, {"name": "a", "annotations": {key: value}}
+    plain, with_annotation = {"name": "a"}, {"name": "a", "annotations": {key: value}}
     backend = {"service": {"name": "a", "port": {"number": 80}}}
     service = {"clusterIP": "None", "ports": [{"port": 80}], **spec}
     return (
         f"apiVersion: networking.k8s.io/v1\nkind: Ingress\n"
-        f"metadata: {json.dumps(plain if on_service else annotated)}\n"
+        f"metadata: {json.dumps(plain if on_service else with_annotation)}\n"
         f"spec: {json.dumps({'defaultBackend': backend})}\n---\napiVersion: v1\nkind: Service\n"
-        f"metadata: {json.dumps(annotated if on_service else plain)}\nspec: {json.dumps(service)}\n"
+        f"metadata: {json.dumps(with_annotation if on_service else plain)}\n"
+        f"spec: {json.dumps(service)}\n"
     )
 
 
 def annotated(key: str, value: str, service: str = "shop", port: str = "number: 80") -> Conversion:
-    text = INGRESS % (key, value, service, port)
-    return imported(text)
+    """Import an Ingress object that has one annotation."""
+    return imported(INGRESS % (key, value, service, port))

@@ -3,7 +3,7 @@
 import pytest
 
 from meshlb.foreign_config.session_keys import KEYS_MAX, UNKNOWN, ForeignKey, either
-from tests.unit.foreign_config.samples import NGINX, haproxy, ingress, nginx
+from tests.unit.foreign_config.samples import NGINX_ANNOTATION, haproxy, ingress, nginx
 from tests.unit.migration.importing import pool_and_notes
 
 SHARING = {
@@ -13,7 +13,7 @@ SHARING = {
     haproxy("stick on base | balance uri"): True,
     haproxy("stick on hdr(X-Room),url_dec"): True,
     nginx("hash $arg_room"): True,
-    ingress(f"{NGINX}upstream-hash-by", "$arg_room"): True,
+    ingress(f"{NGINX_ANNOTATION}upstream-hash-by", "$arg_room"): True,
     haproxy("stick on urlp(jsessionid,;)"): False,
     haproxy("stick on req.cook(room),url_dec"): False,
     haproxy("stick on hdr(X-User)"): False,
@@ -30,7 +30,7 @@ HASHES = {
     nginx("hash $uri consistent"): "path",
     nginx("hash $uri$is_args$args"): "target",
     nginx("hash $scheme://$host$request_uri"): "target",
-    ingress(f"{NGINX}upstream-hash-by", "$uri"): "path",
+    ingress(f"{NGINX_ANNOTATION}upstream-hash-by", "$uri"): "path",
 }
 
 

@@ -23,6 +23,7 @@ from meshlb.kubernetes.ingresses import IngressFindings
 from meshlb.kubernetes.kinds import HTTP_ROUTES, INGRESSES, Name, gateway_scopes
 from meshlb.kubernetes.mirror import Mirror, WatchScope
 from meshlb.kubernetes.reports import IngressReports
+from tests.tasks import running_tasks
 
 Answer = Callable[[httpx.Request], Awaitable[httpx.Response | None]]
 OWN, NAME = "meshlb.io/gateway", Name("shop", "app")
@@ -160,9 +161,7 @@ class GatewayServer(FakeApiServer):
         mirror = Mirror(self, self.folder / "copy" if saves else None)
         reports = self.reports = IngressReports(mirror, self.settings, "node")
         mirror.follow(PLACES)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(mirror.run)
+        async with running_tasks(mirror.run) as nursery:
             nursery.start_soon(reports.run, lambda: self.findings)
             yield mirror
             assert reports.fault == ""
-            nursery.cancel_scope.cancel()

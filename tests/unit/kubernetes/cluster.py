@@ -28,9 +28,7 @@ ingress = true
 tls = {{}}
 """
 USER = b"ann:{SHA}qUqP5cyxm6YcTAhz05Hph5gvu9M="
-SERVICE = {"auth-url": "http://login.test/verify"}
-OFFICE = {"allowlist-source-range": "10.0.0.0/8"}
-COOKIE = {"affinity": "cookie", "session-cookie-name": "route"}
+NAMED_COOKIE = {"affinity": "cookie", "session-cookie-name": "route"}
 PORT_80 = SERVICES.reduce({"spec": {"ports": [{"port": 80}]}})
 
 

@@ -5,17 +5,12 @@ from pathlib import Path
 import pytest
 
 from tests.peers.harness.gateways import gateway, listener
-from tests.unit.kubernetes.cluster import OFFICE
-from tests.unit.kubernetes.gateway.cluster import SHARED, TO_HTTPS, MixedCluster
-from tests.unit.kubernetes.translation.cluster import CHALLENGE, TLS
+from tests.unit.kubernetes.gateway.cluster import SHARED, TO_HTTPS, GatewayCluster
+from tests.unit.kubernetes.gateway.conftest import cluster as cluster
+from tests.unit.kubernetes.translation.cluster import CHALLENGE, OFFICE, TLS
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> MixedCluster:
-    return MixedCluster(tmp_path)
-
-
-def _excluded(cluster: MixedCluster) -> None:
+def _excluded(cluster: GatewayCluster) -> None:
     cluster.put(gateway(SHARED, listener()))
     cluster.ingress("i", "a.test/")
 
@@ -38,7 +33,7 @@ SITES = {
 @pytest.mark.parametrize("kind", ["ingress", "route"])
 @pytest.mark.parametrize("site", SITES)
 def test_a_solver_gets_its_challenge_and_changes_nothing_else(tmp_path, site, kind, shares_hosts):
-    cluster = MixedCluster(tmp_path, shares_hosts=shares_hosts)
+    cluster = GatewayCluster(tmp_path, shares_hosts=shares_hosts)
     SITES[site](cluster)
     before = cluster.ask("/"), cluster.ask("/", tls=True)
     assert before[0] != 404
@@ -52,7 +47,7 @@ def test_a_solver_gets_its_challenge_and_changes_nothing_else(tmp_path, site, ki
 @pytest.mark.parametrize("site", ["route", "wildcard ingress"])
 @pytest.mark.parametrize("endings", [["x" * 2_000], range(1_001)])
 def test_a_rejected_solver_does_not_close_its_host(
-    cluster: MixedCluster, site: str, endings
+    cluster: GatewayCluster, site: str, endings
 ) -> None:
     SITES[site](cluster)
     before = cluster.ask("/")
@@ -61,7 +56,7 @@ def test_a_rejected_solver_does_not_close_its_host(
     assert cluster.translator.findings.rejected
 
 
-def test_the_allowlist_of_a_solver_does_not_end_passthrough(cluster: MixedCluster) -> None:
+def test_the_allowlist_of_a_solver_does_not_end_passthrough(cluster: GatewayCluster) -> None:
     cluster.ingress("i", "a.test/", {"ssl-passthrough": "true"})
     cluster.solver("ingress", "solver")
     assert (cluster.ask(CHALLENGE), cluster.ask("/", tls=True)) == ("solver", 421)
@@ -69,7 +64,7 @@ def test_the_allowlist_of_a_solver_does_not_end_passthrough(cluster: MixedCluste
 
 @pytest.mark.parametrize("kind", ["ingress", "route"])
 def test_without_shared_hosts_a_stranger_gets_no_challenge(tmp_path: Path, kind: str) -> None:
-    cluster = MixedCluster(tmp_path, shares_hosts=False)
+    cluster = GatewayCluster(tmp_path, shares_hosts=False)
     cluster.rule("r")
     cluster.solver(kind, "other/solver")
     assert cluster.ask(CHALLENGE) == "r"

@@ -20,6 +20,7 @@ from meshlb.kubernetes.mirror import Mirror
 from meshlb.net.containment import PAUSE_S_MAX, keep_running
 from tests.fakes.certificates import Authority
 from tests.peers.harness import gateways
+from tests.tasks import running_tasks
 
 pytestmark = [pytest.mark.plants_bug, pytest.mark.usefixtures("no_threads")]
 
@@ -119,12 +120,10 @@ class Cluster:
         )
         self.mirror = Mirror(self, None)
         self.controller = IngressController(self.mirror, settings, self._folder)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.mirror.run)
+        async with running_tasks(self.mirror.run) as nursery:
             nursery.start_soon(keep_running, "test", self.controller.run, self._apply, bool)
             await trio.sleep(1)
             yield
-            nursery.cancel_scope.cancel()
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ from meshlb.kubernetes.ingresses import FINDINGS_MAX
 from meshlb.kubernetes.kinds import SECRETS, SERVICES, Name
 from meshlb.model import PoolName
 from tests.fakes.certificates import Authority
-from tests.unit.kubernetes.cluster import COOKIE, OFFICE, SERVICE, USER, Cluster, named
+from tests.unit.kubernetes.cluster import NAMED_COOKIE, USER, Cluster, named
+from tests.unit.kubernetes.translation.cluster import LOGIN, OFFICE
 from tests.unit.migration.importing import http_answer
 
 
@@ -34,12 +35,12 @@ def test_the_oldest_object_gets_a_path_and_the_other_one_a_note(cluster: Cluster
 
 
 def test_a_pool_is_named_after_its_service_key_and_protocol(cluster: Cluster) -> None:
-    cluster.ingress("other/first", "first.test/", COOKIE)
+    cluster.ingress("other/first", "first.test/", NAMED_COOKIE)
     cluster.ingress("plain", "plain.test/")
     cluster.ingress("rpc", "rpc.test/", {"backend-protocol": "GRPCS"})
     cluster.ingress("by-user", "user.test/", {"upstream-hash-by": "$http_x_user"})
-    cluster.ingress("pages", "a.test/", COOKIE)
-    cluster.ingress("sockets", "a.test/ws", {**COOKIE, "proxy-read-timeout": "3600"})
+    cluster.ingress("pages", "a.test/", NAMED_COOKIE)
+    cluster.ingress("sockets", "a.test/ws", {**NAMED_COOKIE, "proxy-read-timeout": "3600"})
     pools = cluster.settings().pools
     assert sorted(pools) == [
         *("other_app_80_route", "shop_app_80", "shop_app_80_h2_tls"),
@@ -65,9 +66,9 @@ def test_an_older_namespace_shortens_no_timeout_of_a_shared_pool(cluster: Cluste
 @pytest.mark.parametrize(
     ("both", "newer", "option"),
     [
-        (COOKIE, {"session-cookie-domain": "b.test"}, "sticky"),
-        (COOKIE, {"session-cookie-max-age": "60"}, "sticky"),
-        (COOKIE, {"session-cookie-path": "/b"}, ""),
+        (NAMED_COOKIE, {"session-cookie-domain": "b.test"}, "sticky"),
+        (NAMED_COOKIE, {"session-cookie-max-age": "60"}, "sticky"),
+        (NAMED_COOKIE, {"session-cookie-path": "/b"}, ""),
         ({}, {"load-balance": "ewma"}, "balance"),
         ({"backend-protocol": "HTTPS", "proxy-ssl-verify": "on"}, {"proxy-ssl-name": "b"}, "tls"),
     ],
@@ -106,14 +107,14 @@ def test_long_names_stay_apart(cluster: Cluster) -> None:
         ({"auth-url": "http://0.0.0.0:81/"}, "leads to the node's loopback"),
         ({"auth-url": "http://[::ffff:7f00:1]:81/"}, "leads to the node's loopback"),
         ({"auth-url": "http://Login.LOCALHOST:81/"}, "leads to the node's loopback"),
-        ({**SERVICE, "auth-method": "HEAD"}, "cannot enforce auth-method"),
-        ({**SERVICE, "auth-proxy-set-headers": "shop/group"}, "cannot enforce auth-proxy-set"),
+        ({**LOGIN, "auth-method": "HEAD"}, "cannot enforce auth-method"),
+        ({**LOGIN, "auth-proxy-set-headers": "shop/group"}, "cannot enforce auth-proxy-set"),
         ({"enable-global-auth": "true"}, "cannot enforce enable-global-auth"),
         ({"enable-owasp-core-rules": "true"}, "cannot enforce enable-owasp-core-rules"),
         ({"proxy-ssl-secret": "shop/ca", "proxy-ssl-verify": "on"}, "enforce proxy-ssl-secret"),
         ({"auth-url": "http://login.test:7900/"}, "not one that the nodes use"),
         ({"permanent-redirect": "https://$arg_to/"}, "no other variables than $host"),
-        ({**SERVICE, "auth-response-headers": "Cookie"}, "cannot set this header"),
+        ({**LOGIN, "auth-response-headers": "Cookie"}, "cannot set this header"),
         ({"auth-url": "https://$host/admin/verify"}, "expected an object without a login"),
     ],
 )
@@ -252,7 +253,7 @@ def test_a_client_that_ingress_nginx_refuses_gets_in_through_no_other_object(
 def test_satisfy_any_without_an_allowlist_still_requires_the_login(
     cluster: Cluster, rules: dict[str, str]
 ) -> None:
-    cluster.ingress("a", "a.test/", {"satisfy": "any", **SERVICE, **rules})
+    cluster.ingress("a", "a.test/", {"satisfy": "any", **LOGIN, **rules})
     assert [route.auth is not None for route in cluster.settings().listeners[0].routes] == [True]
 
 
@@ -351,7 +352,7 @@ def test_a_long_value_of_a_secret_is_not_kept_as_a_password(blanks: int, is_kept
     assert ("users" in SECRETS.reduce(whole)) == is_kept
 
 
-@pytest.mark.parametrize("says", [COOKIE, {"upstream-hash-by": "$remote_addr"}])
+@pytest.mark.parametrize("says", [NAMED_COOKIE, {"upstream-hash-by": "$remote_addr"}])
 def test_an_object_keeps_its_pool_in_the_file_next_to_a_sticky_one(cluster: Cluster, says) -> None:
     cluster.ingress("sticky", "a.test/", says)
     cluster.ingress("plain", "a.test/b")

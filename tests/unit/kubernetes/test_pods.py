@@ -43,7 +43,7 @@ def slice_of(pods: dict[str, dict[str, bool]], family: str = "IPv4") -> dict[str
     }
 
 
-class PodScene(DiscoveredPool):
+class WatchedPods(DiscoveredPool):
     """A pool of pods; the test plays the watch, and the API server's answer to a list."""
 
     url = "https://api.test"
@@ -74,55 +74,55 @@ class PodScene(DiscoveredPool):
 
 
 @pytest.fixture
-async def scene(nursery: trio.Nursery) -> PodScene:
-    made = PodScene()
+async def watched(nursery: trio.Nursery) -> WatchedPods:
+    made = WatchedPods()
     await made.start(nursery)
     return made
 
 
 async def test_a_terminating_pod_keeps_its_sessions_for_as_long_as_it_serves(
-    scene: PodScene, autojump_clock: MockClock
+    watched: WatchedPods, autojump_clock: MockClock
 ) -> None:
-    await scene.hear(slice_of({"a": ENDING, "b": READY, "c": NOT_READY, "d": {}}))
+    await watched.hear(slice_of({"a": ENDING, "b": READY, "c": NOT_READY, "d": {}}))
     await trio.sleep(24 * 3_600)
-    assert (scene.open, scene.held) == (["b", "d"], ["a", "b", "d"])
-    assert str(scene.backend("a").address) == "10.0.0.97:8080"
-    await scene.hear(slice_of({"a": {**ENDING, "serving": False}, "b": READY}))
-    assert scene.held == ["b"]
+    assert (watched.open, watched.held) == (["b", "d"], ["a", "b", "d"])
+    assert str(watched.backend("a").address) == "10.0.0.97:8080"
+    await watched.hear(slice_of({"a": {**ENDING, "serving": False}, "b": READY}))
+    assert watched.held == ["b"]
 
 
 async def test_terminating_pods_get_new_sessions_only_while_there_are_no_others(
-    scene: PodScene,
+    watched: WatchedPods,
 ) -> None:
-    await scene.hear(slice_of({"a": ENDING, "b": NOT_READY}))
-    assert scene.open == ["a"]
-    await scene.hear(slice_of({"a": ENDING, "b": READY}))
-    assert (scene.open, scene.held) == (["b"], ["a", "b"])
+    await watched.hear(slice_of({"a": ENDING, "b": NOT_READY}))
+    assert watched.open == ["a"]
+    await watched.hear(slice_of({"a": ENDING, "b": READY}))
+    assert (watched.open, watched.held) == (["b"], ["a", "b"])
 
 
-async def test_a_pod_in_several_slices_is_one_backend(scene: PodScene) -> None:
+async def test_a_pod_in_several_slices_is_one_backend(watched: WatchedPods) -> None:
     six = slice_of({"a": READY}, "IPv6")
-    await scene.hear(six, slice_of({"a": READY}), slice_of({"a": READY, "b": READY}))
-    assert [str(each.address) for each in scene.pool.backends.values()] == [
+    await watched.hear(six, slice_of({"a": READY}), slice_of({"a": READY, "b": READY}))
+    assert [str(each.address) for each in watched.pool.backends.values()] == [
         *("10.0.0.97:8080", "10.0.0.98:8080")
     ]
-    await scene.hear(six)
-    assert str(scene.backend("a").address) == "[fd00::97]:8080"
+    await watched.hear(six)
+    assert str(watched.backend("a").address) == "[fd00::97]:8080"
 
 
 async def test_a_port_is_also_found_by_its_target_port(nursery: trio.Nursery) -> None:
-    scene = PodScene("3000")
-    await scene.start(nursery)
-    await scene.hear(slice_of({"a": READY}))
-    assert scene.held == ["a"]
+    watched = WatchedPods("3000")
+    await watched.start(nursery)
+    await watched.hear(slice_of({"a": READY}))
+    assert watched.held == ["a"]
 
 
 async def test_a_wrong_port_is_explained(nursery: trio.Nursery) -> None:
-    scene = PodScene("8080")
-    await scene.start(nursery)
-    await scene.hear(slice_of({"a": READY}))
-    fault = scene.discoverer.of(APP).fault
-    assert (scene.held, fault) == (
+    watched = WatchedPods("8080")
+    await watched.start(nursery)
+    await watched.hear(slice_of({"a": READY}))
+    fault = watched.discoverer.of(APP).fault
+    assert (watched.held, fault) == (
         [],
         "the Service shop/app has no port 8080; it has: http 80, dns 80",
     )
@@ -133,17 +133,17 @@ async def test_a_wrong_port_is_explained(nursery: trio.Nursery) -> None:
     [({"a": READY, "n": READY}, "n"), ({"a": READY}, None), (None, "unknown")],
 )
 async def test_a_pin_to_a_pod_that_the_watch_has_not_brought_moves_only_if_the_pod_is_gone(
-    scene: PodScene, autojump_clock: MockClock, newest: Any, outcome: str | None
+    watched: WatchedPods, autojump_clock: MockClock, newest: Any, outcome: str | None
 ) -> None:
-    await scene.hear(slice_of({"a": READY}))
-    scene.newest, made_at = newest, trio.current_time()
-    unknown = scene.pool.find(BackendName("n"), made_at)
+    await watched.hear(slice_of({"a": READY}))
+    watched.newest, made_at = newest, trio.current_time()
+    unknown = watched.pool.find(BackendName("n"), made_at)
     await trio.sleep(0.5)
     if outcome == "n":
         assert not unknown.decided.is_set()
-        await scene.hear(slice_of(newest))
+        await watched.hear(slice_of(newest))
     await unknown.decided.wait()
-    found = scene.pool.find(BackendName("n"), made_at)
+    found = watched.pool.find(BackendName("n"), made_at)
     assert ("unknown" if isinstance(found, UnknownBackend) else found and found.name) == outcome
 
 
@@ -152,10 +152,10 @@ def test_endpoints_keep_the_form_in_which_earlier_releases_have_saved_them() -> 
     assert SLICES.reduce(slice_of({"a": ENDING}))["endpoints"] == [saved]
 
 
-async def test_a_pod_with_only_ipv6_serves_next_to_those_with_both(scene: PodScene) -> None:
+async def test_a_pod_with_only_ipv6_serves_next_to_those_with_both(watched: WatchedPods) -> None:
     six = slice_of({"a": READY, "b": READY, "c": READY}, "IPv6")
-    await scene.hear(six, slice_of({"a": READY, "c": NOT_READY}))
-    addresses = [str(each.address) for each in scene.pool.backends.values()]
+    await watched.hear(six, slice_of({"a": READY, "c": NOT_READY}))
+    addresses = [str(each.address) for each in watched.pool.backends.values()]
     assert addresses == ["10.0.0.97:8080", "[fd00::98]:8080"]
 
 
@@ -171,11 +171,11 @@ async def test_a_pod_with_only_ipv6_serves_next_to_those_with_both(scene: PodSce
     ],
 )
 async def test_a_slice_written_by_hand_may_name_its_port_otherwise(
-    scene: PodScene, name: str, target: object, in_slice: dict[str, Any], found: list[int]
+    watched: WatchedPods, name: str, target: object, in_slice: dict[str, Any], found: list[int]
 ) -> None:
     kept = SERVICES.reduce({"spec": {"ports": [{"name": name, "port": 80, "targetPort": target}]}})
-    watch = scene.mirror.covering(SERVICES, "shop")
-    scene.mirror._take_list(watch, {Name("shop", "app"): kept}, time.time())
+    watch = watched.mirror.covering(SERVICES, "shop")
+    watched.mirror._take_list(watch, {Name("shop", "app"): kept}, time.time())
     ports = [{"name": key, "port": number} for key, number in in_slice.items()]
-    await scene.hear({**slice_of({"a": READY}), "ports": ports})
-    assert [each.address.port for each in scene.pool.backends.values()] == found
+    await watched.hear({**slice_of({"a": READY}), "ports": ports})
+    assert [each.address.port for each in watched.pool.backends.values()] == found

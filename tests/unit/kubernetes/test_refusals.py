@@ -43,7 +43,7 @@ async def mirrored(server: FakeApiServer, places: list[WatchScope]) -> AsyncIter
 @asynccontextmanager
 async def reporting(server: FakeApiServer) -> AsyncIterator[IngressReports]:
     """Report that all objects are rejected."""
-    async with mirrored(server, [(INGRESSES, "")]) as mirror, trio.open_nursery() as nursery:
+    async with mirrored(server, [(INGRESSES, "")]) as mirror, running_tasks() as nursery:
         await mirror.wait_for([(INGRESSES, "")])
         objects = dict(mirror.all(INGRESSES))
         findings = IngressFindings(
@@ -52,7 +52,6 @@ async def reporting(server: FakeApiServer) -> AsyncIterator[IngressReports]:
         reports = IngressReports(mirror, server.settings, "node")
         nursery.start_soon(reports.run, lambda: findings)
         yield reports
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("code", [400, 401, 403, 404, 410, 413, 422, 429, 500, 503, 504])

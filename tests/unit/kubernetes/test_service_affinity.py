@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.kubernetes.cluster import COOKIE, Cluster, named
+from tests.unit.kubernetes.cluster import NAMED_COOKIE, Cluster, named
 
-DOMAIN = {**COOKIE, "session-cookie-domain": "shop.test"}
+DOMAIN = {**NAMED_COOKIE, "session-cookie-domain": "shop.test"}
 BY_USER = {"upstream-hash-by": "$arg_user"}
 
 
@@ -20,7 +20,7 @@ def pools_at(cluster: Cluster, host: str) -> set[str]:
         (DOMAIN, "api", "api.shop.test", "shop_app_80_route_follows"),
         (DOMAIN, "api", "myshop.test", "shop_app_80"),
         (DOMAIN, "other/api", "api.shop.test", "other_app_80"),
-        (COOKIE, "api", "api.shop.test", "shop_app_80"),
+        (NAMED_COOKIE, "api", "api.shop.test", "shop_app_80"),
         (BY_USER, "api", "api.test", "shop_app_80_user"),
         ({**BY_USER, "canary": "true"}, "api", "api.test", "shop_app_80"),
     ],

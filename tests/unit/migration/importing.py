@@ -85,7 +85,8 @@ def http_answer(
     return route.pool.name if seen == path else f"{route.pool.name}:{seen}"
 
 
-def carried_over(text: str) -> tuple[dict[str, Any], str]:
+def log_options_and_notes(text: str) -> tuple[dict[str, Any], str]:
+    """Import `text`; return the listener's access log and tracing options, and the notes."""
     found = imported(text)
     options = {k: v for k, v in listener_of(found).items() if k.startswith(("access_log", "trac"))}
     return options, "\n".join(found.notes.lines())

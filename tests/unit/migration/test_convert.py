@@ -15,7 +15,7 @@ from meshlb.config.loader import parse
 from meshlb.foreign_config.source import UnreadableError
 from meshlb.migration.convert import convert
 from tests.fakes.certificates import Authority
-from tests.unit.foreign_config.samples import CLOSED_BY_NGINX
+from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration import importing
 from tests.unit.migration.importing import imported, listener_of, whole_listener
 
@@ -139,7 +139,7 @@ def test_closed_now_notes_come_first_and_are_in_the_new_file() -> None:
     ],
 )
 def test_an_untranslatable_nginx_refusal_is_closed(line: str) -> None:
-    (note,) = imported(CLOSED_BY_NGINX % line).notes.lines()
+    (note,) = imported(NGINX_SERVER % line).notes.lines()
     assert note.startswith("file:5: CLOSED NOW: ")
 
 
@@ -197,7 +197,7 @@ def test_an_ingress_sends_clients_where_it_did(annotation: str, route: dict[str,
 
 
 def test_a_refusal_of_an_unrouted_path_is_not_closed() -> None:
-    text = CLOSED_BY_NGINX % "location /hidden { return 403; }"
+    text = NGINX_SERVER % "location /hidden { return 403; }"
     found = imported(text.replace("location / ", "location /app "))
     assert not found.notes
     assert "refuse = 403" in found.text

@@ -18,7 +18,7 @@ from meshlb.config.schema import ListenerSettings
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert, convert_text
 from tests.peers.harness.recipes import code
-from tests.unit.foreign_config.samples import CLOSED_BY_NGINX
+from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration.importing import HAPROXY, ends, http_answer, imported, served
 from tests.unit.migration.published_samples import PUBLISHED, SAMPLES, import_sample
 from tests.unit.migration.published_samples import certificate as certificate
@@ -127,7 +127,7 @@ def test_a_location_that_was_denied_to_all_stays_refused(
     line: str, answers: dict[str, str]
 ) -> None:
     is_nginx = line.endswith((";", "; }"))
-    text = (CLOSED_BY_NGINX if is_nginx else CLOSED_BY_HAPROXY) % line
+    text = (NGINX_SERVER if is_nginx else CLOSED_BY_HAPROXY) % line
     found = ends(imported(text), *answers, host="any.example")
     assert ["app" if "10-0" in end else end for end in found] == [*answers.values()]
 

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.config import advice, parse
 from meshlb.errors import ConfigError
-from tests.unit.foreign_config.samples import NGINX, haproxy, ingress, nginx
+from tests.unit.foreign_config.samples import NGINX_ANNOTATION, haproxy, ingress, nginx
 from tests.unit.migration.importing import imported
 
 
@@ -39,8 +39,8 @@ KEPT = {
     nginx("sticky learn create=$upstream_cookie_S lookup=$cookie_S zone=z:1m"): "app-cookie",
     keepalived("persistence_timeout 50"): "source-ip",
     keepalived("lb_algo sh"): "source-ip",
-    ingress(f"{NGINX}affinity", "cookie"): "cookie",
-    ingress(f"{NGINX}upstream-hash-by", "$remote_addr"): "source-ip",
+    ingress(f"{NGINX_ANNOTATION}affinity", "cookie"): "cookie",
+    ingress(f"{NGINX_ANNOTATION}upstream-hash-by", "$remote_addr"): "source-ip",
 }
 LOST = [
     haproxy('cookie "${NOT_SET_HERE}" insert'),
@@ -71,8 +71,8 @@ LOST = [
     f"{SQUID}carp\n",
     ingress("haproxy.org/load-balance", "url_param(room)"),
     ingress("meshlb.io/shared-key", "room"),
-    ingress(f"{NGINX}affinity", "cookie", clusterIP="10.0.0.9"),
-    ingress(f"{NGINX}upstream-hash-by", "$host$remote_user"),
+    ingress(f"{NGINX_ANNOTATION}affinity", "cookie", clusterIP="10.0.0.9"),
+    ingress(f"{NGINX_ANNOTATION}upstream-hash-by", "$host$remote_user"),
     ingress("nginx.org/sticky-cookie-services", "serviceName=a S"),
     ingress("haproxy.org/cookie-persistence", "S"),
     ingress("haproxy-ingress.github.io/affinity", "cookie"),

@@ -4,8 +4,6 @@ import contextlib
 import http.server
 import json
 import math
-import ssl
-import threading
 import time
 from base64 import urlsafe_b64decode
 from collections.abc import Iterator
@@ -29,7 +27,7 @@ from meshlb.net.acme_client import (
 )
 from meshlb.net.tls.made_certificates import new_key
 from tests.fakes.certificates import Authority
-from tests.fakes.servers import Quiet
+from tests.fakes.servers import Quiet, in_thread
 
 Answer = tuple[int, dict[str, str], Any]
 
@@ -96,17 +94,14 @@ class Played:
 @pytest.fixture
 def played(tmp_path: Path) -> Iterator[Played]:
     signer = Authority(tmp_path)
-    files = signer.sign("localhost")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    context = signer.sign("localhost").server_context()
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    with in_thread(server):
         played = Played(f"https://localhost:{server.server_port}", signer)
         yield played
         for client in played.clients:
             client.close()
-        server.shutdown()
 
 
 def problem(kind: str, **more: str) -> dict[str, str]:

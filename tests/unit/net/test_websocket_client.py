@@ -10,6 +10,7 @@ from wsproto.events import AcceptConnection
 from meshlb.net import websocket_client
 from meshlb.net.websocket_client import answered, open_websocket
 from tests.fakes.backends import backends
+from tests.tasks import running_tasks
 
 
 async def test_a_websocket_is_opened_with_the_fields_that_are_given() -> None:
@@ -26,14 +27,13 @@ async def test_a_peer_that_ends_within_the_handshake_is_noticed_at_once() -> Non
         await stream.receive_some()
         await stream.aclose()
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         (listener,) = await nursery.start(partial(trio.serve_tcp, host="127.0.0.1"), end, 0)
         port = listener.socket.getsockname()[1]
         with trio.fail_after(60), pytest.raises(ExceptionGroup) as raised:
             async with open_websocket(f"127.0.0.1:{port}", "/", fields={}, timeout_s=600):
                 pass
         assert raised.group_contains(trio.BrokenResourceError)
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_message_beyond_the_limit_closes_the_websocket(

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from tests.unit.config.samples import SMALLEST
+from tests.unit.config.samples import MINIMAL_WITHOUT_DNS
 
 LOADED = f"""
 import sys
@@ -11,7 +11,7 @@ from pathlib import Path
 sys.modules["rich"] = None  # As `meshlb run` does.
 import meshlb.cli.run, meshlb.lifecycle.process
 from meshlb.config import parse
-parse({SMALLEST!r}, directory=Path("."))
+parse({MINIMAL_WITHOUT_DNS!r}, directory=Path("."))
 print(*sys.modules)
 import meshlb.node.config.pushing, meshlb.node.config.rotations, meshlb.node.values
 from meshlb.lifecycle.startup import ADMIN_API, MONITORING, load

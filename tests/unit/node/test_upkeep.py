@@ -18,6 +18,7 @@ from meshlb.node.upkeep import (
     keep_store,
 )
 from meshlb.store.disk_queue import DiskQueue
+from tests.tasks import running_tasks
 
 
 class Store:
@@ -86,10 +87,9 @@ class Mesh:
 async def kept(store: Store, *, quorate: bool = True) -> AsyncIterator[Mesh]:
     mesh: Any = Mesh(quorate=quorate)
     kept_store: Any = store
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nursery.start_soon(keep_store, kept_store, mesh)
         yield mesh
-        nursery.cancel_scope.cancel()
 
 
 async def until(condition: Callable[[], bool]) -> None:

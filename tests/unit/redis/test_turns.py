@@ -11,6 +11,7 @@ import trio.testing
 from meshlb.redis import turns
 from meshlb.redis.turns import STEPS_PER_TURN, TURN_S_MAX, Pending, TaskPace, Turns
 from tests.runtime.cluster.kit import until
+from tests.tasks import running_tasks
 
 
 class StepLog:
@@ -35,13 +36,10 @@ class StepLog:
 
 async def test_long_work_leaves_others_their_turns_and_keeps_its_order() -> None:
     log, queue = StepLog(), Turns()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(queue.run)
-        nursery.start_soon(log.count_turns)
+    async with running_tasks(queue.run, log.count_turns):
         queue.begin(log.job("long", 10 * STEPS_PER_TURN))
         queue.begin(log.job("short", 1))
         await until(lambda: "short" in log.names)
-        nursery.cancel_scope.cancel()
     assert log.names == ["long"] * 10 * STEPS_PER_TURN + ["short"]
     assert max(Counter(log.turns).values()) <= 2 * STEPS_PER_TURN
 
@@ -70,12 +68,10 @@ async def test_a_step_that_uses_up_the_time_of_a_turn_ends_it() -> None:
     log, queue = StepLog(), Turns()
     queue.begin(use_up_a_turn() for _ in log.job("slow", 4))
     assert len(log.names) == 1
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(queue.run)
+    async with running_tasks(queue.run):
         while not queue.is_idle:
             log.turn += 1
             await trio.lowlevel.checkpoint()
-        nursery.cancel_scope.cancel()
     assert log.turns[1] < log.turns[3], "the remaining steps ran in a single turn"
 
 

@@ -16,7 +16,14 @@ from meshlb.cluster.secrets import ClusterKeys
 from meshlb.store.disk_queue import HUNG_S, WAITERS_MAX, DiskQueue
 from meshlb.store.files import NO_CLUSTER, keyring_file
 from meshlb.wire.codec import encode
-from tests.unit.cluster.saved_state import NEW, NEW_ID, OLD, OVERRIDE, B, GossipingMember
+from tests.unit.cluster.saved_state import (
+    NEW_ID,
+    NEW_SECRET,
+    OLD_SECRET,
+    OVERRIDE,
+    B,
+    GossipingMember,
+)
 
 
 @asynccontextmanager
@@ -65,11 +72,11 @@ async def test_a_hung_disk_holds_back_only_the_report_of_a_keyring(
     mock_clock: MockClock, tmp_path: Path
 ) -> None:
     member, file, reported = GossipingMember(), keyring_file(tmp_path, NO_CLUSTER), []
-    keys = ClusterKeys(B, (OLD,), file=file, wall_ms=lambda: 1, disk=member.overrides.disk)
+    keys = ClusterKeys(B, (OLD_SECRET,), file=file, wall_ms=lambda: 1, disk=member.overrides.disk)
     keys.begin(lambda: None, lambda: reported.append(file.load()))
     with capture_logs() as lines:
         async with busy(member.overrides.disk):
-            keys.install(NEW)
+            keys.install(NEW_SECRET)
             member.broadcast(encode([OVERRIDE]))
             mock_clock.jump(HUNG_S)
             await wait_all_tasks_blocked()

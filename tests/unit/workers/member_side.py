@@ -28,7 +28,7 @@ class Table:
         self.claims.append((proposal, on_done))
 
     async def claim(self, proposal: Proposal) -> Pin:
-        raise AssertionError("a desk has no time to wait")
+        raise AssertionError("the table server must use claim_soon, which does not wait")
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         self.planted.append((proposal, epoch))

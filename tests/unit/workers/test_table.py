@@ -56,188 +56,188 @@ class WorkerSide:
 
 
 def test_a_stored_pin_is_found_until_it_expires() -> None:
-    scene = WorkerSide()
-    assert scene.look_up() is None
-    scene.stored[a_key()] = a_pin(expires_at=NOW + 10)
-    assert scene.look_up() == a_pin(expires_at=NOW + 10)
-    scene.now = NOW + 10
-    assert scene.look_up() is None
-    scene.stored[a_key()] = a_pin("")
-    assert scene.look_up() is None
-    assert scene.said == []
+    worker = WorkerSide()
+    assert worker.look_up() is None
+    worker.stored[a_key()] = a_pin(expires_at=NOW + 10)
+    assert worker.look_up() == a_pin(expires_at=NOW + 10)
+    worker.now = NOW + 10
+    assert worker.look_up() is None
+    worker.stored[a_key()] = a_pin("")
+    assert worker.look_up() is None
+    assert worker.said == []
 
 
 def test_a_claim_is_sent_to_the_member_and_waits_for_its_answer() -> None:
-    scene = WorkerSide()
-    token = scene.claim(moved_from="s3", moved_from_epoch=2)
-    claim = scene.said[-1]
+    worker = WorkerSide()
+    token = worker.claim(moved_from="s3", moved_from_epoch=2)
+    claim = worker.said[-1]
     assert isinstance(claim, Claim)
     assert claim.proposal == a_proposal(a_key(), moved_from="s3", moved_from_epoch=2)
-    assert scene.outcomes == []
-    scene.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
-    assert scene.outcomes == [a_pin("s2")]
+    assert worker.outcomes == []
+    worker.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
+    assert worker.outcomes == [a_pin("s2")]
 
 
 def test_answers_find_their_claims_in_any_order() -> None:
-    scene = WorkerSide()
-    tokens = [scene.claim() for _ in range(3)]
+    worker = WorkerSide()
+    tokens = [worker.claim() for _ in range(3)]
     for token in reversed(tokens):
-        scene.table.receive_answer(ClaimResult(token, a_pin(f"s{token}"), ""))
-    backends = [outcome.backend for outcome in scene.outcomes if isinstance(outcome, Pin)]
+        worker.table.receive_answer(ClaimResult(token, a_pin(f"s{token}"), ""))
+    backends = [outcome.backend for outcome in worker.outcomes if isinstance(outcome, Pin)]
     assert backends == [f"s{token}" for token in reversed(tokens)]
 
 
 async def test_a_task_that_claims_gets_the_pin_or_the_refusal(nursery, autojump_clock) -> None:
-    scene = WorkerSide()
+    worker = WorkerSide()
     results: list[object] = []
 
     async def claim() -> None:
         try:
-            results.append(await scene.table.claim(a_proposal(a_key())))
+            results.append(await worker.table.claim(a_proposal(a_key())))
         except NoQuorumError as error:
             results.append(str(error))
 
     for _ in range(2):
         nursery.start_soon(claim)
     await trio.testing.wait_all_tasks_blocked()
-    first, second = (message.token for message in scene.said if isinstance(message, Claim))
-    scene.table.receive_answer(ClaimResult(first, a_pin(), ""))
-    scene.table.receive_answer(ClaimResult(second, None, "a minority"))
+    first, second = (message.token for message in worker.said if isinstance(message, Claim))
+    worker.table.receive_answer(ClaimResult(first, a_pin(), ""))
+    worker.table.receive_answer(ClaimResult(second, None, "a minority"))
     await trio.testing.wait_all_tasks_blocked()
     assert sorted(map(str, results)) == sorted(map(str, [a_pin(), "a minority"]))
 
 
 def test_too_many_claims_are_refused_at_once(monkeypatch) -> None:
     monkeypatch.setattr(table_module, "CLAIMS_WAITING_MAX", 2)
-    scene = WorkerSide()
+    worker = WorkerSide()
     for _ in range(3):
-        scene.claim()
-    assert len(scene.said) == 2
-    (refusal,) = scene.outcomes
+        worker.claim()
+    assert len(worker.said) == 2
+    (refusal,) = worker.outcomes
     assert isinstance(refusal, NoQuorumError)
-    assert scene.counters.claims_refused == 1
+    assert worker.counters.claims_refused == 1
 
 
 def test_a_stuck_member_means_refused_claims_and_dropped_updates() -> None:
-    scene = WorkerSide()
-    scene.is_stuck = True
-    scene.table.claim_soon(a_proposal(a_key()), scene.outcomes.append)
-    assert isinstance(scene.outcomes[0], NoQuorumError)
-    assert scene.table.create_unclaimed(a_proposal(a_key())).backend == "s1"
-    scene.table.touch(a_key(), a_pin(expires_at=NOW + 1), TTL_S)
-    assert (scene.counters.claims_refused, scene.counters.messages_dropped) == (1, 2)
+    worker = WorkerSide()
+    worker.is_stuck = True
+    worker.table.claim_soon(a_proposal(a_key()), worker.outcomes.append)
+    assert isinstance(worker.outcomes[0], NoQuorumError)
+    assert worker.table.create_unclaimed(a_proposal(a_key())).backend == "s1"
+    worker.table.touch(a_key(), a_pin(expires_at=NOW + 1), TTL_S)
+    assert (worker.counters.claims_refused, worker.counters.messages_dropped) == (1, 2)
 
 
 def test_with_a_large_backlog_only_claims_are_sent() -> None:
-    scene = WorkerSide()
-    scene.waiting_bytes = table_module.UNSENT_BYTES_MAX + 1
-    assert scene.table.create_unclaimed(a_proposal(a_key())).backend == "s1"
-    scene.table.touch(a_key(), a_pin(expires_at=NOW + 1), TTL_S)
-    assert (scene.said, scene.counters.messages_dropped) == ([], 2)
-    scene.claim()
-    assert len(scene.said) == 1
+    worker = WorkerSide()
+    worker.waiting_bytes = table_module.UNSENT_BYTES_MAX + 1
+    assert worker.table.create_unclaimed(a_proposal(a_key())).backend == "s1"
+    worker.table.touch(a_key(), a_pin(expires_at=NOW + 1), TTL_S)
+    assert (worker.said, worker.counters.messages_dropped) == ([], 2)
+    worker.claim()
+    assert len(worker.said) == 1
 
 
 def test_a_pin_that_the_member_does_not_keep_is_followed_for_a_while() -> None:
-    scene = WorkerSide()
-    scene.stored[a_key()] = a_pin("down")
-    token = scene.claim()
-    scene.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
-    assert scene.look_up() == a_pin("s2")
-    scene.now += LOCAL_PIN_S
-    assert scene.look_up() == a_pin("down")
+    worker = WorkerSide()
+    worker.stored[a_key()] = a_pin("down")
+    token = worker.claim()
+    worker.table.receive_answer(ClaimResult(token, a_pin("s2"), ""))
+    assert worker.look_up() == a_pin("s2")
+    worker.now += LOCAL_PIN_S
+    assert worker.look_up() == a_pin("down")
 
 
 def test_a_local_pin_outlasts_a_touch_of_the_stored_pin_as_it_does_in_the_member() -> None:
-    scene = WorkerSide()
-    scene.stored[a_key()] = a_pin("down")
-    scene.table.receive_answer(ClaimResult(scene.claim(), a_pin("s2"), ""))
-    scene.stored[a_key()] = a_pin("down", expires_at=NOW + 9_000)
-    assert scene.look_up() == a_pin("s2")
+    worker = WorkerSide()
+    worker.stored[a_key()] = a_pin("down")
+    worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
+    worker.stored[a_key()] = a_pin("down", expires_at=NOW + 9_000)
+    assert worker.look_up() == a_pin("s2")
 
 
 def test_a_local_pin_is_dropped_when_the_stored_pin_changes() -> None:
-    scene = WorkerSide()
-    scene.stored[a_key()] = a_pin("down")
-    scene.table.receive_answer(ClaimResult(scene.claim(), a_pin("s2"), ""))
-    scene.stored[a_key()] = a_pin("s3", epoch=1)
-    assert scene.look_up() == a_pin("s3", epoch=1)
-    scene.stored[a_key()] = a_pin("down")
-    assert scene.look_up() == a_pin("down")
+    worker = WorkerSide()
+    worker.stored[a_key()] = a_pin("down")
+    worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
+    worker.stored[a_key()] = a_pin("s3", epoch=1)
+    assert worker.look_up() == a_pin("s3", epoch=1)
+    worker.stored[a_key()] = a_pin("down")
+    assert worker.look_up() == a_pin("down")
 
 
 def test_local_pins_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(local_pins, "LOCAL_PINS_MAX", 2)
-    scene = WorkerSide()
+    worker = WorkerSide()
     for number in range(5):
-        scene.table.claim_soon(a_proposal(a_key(number)), scene.outcomes.append)
-        scene.table.receive_answer(ClaimResult(number, a_pin(), ""))
-    assert len(scene.table._local_pins) <= 2
+        worker.table.claim_soon(a_proposal(a_key(number)), worker.outcomes.append)
+        worker.table.receive_answer(ClaimResult(number, a_pin(), ""))
+    assert len(worker.table._local_pins) <= 2
 
 
 def test_while_the_store_cannot_be_written_the_member_is_asked() -> None:
-    scene = WorkerSide()
-    scene.stored[a_key()] = a_pin()
-    scene.is_degraded = True
-    assert scene.look_up() is None
-    scene.table.receive_answer(ClaimResult(scene.claim(), a_pin("s2"), ""))
-    scene.is_degraded = False
-    assert scene.look_up() == a_pin()
+    worker = WorkerSide()
+    worker.stored[a_key()] = a_pin()
+    worker.is_degraded = True
+    assert worker.look_up() is None
+    worker.table.receive_answer(ClaimResult(worker.claim(), a_pin("s2"), ""))
+    worker.is_degraded = False
+    assert worker.look_up() == a_pin()
 
 
 def test_a_minted_pin_is_sent_to_the_member_and_used_at_once() -> None:
-    scene = WorkerSide()
-    pin = scene.table.create_unclaimed(a_proposal(a_key(), max_age_s=60.0))
+    worker = WorkerSide()
+    pin = worker.table.create_unclaimed(a_proposal(a_key(), max_age_s=60.0))
     assert (pin.backend, pin.epoch, pin.expires_at) == ("s1", 0, NOW + 60)
-    (create_unclaimed,) = scene.said
+    (create_unclaimed,) = worker.said
     assert isinstance(create_unclaimed, CreateUnclaimed)
     assert create_unclaimed.proposal == a_proposal(a_key(), max_age_s=60.0)
     assert create_unclaimed.epoch is None
 
 
 def test_a_pin_from_a_cookie_does_not_override_a_newer_stored_one() -> None:
-    scene = WorkerSide()
-    scene.stored[a_key()] = a_pin("s9", epoch=3)
-    assert scene.table.create_unclaimed(a_proposal(a_key()), epoch=2) == a_pin("s9", epoch=3)
-    assert scene.said == []
-    assert scene.table.create_unclaimed(a_proposal(a_key()), epoch=4).epoch == 4
-    assert len(scene.said) == 1
+    worker = WorkerSide()
+    worker.stored[a_key()] = a_pin("s9", epoch=3)
+    assert worker.table.create_unclaimed(a_proposal(a_key()), epoch=2) == a_pin("s9", epoch=3)
+    assert worker.said == []
+    assert worker.table.create_unclaimed(a_proposal(a_key()), epoch=4).epoch == 4
+    assert len(worker.said) == 1
 
 
 def test_repeated_touches_are_sent_once_per_interval() -> None:
-    scene = WorkerSide()
+    worker = WorkerSide()
     pin = a_pin(expires_at=NOW + TTL_S / 2)
     for _ in range(10):
-        scene.table.touch(a_key(), pin, TTL_S)
-    assert scene.said == [Touch(a_key(), "s1", 0, TTL_S)]
-    scene.now += TOUCH_AGAIN_S
-    scene.table.touch(a_key(), pin, TTL_S)
-    assert len(scene.said) == 2
-    scene.table.touch(a_key(), a_pin(expires_at=scene.now + TTL_S), TTL_S)
-    assert len(scene.said) == 2
+        worker.table.touch(a_key(), pin, TTL_S)
+    assert worker.said == [Touch(a_key(), "s1", 0, TTL_S)]
+    worker.now += TOUCH_AGAIN_S
+    worker.table.touch(a_key(), pin, TTL_S)
+    assert len(worker.said) == 2
+    worker.table.touch(a_key(), a_pin(expires_at=worker.now + TTL_S), TTL_S)
+    assert len(worker.said) == 2
 
 
 def test_remembered_touches_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(table_module, "TOUCHED_KEYS_MAX", 3)
-    scene = WorkerSide()
+    worker = WorkerSide()
     for number in range(10):
-        scene.table.touch(a_key(number), a_pin(expires_at=NOW), TTL_S)
-    assert len(scene.table._touched) <= 3
+        worker.table.touch(a_key(number), a_pin(expires_at=NOW), TTL_S)
+    assert len(worker.table._touched) <= 3
 
 
 def test_strict_mode_ignores_provisional_pins() -> None:
-    scene = WorkerSide(is_strict=True)
-    scene.stored[a_key()] = a_pin(rank=Rank.PROVISIONAL)
-    assert scene.look_up() is None
+    worker = WorkerSide(is_strict=True)
+    worker.stored[a_key()] = a_pin(rank=Rank.PROVISIONAL)
+    assert worker.look_up() is None
     with pytest.raises(AssertionError):
-        scene.table.create_unclaimed(a_proposal(a_key()))
+        worker.table.create_unclaimed(a_proposal(a_key()))
 
 
 def test_a_session_that_only_the_member_can_see_is_kept_alive_there() -> None:
-    scene, member = WorkerSide(), MemberSide()
+    worker, member = WorkerSide(), MemberSide()
     member.table.pins = {a_key(): a_pin(epoch=2), endpoint_key(a_key()): a_pin()}
     for _ in range(2):
-        scene.table.touch_unseen(a_key(), 60.0)
-    for message in scene.said:
+        worker.table.touch_unseen(a_key(), 60.0)
+    for message in worker.said:
         member.table_server.handle(message)
     assert member.table.touched == [(key, 60.0) for key in member.table.pins]

@@ -15,6 +15,7 @@ from meshlb.errors import WorkerError
 from meshlb.net.start_progress import StartProgress
 from meshlb.workers import worker_process as process_module
 from meshlb.workers.worker_process import REAP_S, Standby, how
+from tests.tasks import running_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -89,7 +90,7 @@ async def test_workers_outlive_the_process_that_they_were_forked_from() -> None:
 
 async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch) -> None:
     monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.01)
-    async with standing_by() as standby, trio.open_nursery() as nursery:
+    async with standing_by() as standby, running_tasks() as nursery:
         await standby.load()
         before = standby._template
         nursery.start_soon(standby.keep)
@@ -101,20 +102,17 @@ async def test_after_a_crash_workers_are_forked_from_another_process(monkeypatch
         assert before is not None
         while before.is_alive:  # noqa: ASYNC110 - another task ends it
             await trio.sleep(0.01)
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_spare_worker_is_started_in_advance(monkeypatch) -> None:
     monkeypatch.setattr(process_module, "TEMPLATE_CHECK_S", 0.01)
-    async with standing_by() as standby, trio.open_nursery() as nursery:
-        nursery.start_soon(standby.keep)
+    async with standing_by() as standby, running_tasks(standby.keep):
         taken = []
         for _ in range(2):
             while (spare := standby._spare) is None:  # noqa: ASYNC110 - it is another task's
                 await trio.sleep(0.01)
             taken.append(await standby.worker())
             assert taken[-1] is spare
-        nursery.cancel_scope.cancel()
     for process in taken:
         await process.reap()
 

@@ -25,6 +25,7 @@ from meshlb.testbed.judgement import Outages
 from tests.fakes.backends import backends
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
+from tests.tasks import running_tasks
 from tests.unit.cli.drill.conftest import Door
 from tests.unit.testbed.drill_records import report, stayed
 
@@ -219,14 +220,13 @@ async def test_a_websocket_that_is_closed_is_lost_at_once() -> None:
         socket = await request.accept()
         await socket.aclose(1001)
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         server = await nursery.start(serve_websocket, close, "127.0.0.1", 0, None)
         url = httpx.URL(f"http://127.0.0.1:{server.port}")
         with trio.fail_after(60), pytest.raises(ExceptionGroup) as raised:
             async with visit_for(visiting(websocket="/"))(url, DrillSession()) as answer:
                 await answer.stay(3600)
         assert reason_of(raised.value) == "the WebSocket was closed, code 1001"
-        nursery.cancel_scope.cancel()
 
 
 @MANNERS
@@ -254,7 +254,7 @@ async def test_a_node_that_is_named_by_its_address_is_checked_for_the_name_of_th
                 with suppress(trio.BrokenResourceError):
                     await answer(await listener.accept())
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         url = f"https://127.0.0.1:{await nursery.start(serve)}/"
         refused = await visit_once(visiting(websocket=websocket), url)
         assert refused.startswith("its certificate was rejected: IP address mismatch")
@@ -262,4 +262,3 @@ async def test_a_node_that_is_named_by_its_address_is_checked_for_the_name_of_th
         assert answered == ("status 404" if websocket else "")
         (head,) = heads
         assert b"host: shop.example\r\n" in head.lower()
-        nursery.cancel_scope.cancel()

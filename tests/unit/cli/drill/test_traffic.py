@@ -27,6 +27,7 @@ from meshlb.cli.drill.traffic.visit import (
 )
 from meshlb.cli.drill.traffic.web import media_type_of
 from tests.fakes.soap import SOAP_12, envelope
+from tests.tasks import running_tasks
 
 (DESTINATION,) = parse_urls(["tcp://control.example:80"])
 LOST, WRONG = "the connection was lost", "a response that does not match --expect"
@@ -39,7 +40,7 @@ async def results(scheme: str, serve: Any, *, visits: int = 1, **options: Any) -
     options.setdefault("timeout_s", 60)
     visit, session = visit_for(DrillOptions(urls=urls, **options)), DrillSession()
     found = []
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         await nursery.start(trio.serve_listeners, serve, [listener])
         for _ in range(visits):
             try:
@@ -48,7 +49,6 @@ async def results(scheme: str, serve: Any, *, visits: int = 1, **options: Any) -
                 found.append(response.backend)
             except* FAILURES as failures:
                 found.append(reason_of(failures))
-        nursery.cancel_scope.cancel()
     return found
 
 

@@ -12,6 +12,14 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.views import RemainderView
 
 
+def skip_sleeps(monkeypatch) -> list[float]:
+    """Make `time.sleep` advance the clock at once; return the list of its durations."""
+    pauses: list[float] = []
+    monkeypatch.setattr(time, "sleep", pauses.append)
+    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    return pauses
+
+
 def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:
     served = [{"a": 100, "b": 50}, {"a": 101}, {"a": 3, "b": 57, "c": 900}, {"a": 5, "c": 901}]
     answers = ({node: {"s1": Tally(n)} for node, n in each.items()} for each in served)
@@ -40,9 +48,7 @@ def test_only_growth_counts_through_silence_restarts_and_new_nodes() -> None:
     ],
 )
 def test_neither_haste_nor_an_excuse_hides_failures(monkeypatch, new, old, expected) -> None:
-    pauses: list[float] = []
-    monkeypatch.setattr(time, "sleep", pauses.append)
-    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    pauses = skip_sleeps(monkeypatch)
 
     def results(pool):
         seen = new if sum(pauses) > HANG_SHOWS_S - 1 else new._replace(waiting=0)
@@ -102,9 +108,7 @@ def test_a_very_short_past_stops_only_a_bad_release(monkeypatch, now, expected) 
 
 
 def outcome_of(monkeypatch, ever: Tally, before: Tally, new: Tally, old: Tally) -> str:
-    pauses: list[float] = []
-    monkeypatch.setattr(time, "sleep", pauses.append)
-    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    skip_sleeps(monkeypatch)
     rates = {"s1": before, "s2": before}
     totals = dict.fromkeys(rates, ever)
 
@@ -152,9 +156,7 @@ def test_excused_refusals_of_the_old_release_do_not_hide_those_of_the_new_one(mo
 
 
 def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
-    pauses: list[float] = []
-    monkeypatch.setattr(time, "sleep", pauses.append)
-    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    pauses = skip_sleeps(monkeypatch)
     totals, moved_at = dict.fromkeys(("s1", "s2"), summed([WELL] * 1_000)), None
 
     def results(pool):
@@ -194,9 +196,7 @@ def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
 def test_one_burst_of_moved_websockets_may_be_a_little_slow(
     monkeypatch, clients, websockets, took_ms, has_moved, expected
 ):
-    pauses: list[float] = []
-    monkeypatch.setattr(time, "sleep", pauses.append)
-    monkeypatch.setattr(time, "monotonic", lambda: sum(pauses))
+    skip_sleeps(monkeypatch)
     counts = {"s2": Tally(60, timed=60, time_us=60 * 80_000, websockets=60)}
     cluster = SimpleNamespace(results=lambda _: ({"a": dict(counts)}, ""), backends=lambda _: {})
     narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)

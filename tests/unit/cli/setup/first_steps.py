@@ -12,5 +12,6 @@ INIT = ("--address", "10.0.0.1", "--backend", "10.0.1.1:9001", "--backend", "10.
 
 
 def made_files(folder: Path) -> dict[str, bytes]:
+    """Run `meshlb make-ca` in `folder`; return the contents of its files, by name."""
     make_ca.main(["--folder", str(folder)], standalone_mode=False)
     return {each.name: each.read_bytes() for each in folder.iterdir()}

@@ -1,8 +1,10 @@
 """A member adds the floating addresses that voters lease to it, and announces them by ARP.
 
-The member under test is "a". Its fakes append what it does to one list, `actions`:
-- ("add", "remove", "announce" or "probe", address, interface); adding it again renews an address;
-- (topic, message, receiver), for a lease request, a voter's reply, or its history of addresses.
+The member under test is "a". Its fakes record everything that it does, in order, in `actions`:
+- `(verb, address, interface index)` for a step on the network. The verb is "add", "remove",
+  "announce" or "probe". The member renews an address by adding it again.
+- `(topic, message, receiver)` for a message to a peer. The topic is `REQUEST` (it asks for a
+  lease), `REPLY` (it answers as a voter) or `HISTORY` (it reports its history of addresses).
 """
 
 from contextlib import asynccontextmanager
@@ -223,13 +225,11 @@ async def test_a_voter_records_a_lease_in_its_snapshot_before_answering(autojump
             heard.append((message.addresses, read_snapshot(member.cleanup.left).leases))
 
     member.mesh.post = post
-    async with trio.open_nursery() as nursery:
-        member.serves = False
-        nursery.start_soon(member.floating.run)
+    member.serves = False
+    async with running_tasks(member.floating.run):
         await trio.sleep(2 * LEASE_S)
         member.floating.receive_question("b", peer_request(sought=(VIP,), able=(VIP,)))
         assert heard == [((VIP,), {VIP: 2})]
-        nursery.cancel_scope.cancel()
     member.floating.close()
     assert read_snapshot(member.cleanup.found).leases == {VIP: 2}, (
         "the next process finds it, however this one ends"

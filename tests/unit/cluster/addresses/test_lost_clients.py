@@ -17,6 +17,7 @@ from meshlb.cluster.addresses.lost_clients import (
     LostClients,
 )
 from tests.fakes.mesh import FakeMesh
+from tests.tasks import running_tasks
 
 X, Y = "10.0.0.101", "10.0.0.102"
 
@@ -78,12 +79,16 @@ class Cluster:
 
 @contextlib.asynccontextmanager
 async def running(cluster):
-    async with trio.open_nursery() as nursery:
-        for member in cluster.members.values():
-            nursery.start_soon(member.run)
+    async with running_tasks(*(member.run for member in cluster.members.values())):
         await trio.testing.wait_all_tasks_blocked()
         yield
-        nursery.cancel_scope.cancel()
+
+
+async def serve_one_client_at_a(cluster):
+    """Give "a" the address X and a client there, and wait until it has reported the client."""
+    cluster.move(X, "a")
+    cluster.there["a"] = {connection(1)}
+    await trio.sleep(2 * CONNECTIONS_POLL_S)
 
 
 async def test_the_next_holder_tickles_the_clients_of_a_lost_member(autojump_clock):
@@ -112,9 +117,7 @@ async def test_clients_are_remembered_until_they_have_been_tickled(
 ):
     cluster = Cluster("a", "b")
     async with running(cluster):
-        cluster.move(X, "a")
-        cluster.there["a"] = {connection(1)}
-        await trio.sleep(2 * CONNECTIONS_POLL_S)
+        await serve_one_client_at_a(cluster)
         cluster.fault = OSError("cannot assign requested address")
         cluster.move(X, "b")
         await trio.sleep(0.5)
@@ -144,16 +147,12 @@ async def test_a_connection_that_this_machine_has_is_left_alone(autojump_clock):
 async def test_a_member_that_regains_its_address_does_not_tickle_its_own_clients(autojump_clock):
     cluster = Cluster("a", "b")
     async with running(cluster):
-        cluster.move(X, "a")
-        cluster.there["a"] = {connection(1)}
-        await trio.sleep(2 * CONNECTIONS_POLL_S)
+        await serve_one_client_at_a(cluster)
         cluster.members["a"] = cluster._make("a")  # The next process.
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cluster.members["a"].run)
+        async with running_tasks(cluster.members["a"].run):
             await trio.sleep(0.1)
             cluster.move(X, "a")
             await trio.sleep(5.0)
-            nursery.cancel_scope.cancel()
     assert cluster.heard == []
 
 
@@ -162,9 +161,7 @@ async def test_only_changes_are_broadcast_and_a_reconnected_member_gets_the_full
 ):
     cluster = Cluster("a", "b")
     async with running(cluster):
-        cluster.move(X, "a")
-        cluster.there["a"] = {connection(1)}
-        await trio.sleep(2 * CONNECTIONS_POLL_S)
+        await serve_one_client_at_a(cluster)
         cluster.posted.clear()
         await trio.sleep(5 * CONNECTIONS_POLL_S)
         assert cluster.posted == [], "nothing has changed"
@@ -182,9 +179,7 @@ async def test_only_changes_are_broadcast_and_a_reconnected_member_gets_the_full
 async def test_connections_that_end_with_an_address_move_are_still_tickled(autojump_clock):
     cluster = Cluster("a", "b")
     async with running(cluster):
-        cluster.move(X, "a")
-        cluster.there["a"] = {connection(1)}
-        await trio.sleep(2 * CONNECTIONS_POLL_S)
+        await serve_one_client_at_a(cluster)
         cluster.move(X, None)
         cluster.there["a"] = set()
         await trio.sleep(3 * CONNECTIONS_POLL_S)

@@ -15,10 +15,6 @@ A, B = NodeName("a"), NodeName("b")
 OURS, THEIRS = BootId(1), BootId(2)
 
 
-def key(number: int) -> SessionKey:
-    return SessionKey(number.to_bytes(16, "big"))
-
-
 def pin(backend: str = "s1", *, stamp_ms: int = 1) -> Pin:
     return a_pin(backend, stamp_ms=stamp_ms, claimer=A, expires_at=1_000.0)
 

@@ -1,4 +1,4 @@
-"""The replicated pins of one node, whose turns the test runs."""
+"""The replicated pins of one node, whose event loop the test runs by hand."""
 
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.core.membership.events import ViewChanged
@@ -11,7 +11,7 @@ from tests.fakes.pins import NOW, DictStore
 
 
 class SteppedNode:
-    """Store and streams of one node that stands between turns."""
+    """A node's store and streams. It handles its input only when a test calls `turns.run_once`."""
 
     def __init__(self) -> None:
         self.pins = DictStore()
@@ -34,4 +34,4 @@ class SteppedNode:
         return [B]
 
     def flush(self) -> None:
-        """Nothing waits here."""
+        """Do nothing, because `send` does not buffer."""

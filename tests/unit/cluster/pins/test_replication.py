@@ -15,7 +15,8 @@ from meshlb.cluster.pins.replication import (
 from meshlb.core.pins.pin import record_from_pin
 from meshlb.model import BootId, NodeName, SessionKey
 from meshlb.wire.messages import Delta, DeltaAck, PullChunk, PullRequest, Rank, ViewMarker
-from tests.unit.cluster.pins.replicator import OURS, THEIRS, A, B, Replicator, key, pin
+from tests.fakes.pins import a_key
+from tests.unit.cluster.pins.replicator import OURS, THEIRS, A, B, Replicator, pin
 
 MANY = PEERS_AT_ONCE_MAX + 1
 
@@ -38,7 +39,7 @@ def test_among_many_peers_the_log_goes_out_in_fewer_frames_and_never_behind_a_me
     rig.sent.clear()
 
     for number in range(3):
-        rig.replication.append(key(number), pin())
+        rig.replication.append(a_key(number), pin())
         rig.replication.flush(peers, table_now=10.0 + number * GATHER_S / 10, addressed=(first,))
     assert [type(message) for message in rig.said(first)] == [Delta, Delta, Delta]
     assert [type(message) for message in rig.said(second)] == [Delta]
@@ -48,7 +49,7 @@ def test_among_many_peers_the_log_goes_out_in_fewer_frames_and_never_behind_a_me
     assert rig.said(first) == []
     (delta,) = rig.said(second)
     assert isinstance(delta, Delta)
-    assert [record.key for record in delta.pins] == [key(1), key(2)]
+    assert [record.key for record in delta.pins] == [a_key(1), a_key(2)]
     assert rig.replication.next_deadline() == math.inf
 
 
@@ -76,7 +77,7 @@ def test_deltas_are_coalesced_only_among_many_peers(
 def test_a_new_stream_among_many_is_fed_at_once() -> None:
     rig, peers = Replicator(), [NodeName(f"p{number}") for number in range(MANY)]
     late = peers[-1]
-    rig.replication.append(key(1), pin())
+    rig.replication.append(a_key(1), pin())
     rig.replication.flush(peers, table_now=10.0)
     rig.replication.opened(late)
     rig.replication.acked(late, DeltaAck(BootId(0), 0))
@@ -86,22 +87,22 @@ def test_a_new_stream_among_many_is_fed_at_once() -> None:
 
 
 def test_nothing_is_sent_before_the_peer_has_said_where_it_is(rig: Replicator) -> None:
-    rig.replication.append(key(1), pin())
+    rig.replication.append(a_key(1), pin())
     assert rig.flush(A) == []
     assert rig.said(A) == []
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
     assert rig.flush(A) == [A]
     (delta,) = rig.said(A)
     assert isinstance(delta, Delta)
-    assert [record.key for record in delta.pins] == [key(1)]
+    assert [record.key for record in delta.pins] == [a_key(1)]
 
 
 def test_only_a_member_that_leaves_asks_for_acknowledgements(rig: Replicator) -> None:
-    rig.replication.append(key(1), pin())
+    rig.replication.append(a_key(1), pin())
     rig.replication.acked(A, DeltaAck(OURS, 0))
     rig.flush(A)
     rig.replication.ask_for_acks()
-    rig.replication.append(key(2), pin())
+    rig.replication.append(a_key(2), pin())
     rig.flush(A)
     sent = [(each.after_seq, each.upto_seq, each.wants_ack) for each in rig.said(A)]
     assert sent == [(0, 1, False), (1, 1, True), (1, 2, True)]
@@ -123,7 +124,7 @@ def test_an_empty_delta_is_acknowledged_at_once(rig: Replicator) -> None:
 
 def test_a_new_stream_goes_on_where_the_peer_is(rig: Replicator) -> None:
     for number in range(3):
-        rig.replication.append(key(number), pin())
+        rig.replication.append(a_key(number), pin())
     rig.replication.acked(A, DeltaAck(OURS, 2))
     rig.flush(A)
     (delta,) = rig.said(A)
@@ -212,7 +213,7 @@ def test_a_comparison_is_as_good_as_a_pull_and_stalls_like_one(rig: Replicator) 
 
 @pytest.mark.parametrize("way", ["pull", "compare"])
 def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Replicator, way: str) -> None:
-    rig.table.update((key(number), pin()) for number in range(FEW_PINS))
+    rig.table.update((a_key(number), pin()) for number in range(FEW_PINS))
     for times, may_compare in [(1, True), (2, True), (4, False), (8, False), (8, False), (1, True)]:
         if times == 1:  # A success ends both.
             rig.replication.compare(A, is_synced=True, now=0.0)
@@ -227,7 +228,7 @@ def test_a_large_table_waits_longer_and_takes_chunks_last(rig: Replicator, way: 
 
 
 def test_a_comparison_that_somebody_else_began_ends_no_pull(rig: Replicator) -> None:
-    """It did, and with a copy half taken in the node died of the next one."""
+    """It once did: a half-received copy stayed open, and the next copy crashed the node."""
     rig.replication.pull(A, is_synced=True, now=0.0)
     assert rig.replication.compared(A) == []
     assert rig.replication.pulling_from == A
@@ -252,9 +253,9 @@ def test_a_pull_ends_with_its_stream_or_when_it_stalls(rig: Replicator) -> None:
 def test_pins_missing_from_a_pulled_table_are_replicated(rig: Replicator) -> None:
     """Pins from this node's disk that nobody else remembers."""
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
-    rig.table = {key(n): pin() for n in range(6)}
-    rig.table[key(2)] = pin("newer", stamp_ms=0)
-    theirs = [record_from_pin(key(n), pin(), now=0.0) for n in (1, 2, 3)]
+    rig.table = {a_key(n): pin() for n in range(6)}
+    rig.table[a_key(2)] = pin("newer", stamp_ms=0)
+    theirs = [record_from_pin(a_key(n), pin(), now=0.0) for n in (1, 2, 3)]
     theirs[0] = replace(theirs[0], expires_in_ms=1)
     rig.replication.pull(A, is_synced=True, now=0.0)
     rig.said(A)
@@ -263,7 +264,7 @@ def test_pins_missing_from_a_pulled_table_are_replicated(rig: Replicator) -> Non
     rig.replication.chunk_merged(A, PullChunk(1, (), True), 0.0)
     rig.flush(A)
     told = [record.key for m in rig.said(A) if isinstance(m, Delta) for record in m.pins]
-    assert told == [key(0), key(2), key(4), key(5)]
+    assert told == [a_key(0), a_key(2), a_key(4), a_key(5)]
 
 
 def test_after_a_pull_expired_pins_are_not_replicated_but_newly_agreed_ones_are(
@@ -271,15 +272,15 @@ def test_after_a_pull_expired_pins_are_not_replicated_but_newly_agreed_ones_are(
 ) -> None:
     """Nobody takes what is over, so it would be told anew with each pull, for ever."""
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
-    rig.table = {key(1): pin(), key(2): replace(pin(), expires_at=5_000.0)}
+    rig.table = {a_key(1): pin(), a_key(2): replace(pin(), expires_at=5_000.0)}
     provisional = replace(pin(), rank=Rank.PROVISIONAL, expires_at=5_000.0)
     rig.replication.pull(A, is_synced=True, now=2_000.0)
     rig.said(A)
-    chunk = PullChunk(1, (record_from_pin(key(2), provisional, now=2_000.0),), False)
+    chunk = PullChunk(1, (record_from_pin(a_key(2), provisional, now=2_000.0),), False)
     rig.replication.chunk_merged(A, chunk, 2_000.0)
     rig.flush(A)
     told = [record.key for m in rig.said(A) if isinstance(m, Delta) for record in m.pins]
-    assert told == [key(2)]
+    assert told == [a_key(2)]
 
 
 def test_a_node_away_longer_than_tombstones_last_drops_pins_that_others_deleted(
@@ -289,30 +290,34 @@ def test_a_node_away_longer_than_tombstones_last_drops_pins_that_others_deleted(
     stale: list[SessionKey] = []
     rig.replication.on_stale = lambda key, pin: stale.append(key)
     rig.replication.away_since_ms = 100
-    rig.table = {key(1): pin(stamp_ms=50), key(2): pin(stamp_ms=50), key(3): pin(stamp_ms=200)}
+    rig.table = {
+        a_key(1): pin(stamp_ms=50),
+        a_key(2): pin(stamp_ms=50),
+        a_key(3): pin(stamp_ms=200),
+    }
     rig.replication.back_since_ms = 190
-    rig.table |= {key(4): pin(stamp_ms=150), key(5): pin(stamp_ms=3_600_000)}  # By fast clocks.
-    theirs = (record_from_pin(key(2), pin(stamp_ms=50), now=0.0),)
+    rig.table |= {a_key(4): pin(stamp_ms=150), a_key(5): pin(stamp_ms=3_600_000)}  # By fast clocks.
+    theirs = (record_from_pin(a_key(2), pin(stamp_ms=50), now=0.0),)
     rig.replication.pull(A, is_synced=True, now=0.0)
     rig.said(A)
     rig.replication.chunk_merged(A, PullChunk(1, theirs, False), 0.0)
     rig.replication.chunk_merged(A, PullChunk(1, (), True), 0.0)
-    assert stale == [key(1), key(4), key(5)]
+    assert stale == [a_key(1), a_key(4), a_key(5)]
     rig.flush(A)
     told = [record.key for m in rig.said(A) if isinstance(m, Delta) for record in m.pins]
-    assert told == [key(3)], "what it made since is news"
+    assert told == [a_key(3)], "what it made since is news"
     assert rig.replication.away_since_ms is None
 
 
 def test_where_nobody_is_in_sync_nothing_is_dropped(rig: Replicator) -> None:
     rig.replication.acked(A, DeltaAck(BootId(0), 0))
     rig.replication.away_since_ms = 100
-    rig.table = {key(1): pin(stamp_ms=50)}
+    rig.table = {a_key(1): pin(stamp_ms=50)}
     rig.replication.pull(A, is_synced=False, now=0.0)
     rig.said(A)
     rig.replication.chunk_merged(A, PullChunk(1, (), True), 0.0)
     rig.flush(A)
     (delta,) = rig.said(A)
     assert isinstance(delta, Delta)
-    assert [record.key for record in delta.pins] == [key(1)]
+    assert [record.key for record in delta.pins] == [a_key(1)]
     assert rig.replication.away_since_ms == 100

@@ -22,6 +22,7 @@ from meshlb.net.reactor import Reactor
 from meshlb.store.values.lmdb_values import LmdbValues
 from meshlb.wire.values import Voter
 from tests.fakes.records import KEYRING
+from tests.tasks import running_tasks
 
 VOTERS = tuple(Voter(NodeName(name), store) for store, name in enumerate("abc", 1))
 NOW_MS = 1_000
@@ -75,9 +76,7 @@ async def two_of_three(folder: Path) -> AsyncIterator[tuple[Member, Member]]:
         stores = [stack.enter_context(closing(LmdbValues(folder / it, KEYRING))) for it in "ab"]
         a, b = (Member(*it, loop, JobThread(reactor)) for it in zip(VOTERS, stores, strict=False))
         a.peer, b.peer = b, a
-        async with trio.open_nursery() as nursery:
-            for run in (reactor.run, loop.run, a.values.run, b.values.run):
-                nursery.start_soon(run)
+        async with running_tasks(reactor.run, loop.run, a.values.run, b.values.run):
             for each in (a, b):
                 live = frozenset((a.name, b.name))
                 each.values.receive(MembersChanged(live, 3, may_found=False, has_majority=True))
@@ -87,7 +86,6 @@ async def two_of_three(folder: Path) -> AsyncIterator[tuple[Member, Member]]:
                 if all(it.values.machine.has_all and it.values.is_lasting for it in (a, b)):
                     break
             yield a, b
-            nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("is_guess", [False, True])

@@ -24,13 +24,11 @@ from meshlb.errors import ConfigError
 from meshlb.net.tls.resumption_trial import connect
 from tests.fakes.certificates import BOTH_ROLES, DAY, Authority, Files
 from tests.memory import sparse_file
-from tests.unit.config.samples import tls_cluster_file
+from tests.unit.config.samples import faults_of, tls_cluster_file
 
 
 def faults(authority: Authority, files: Files, /, **options: Any) -> list[str]:
-    with pytest.raises(ConfigError) as caught:
-        parse(tls_cluster_file(files, authority.ca, **options), directory=authority.directory)
-    return list(caught.value.faults)
+    return faults_of(tls_cluster_file(files, authority.ca, **options), authority.directory)
 
 
 def test_files_that_fit_are_good(authority: Authority) -> None:

@@ -3,13 +3,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config import parse
-from meshlb.errors import ConfigError
-
-
-def faults_of(text: str) -> list[str]:
-    with pytest.raises(ConfigError) as caught:
-        parse(text, directory=Path("/nowhere"))
-    return caught.value.faults
+from tests.unit.config.samples import faults_of
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.config.loader import parse
-from meshlb.errors import ConfigError
+from tests.unit.config.samples import faults_of
 
 FILE = """
 [[listener]]
@@ -38,6 +38,5 @@ def test_a_key_names_one_or_more_statuses() -> None:
     ],
 )
 def test_a_fault_names_the_entry(table, fault) -> None:
-    with pytest.raises(ConfigError) as caught:
-        parse(FILE.format(table), directory=Path())
-    assert caught.value.faults[0].startswith("listener[0].headers.set_on_status" + fault)
+    faults = faults_of(FILE.format(table), Path())
+    assert faults[0].startswith("listener[0].headers.set_on_status" + fault)

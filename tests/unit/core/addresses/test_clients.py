@@ -73,9 +73,11 @@ def test_clients_beyond_the_limit_are_reported_once_there_is_room(monkeypatch):
 
 @pytest.mark.parametrize(("address", "bytes_each"), [(X, 8), (SIX, 20)])
 def test_payloads_fit_a_broadcast_and_cost_few_bytes_a_client(address, bytes_each):
-    come = [connection(number, address) for number in range(5_000)]
-    gone = [connection(number, address) for number in range(5_000, 8_000)]
-    told = pages(address, ClientReportChanges([*come, connection(1, Y)], gone), is_snapshot=True)
+    opened = [connection(number, address) for number in range(5_000)]
+    closed = [connection(number, address) for number in range(5_000, 8_000)]
+    told = pages(
+        address, ClientReportChanges([*opened, connection(1, Y)], closed), is_snapshot=True
+    )
     payloads = [*map(PayloadCodec(ClientReport).pack, told)]
     assert max(map(len, payloads)) <= PAYLOAD_BYTES_MAX
     assert sum(map(len, payloads)) < 8_000 * (bytes_each + 0.1)
@@ -146,8 +148,8 @@ def test_remembered_clients_per_member_are_bounded(monkeypatch):
     monkeypatch.setattr(clients, "CLIENTS_MAX", 1_000)
     others = OthersClients([X])
     for start in range(0, 10_000, 100):
-        come = [connection(number) for number in range(start, start + 100)]
-        [told] = pages(X, ClientReportChanges(come, []))
+        opened = [connection(number) for number in range(start, start + 100)]
+        [told] = pages(X, ClientReportChanges(opened, []))
         others.receive("b", told, 0.0)
         assert others.count <= 2_000
     assert len(others.at(X)) >= 1_000
@@ -155,8 +157,8 @@ def test_remembered_clients_per_member_are_bounded(monkeypatch):
 
 def test_a_malformed_or_foreign_client_report_changes_nothing():
     others = OthersClients([X, SIX])
-    for address, come, gone in ((X, bytes(7), b""), (SIX, b"", bytes(8))):
+    for address, opened, closed in ((X, bytes(7), b""), (SIX, b"", bytes(8))):
         with pytest.raises(ValueError, match="list of clients is truncated"):
-            others.receive("b", ClientReport(address, True, come, gone), 0.0)
+            others.receive("b", ClientReport(address, True, opened, closed), 0.0)
     others.receive("b", ClientReport(Y, True, bytes(8), b""), 0.0)
     assert others.count == 0, "nor does an address that this member cannot have"

@@ -76,8 +76,8 @@ def pin_of(backend: str, *, epoch: int = 0, expires_at: float = NOW + 1_200) -> 
     return a_pin(backend, by=KeySource.COOKIE, epoch=epoch, stamp_ms=1, expires_at=expires_at)
 
 
-class World:
-    """A chooser, and everything that it looks at."""
+class FakePool:
+    """A real chooser, with three fake backends and a fake stick table."""
 
     def __init__(
         self, *rules: KeyRule, balance: str = "round-robin", takes_connections: bool = False
@@ -124,14 +124,14 @@ def cookie_field(decision: Decision[Backend]) -> bytes:
     return b"Cookie: MESHLB=" + decision.cookie
 
 
-def name(decision: Decision[Backend]) -> str | None:
+def backend_name(decision: Decision[Backend]) -> str | None:
     return decision.backend and decision.backend.name
 
 
-def issue(world: World, backend: str, lines: bytes = b"", **said: bytes) -> SessionKey:
+def issue(pool: FakePool, backend: str, lines: bytes = b"", **said: bytes) -> SessionKey:
     """Let `backend` issue a session id, and pin it."""
-    [learnt] = world.chooser.learn(lines, world.backends[backend], NOW, said)
-    world.table.pins[learnt.key] = replace(pin_of(backend), by=learnt.by)
+    [learnt] = pool.chooser.learn(lines, pool.backends[backend], NOW, said)
+    pool.table.pins[learnt.key] = replace(pin_of(backend), by=learnt.by)
     return learnt.key
 
 

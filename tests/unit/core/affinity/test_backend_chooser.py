@@ -23,214 +23,218 @@ from tests.unit.core.affinity.chooser import (
     SECRET,
     SET_SID,
     Backend,
+    FakePool,
     Table,
-    World,
+    backend_name,
     cookie_field,
     issue,
-    name,
     pin_of,
 )
 
 
 def test_without_rules_a_request_is_balanced_and_nothing_is_kept():
-    world = World()
-    decisions = [world.ask() for _ in range(4)]
-    assert [name(d) for d in decisions] == ["s1", "s2", "s3", "s1"]
+    pool = FakePool()
+    decisions = [pool.ask() for _ in range(4)]
+    assert [backend_name(d) for d in decisions] == ["s1", "s2", "s3", "s1"]
     assert all((d.rule, d.key, d.pin, d.proposal, d.cookie) == (None,) * 5 for d in decisions)
-    assert world.table.pins == {}
+    assert pool.table.pins == {}
 
 
 def test_a_preferred_backend_is_used_unless_a_pin_overrides_it():
-    world = World(HEADER, COOKIE)
-    near = world.backends["s3"]
+    pool = FakePool(HEADER, COOKIE)
+    near = pool.backends["s3"]
 
     def ask(*fields: bytes) -> Decision[Backend]:
         head = b"\r\n".join((b"GET / HTTP/1.1", b"Host: shop", *fields)) + b"\r\n\r\n"
-        return world.chooser.route_favouring(near, world.parser.parse(head), b"192.0.2.1", NOW)
+        return pool.chooser.route_favouring(near, pool.parser.parse(head), b"192.0.2.1", NOW)
 
-    known = world.ask()
-    assert [name(ask()), name(ask()), name(ask(cookie_field(known)))] == ["s3", "s3", "s1"]
+    known = pool.ask()
+    assert [backend_name(ask()), backend_name(ask()), backend_name(ask(cookie_field(known)))] == [
+        "s3",
+        "s3",
+        "s1",
+    ]
     assert ask(b"X-Key: k").proposal.backend == "s3"
-    assert name(world.ask()) == "s2"
+    assert backend_name(pool.ask()) == "s2"
     near.takes_new = False
-    assert name(ask()) != "s3"
-    near.takes_new, world.backends["s3"] = True, Backend(BackendName("s3"))
+    assert backend_name(ask()) != "s3"
+    near.takes_new, pool.backends["s3"] = True, Backend(BackendName("s3"))
     assert ask().backend is not near
 
 
 def test_in_strict_mode_a_minted_key_is_claimed_and_gets_its_cookie_once_it_is_agreed_on():
-    world = World(COOKIE)
-    world.table.is_strict = True
-    decision = world.ask()
+    pool = FakePool(COOKIE)
+    pool.table.is_strict = True
+    decision = pool.ask()
     assert (decision.backend, decision.cookie, decision.minted) == (None, None, False)
-    assert world.table.pins == {}
+    assert pool.table.pins == {}
     assert decision.proposal.backend == "s1"
-    world.settled(decision, pin_of("s2"))
-    assert name(decision) == "s2"
-    opened = world.sealer.open(decision.cookie)
+    pool.settled(decision, pin_of("s2"))
+    assert backend_name(decision) == "s2"
+    opened = pool.sealer.open(decision.cookie)
     assert (opened.key, opened.backend, opened.made_at) == (decision.key, "s2", NOW)
 
 
 def test_in_strict_mode_a_returned_cookie_is_followed_without_a_claim():
-    world = World(COOKIE)
-    first = world.ask()
-    world.table.is_strict = True
-    world.table.pins.clear()
-    again = world.ask(cookie_field(first))
-    assert (again.proposal, name(again)) == (None, "s1")
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.table.is_strict = True
+    pool.table.pins.clear()
+    again = pool.ask(cookie_field(first))
+    assert (again.proposal, backend_name(again)) == (None, "s1")
 
 
 def test_a_client_without_a_cookie_gets_one_at_once_and_leaves_no_pin():
-    world = World(COOKIE)
-    first, second = world.ask(), world.ask()
-    assert (name(first), name(second)) == ("s1", "s2")
+    pool = FakePool(COOKIE)
+    first, second = pool.ask(), pool.ask()
+    assert (backend_name(first), backend_name(second)) == ("s1", "s2")
     assert first.key != second.key
     assert first.minted
     assert first.proposal is None
-    assert world.table.pins == {}
-    opened = world.sealer.open(first.cookie)
+    assert pool.table.pins == {}
+    opened = pool.sealer.open(first.cookie)
     assert (opened.key, opened.backend, opened.epoch) == (first.key, "s1", 0)
     assert (opened.made_at, opened.refreshed_at) == (NOW, NOW)
 
 
 def test_a_cookie_is_followed_and_its_pin_touched_only_when_it_is_worth_it():
-    world = World(COOKIE)
-    first = world.ask()
-    again = world.ask(cookie_field(first))
-    assert (name(again), again.pin.backend, again.cookie) == ("s1", "s1", None)
-    assert world.table.pins == {first.key: again.pin}
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    again = pool.ask(cookie_field(first))
+    assert (backend_name(again), again.pin.backend, again.cookie) == ("s1", "s1", None)
+    assert pool.table.pins == {first.key: again.pin}
     assert not again.minted
-    assert world.table.touched == []
-    world.ask(cookie_field(first), now=NOW + 700)
-    assert world.table.touched == [first.key]
+    assert pool.table.touched == []
+    pool.ask(cookie_field(first), now=NOW + 700)
+    assert pool.table.touched == [first.key]
 
 
 def test_a_cookie_in_use_is_sealed_again_so_that_it_outlives_its_ttl():
-    world = World(COOKIE)
-    field, due = cookie_field(world.ask()), NOW + COOKIE.reseal_s
-    assert world.ask(field, now=due).cookie is None, "expected no new cookie before it is due"
-    cookie = world.ask(field, now=due + 1).cookie
+    pool = FakePool(COOKIE)
+    field, due = cookie_field(pool.ask()), NOW + COOKIE.reseal_s
+    assert pool.ask(field, now=due).cookie is None, "expected no new cookie before it is due"
+    cookie = pool.ask(field, now=due + 1).cookie
     assert cookie is not None, "expected a cookie with the time of this request, got none"
-    opened = world.sealer.open(cookie)
+    opened = pool.sealer.open(cookie)
     assert (opened.backend, opened.made_at, opened.refreshed_at) == ("s1", NOW, due + 1)
 
 
 def test_renewing_touches_a_live_pin_and_does_not_restore_a_lost_one():
-    world = World(COOKIE)
-    decision = world.ask(cookie_field(world.ask()))
-    world.chooser.renew(decision, NOW)
-    assert world.table.touched == []
-    world.chooser.renew(decision, NOW + 700)
-    assert world.table.touched == [decision.key]
-    world.table.pins.clear()
-    world.chooser.renew(decision, NOW + 800)
-    World().chooser.renew(World().ask(), NOW)
-    assert world.table.touched == [decision.key]
-    assert world.table.pins == {}
+    pool = FakePool(COOKIE)
+    decision = pool.ask(cookie_field(pool.ask()))
+    pool.chooser.renew(decision, NOW)
+    assert pool.table.touched == []
+    pool.chooser.renew(decision, NOW + 700)
+    assert pool.table.touched == [decision.key]
+    pool.table.pins.clear()
+    pool.chooser.renew(decision, NOW + 800)
+    FakePool().chooser.renew(FakePool().ask(), NOW)
+    assert pool.table.touched == [decision.key]
+    assert pool.table.pins == {}
 
 
 def test_a_new_key_is_proposed_and_followed_once_it_is_settled():
-    world = World(HEADER)
-    decision = world.ask(b"X-Key: k")
+    pool = FakePool(HEADER)
+    decision = pool.ask(b"X-Key: k")
     proposal = decision.proposal
     assert decision.backend is None
     assert (proposal.backend, proposal.pool, proposal.by) == ("s1", POOL, KeySource.HEADER)
     assert (proposal.ttl_s, proposal.max_age_s) == (1_200, None)
     assert (proposal.moved_from, proposal.moved_from_epoch) == ("", 0)
-    world.settled(decision, pin_of("s3"))
-    assert (name(decision), decision.proposal, decision.cookie) == ("s3", None, None)
-    assert name(world.ask(b"x-key:k")) == "s3"
+    pool.settled(decision, pin_of("s3"))
+    assert (backend_name(decision), decision.proposal, decision.cookie) == ("s3", None, None)
+    assert backend_name(pool.ask(b"x-key:k")) == "s3"
 
 
 def test_a_pin_to_an_unavailable_backend_gets_a_proposal_to_move():
-    world = World(HEADER)
-    world.settled(world.ask(b"X-Key: k"), pin_of("s2", epoch=7))
-    world.backends["s2"].takes_new = world.backends["s2"].takes_pinned = False
-    decision = world.ask(b"X-Key: k")
+    pool = FakePool(HEADER)
+    pool.settled(pool.ask(b"X-Key: k"), pin_of("s2", epoch=7))
+    pool.backends["s2"].takes_new = pool.backends["s2"].takes_pinned = False
+    decision = pool.ask(b"X-Key: k")
     assert decision.backend is None
     assert decision.proposal.backend != "s2"
     assert (decision.proposal.moved_from, decision.proposal.moved_from_epoch) == ("s2", 7)
 
 
 def test_a_draining_backend_keeps_its_pins_and_is_never_proposed():
-    world = World(HEADER)
-    world.settled(world.ask(b"X-Key: k"), pin_of("s1"))
-    world.backends["s1"].takes_new = False
-    assert name(world.ask(b"X-Key: k")) == "s1"
-    assert "s1" not in {world.ask(b"X-Key: %d" % n).proposal.backend for n in range(6)}
+    pool = FakePool(HEADER)
+    pool.settled(pool.ask(b"X-Key: k"), pin_of("s1"))
+    pool.backends["s1"].takes_new = False
+    assert backend_name(pool.ask(b"X-Key: k")) == "s1"
+    assert "s1" not in {pool.ask(b"X-Key: %d" % n).proposal.backend for n in range(6)}
 
 
 @pytest.mark.parametrize("rules", [(), (COOKIE,), (HEADER,), (ADDRESS,)])
 def test_without_an_available_backend_there_is_no_decision_or_proposal(rules):
-    world = World(*rules)
-    for backend in world.backends.values():
+    pool = FakePool(*rules)
+    for backend in pool.backends.values():
         backend.takes_new = backend.takes_pinned = False
-    decision = world.ask(b"X-Key: k")
+    decision = pool.ask(b"X-Key: k")
     assert (decision.backend, decision.proposal, decision.cookie) == (None, None, None)
-    assert world.table.pins == {}
+    assert pool.table.pins == {}
 
 
 def test_the_first_rule_that_finds_a_key_decides():
-    world = World(HEADER, ADDRESS)
-    assert world.ask(b"X-Key: k").rule is HEADER
-    assert world.ask().rule is ADDRESS
-    assert world.ask(b"X-Key:").rule is ADDRESS
+    pool = FakePool(HEADER, ADDRESS)
+    assert pool.ask(b"X-Key: k").rule is HEADER
+    assert pool.ask().rule is ADDRESS
+    assert pool.ask(b"X-Key:").rule is ADDRESS
 
 
 def test_a_tcp_client_is_known_by_its_address_and_has_no_cookie():
-    world = World(COOKIE, HEADER, ADDRESS)
-    decision = world.chooser.route(None, b"192.0.2.1", NOW)
+    pool = FakePool(COOKIE, HEADER, ADDRESS)
+    decision = pool.chooser.route(None, b"192.0.2.1", NOW)
     assert decision.rule is ADDRESS
-    assert decision.key == world.chooser.hash(ADDRESS, b"192.0.2.1")
-    assert World(COOKIE).chooser.route(None, b"192.0.2.1", NOW).backend is not None
+    assert decision.key == pool.chooser.hash(ADDRESS, b"192.0.2.1")
+    assert FakePool(COOKIE).chooser.route(None, b"192.0.2.1", NOW).backend is not None
 
 
 def test_after_a_failed_connect_a_plain_request_goes_elsewhere():
-    world = World()
-    decision = world.ask()
-    world.chooser.redirect(decision, {"s1"})
-    assert name(decision) in ("s2", "s3")
-    world.chooser.redirect(decision, {"s1", "s2", "s3"})
+    pool = FakePool()
+    decision = pool.ask()
+    pool.chooser.redirect(decision, {"s1"})
+    assert backend_name(decision) in ("s2", "s3")
+    pool.chooser.redirect(decision, {"s1", "s2", "s3"})
     assert (decision.backend, decision.proposal) == (None, None)
 
 
 def test_after_a_failed_connect_a_pinned_key_has_to_move():
-    world = World(HEADER)
-    decision = world.settled(world.ask(b"X-Key: k"), pin_of("s1", epoch=2))
-    world.chooser.redirect(decision, {"s1"})
+    pool = FakePool(HEADER)
+    decision = pool.settled(pool.ask(b"X-Key: k"), pin_of("s1", epoch=2))
+    pool.chooser.redirect(decision, {"s1"})
     assert decision.backend is None
     assert decision.proposal.backend in ("s2", "s3")
     assert (decision.proposal.moved_from, decision.proposal.moved_from_epoch) == ("s1", 2)
-    world.settled(decision, pin_of("s2", epoch=3))
-    assert name(decision) == "s2"
+    pool.settled(decision, pin_of("s2", epoch=3))
+    assert backend_name(decision) == "s2"
 
 
 def test_routing_without_the_pin_picks_another_backend_and_leaves_the_pin():
-    world = World(HEADER)
-    decision = world.settled(world.ask(b"X-Key: k"), pin_of("s1"))
-    world.chooser.without_pin(decision, {"s1"})
-    assert name(decision) in ("s2", "s3")
+    pool = FakePool(HEADER)
+    decision = pool.settled(pool.ask(b"X-Key: k"), pin_of("s1"))
+    pool.chooser.without_pin(decision, {"s1"})
+    assert backend_name(decision) in ("s2", "s3")
     assert decision.proposal is None
-    assert world.table.pins[decision.key].backend == "s1"
+    assert pool.table.pins[decision.key].backend == "s1"
 
 
 def test_a_settled_pin_of_an_unusable_or_unknown_backend_is_not_followed():
-    world = World(HEADER)
-    world.backends["s2"].takes_pinned = False
+    pool = FakePool(HEADER)
+    pool.backends["s2"].takes_pinned = False
     for backend in ("s2", "removed"):
-        decision = world.settled(world.ask(b"X-Key: " + backend.encode()), pin_of(backend))
+        decision = pool.settled(pool.ask(b"X-Key: " + backend.encode()), pin_of(backend))
         assert decision.backend is None
         assert decision.pin.backend == backend
 
 
 def test_a_value_stands_for_a_key_under_each_rule():
-    world = World(COOKIE, HEADER, ADDRESS)
-    first = world.settled(world.ask(), pin_of("s1"))
-    assert world.keys_of(first.cookie)[0] == first.key
-    assert world.keys_of(b"k") == [
-        world.chooser.hash(HEADER, b"k"),
-        world.chooser.hash(ADDRESS, b"k"),
-        *(world.chooser.hash(KeyRule(by, place, ttl_s=600), b"k") for by, place in PLACES),
+    pool = FakePool(COOKIE, HEADER, ADDRESS)
+    first = pool.settled(pool.ask(), pin_of("s1"))
+    assert pool.keys_of(first.cookie)[0] == first.key
+    assert pool.keys_of(b"k") == [
+        pool.chooser.hash(HEADER, b"k"),
+        pool.chooser.hash(ADDRESS, b"k"),
+        *(pool.chooser.hash(KeyRule(by, place, ttl_s=600), b"k") for by, place in PLACES),
     ]
 
 
@@ -239,138 +243,138 @@ def test_a_value_stands_for_a_key_under_each_rule():
     [(b"::ffff:192.0.2.1", b"192.0.2.1"), (b"2001:DB8:0::1", b"2001:db8::1")],
 )
 def test_an_address_is_found_however_it_is_written(written, is_known_as):
-    world = World(HEADER, ADDRESS)
-    assert world.keys_of(written) == [
-        world.chooser.hash(HEADER, written),
-        world.chooser.hash(ADDRESS, is_known_as),
+    pool = FakePool(HEADER, ADDRESS)
+    assert pool.keys_of(written) == [
+        pool.chooser.hash(HEADER, written),
+        pool.chooser.hash(ADDRESS, is_known_as),
     ]
 
 
 def test_a_session_that_an_application_begins_is_claimed_for_the_backend_that_began_it():
-    world = World(HEADER, APP_COOKIE, ADDRESS)
-    assert world.chooser.learns
-    [learnt] = world.chooser.learn(SET_SID, world.backends["s3"], NOW)
+    pool = FakePool(HEADER, APP_COOKIE, ADDRESS)
+    assert pool.chooser.learns
+    [learnt] = pool.chooser.learn(SET_SID, pool.backends["s3"], NOW)
     assert (learnt.backend, learnt.by, learnt.ttl_s) == ("s3", KeySource.APP_COOKIE, 600)
-    assert world.ask(b"Cookie: sid=7").key == learnt.key
-    assert world.chooser.learn(b"Set-Cookie: other=7\r\n", world.backends["s3"], NOW) == []
+    assert pool.ask(b"Cookie: sid=7").key == learnt.key
+    assert pool.chooser.learn(b"Set-Cookie: other=7\r\n", pool.backends["s3"], NOW) == []
 
 
 def test_a_session_that_is_known_is_not_claimed_again():
-    world = World(APP_COOKIE)
-    [learnt] = world.chooser.learn(SET_SID, world.backends["s3"], NOW)
-    world.table.pins[learnt.key] = pin_of("s3")
-    assert world.chooser.learn(SET_SID, world.backends["s3"], NOW) == []
+    pool = FakePool(APP_COOKIE)
+    [learnt] = pool.chooser.learn(SET_SID, pool.backends["s3"], NOW)
+    pool.table.pins[learnt.key] = pin_of("s3")
+    assert pool.chooser.learn(SET_SID, pool.backends["s3"], NOW) == []
 
 
 def test_a_deletion_next_to_a_new_cookie_does_not_begin_a_second_session():
-    world = World(APP_COOKIE)
+    pool = FakePool(APP_COOKIE)
     deletion = b"Set-Cookie: sid=deleted; Max-Age=0; Path=/shop/\r\n"
     for lines in (SET_SID + deletion, deletion + SET_SID):
-        [learnt] = world.chooser.learn(lines, world.backends["s3"], NOW)
-        assert world.ask(b"Cookie: sid=7").key == learnt.key
+        [learnt] = pool.chooser.learn(lines, pool.backends["s3"], NOW)
+        assert pool.ask(b"Cookie: sid=7").key == learnt.key
 
 
 def test_an_old_cookie_in_front_does_not_hide_that_of_the_session():
-    world = World(APP_COOKIE)
-    [learnt] = world.chooser.learn(SET_SID, world.backends["s3"], NOW)
-    world.table.pins[learnt.key] = pin_of("s3")
+    pool = FakePool(APP_COOKIE)
+    [learnt] = pool.chooser.learn(SET_SID, pool.backends["s3"], NOW)
+    pool.table.pins[learnt.key] = pin_of("s3")
     for cookies in (b"sid=old; sid=7", b"sid=7; sid=old", b"a=b;sid=;sid = older; sid=7 "):
-        assert world.ask(b"Cookie: " + cookies).backend.name == "s3"
-    assert world.ask(b"Cookie: sid=old; sid=older").key == world.ask(b"Cookie: sid=old").key
+        assert pool.ask(b"Cookie: " + cookies).backend.name == "s3"
+    assert pool.ask(b"Cookie: sid=old; sid=older").key == pool.ask(b"Cookie: sid=old").key
 
 
 @pytest.mark.parametrize(("given", "said"), [(b'"7.s3"', b"7.s3"), (b"7.s3", b'"7.s3"')])
 def test_a_client_may_leave_out_the_quotes_of_a_cookie_or_add_them(given: bytes, said: bytes):
-    world = World(APP_COOKIE)
-    [learnt] = world.chooser.learn(SET_SID.replace(b"7", given), world.backends["s3"], NOW)
-    world.table.pins[learnt.key] = pin_of("s3")
-    assert world.ask(b'Cookie: $Version="1"; sid=' + said + b'; $Path="/"').key == learnt.key
+    pool = FakePool(APP_COOKIE)
+    [learnt] = pool.chooser.learn(SET_SID.replace(b"7", given), pool.backends["s3"], NOW)
+    pool.table.pins[learnt.key] = pin_of("s3")
+    assert pool.ask(b'Cookie: $Version="1"; sid=' + said + b'; $Path="/"').key == learnt.key
 
 
 def test_a_client_of_engineio_without_cookies_comes_back_by_its_session():
     for rules in ((COOKIE,), (KeyRule(KeySource.QUERY, "sid", ttl_s=600),)):
-        world = World(*rules)
-        assert world.chooser.knows_handed_out
-        key = issue(world, "s3", sid=b"7")
+        pool = FakePool(*rules)
+        assert pool.chooser.knows_handed_out
+        key = issue(pool, "s3", sid=b"7")
         for _ in range(3):
-            again = world.ask(target=b"/socket.io/?EIO=4&transport=polling&sid=7")
-            assert (name(again), again.cookie) == ("s3", None)
-        assert key in world.keys_of(b"7")
+            again = pool.ask(target=b"/socket.io/?EIO=4&transport=polling&sid=7")
+            assert (backend_name(again), again.cookie) == ("s3", None)
+        assert key in pool.keys_of(b"7")
 
 
 def test_an_id_that_no_backend_has_issued_does_not_hide_a_new_client():
-    assert World(COOKIE).ask(target=b"/?EIO=4&sid=7").minted
-    assert not World(ADDRESS, COOKIE).chooser.knows_handed_out
+    assert FakePool(COOKIE).ask(target=b"/?EIO=4&sid=7").minted
+    assert not FakePool(ADDRESS, COOKIE).chooser.knows_handed_out
 
 
 @pytest.mark.parametrize("rules", [(COOKIE,), (KeyRule(KeySource.HEADER, "mcp-session-id", 600),)])
 def test_a_session_id_issued_in_a_header_is_followed_in_requests(rules):
-    world = World(*rules)
-    issue(world, "s3", b"Mcp-Session-Id: 7\r\n")
-    assert name(world.ask(b"mcp-session-id: 7")) == "s3"
+    pool = FakePool(*rules)
+    issue(pool, "s3", b"Mcp-Session-Id: 7\r\n")
+    assert backend_name(pool.ask(b"mcp-session-id: 7")) == "s3"
 
 
 @pytest.mark.parametrize("parameter", [name for by, name in PLACES if by is KeySource.QUERY])
 def test_an_issued_id_outranks_the_cookie_and_leaves_it_unchanged(parameter: str):
-    world = World(COOKIE)
-    cookie = cookie_field(world.ask())
-    issue(world, "s3", **{parameter: b"7"})
-    by_id = world.ask(cookie, target=b"/?a=b&%b=7" % parameter.encode())
-    assert (name(by_id), by_id.cookie) == ("s3", None)
-    assert name(world.ask(cookie, target=b"/?%b=8" % parameter.encode())) == "s1"
+    pool = FakePool(COOKIE)
+    cookie = cookie_field(pool.ask())
+    issue(pool, "s3", **{parameter: b"7"})
+    by_id = pool.ask(cookie, target=b"/?a=b&%b=7" % parameter.encode())
+    assert (backend_name(by_id), by_id.cookie) == ("s3", None)
+    assert backend_name(pool.ask(cookie, target=b"/?%b=8" % parameter.encode())) == "s1"
 
 
 def test_an_issued_id_outranks_an_application_cookie_before_the_cookie_rule():
-    world = World(APP_COOKIE, COOKIE)
-    issue(world, "s2", SET_SID)
-    issue(world, "s3", b"Mcp-Session-Id: 7\r\n")
-    assert name(world.ask(b"Cookie: sid=7")) == "s2"
-    assert name(world.ask(b"Cookie: sid=7", b"Mcp-Session-Id: 7")) == "s3"
+    pool = FakePool(APP_COOKIE, COOKIE)
+    issue(pool, "s2", SET_SID)
+    issue(pool, "s3", b"Mcp-Session-Id: 7\r\n")
+    assert backend_name(pool.ask(b"Cookie: sid=7")) == "s2"
+    assert backend_name(pool.ask(b"Cookie: sid=7", b"Mcp-Session-Id: 7")) == "s3"
 
 
 def test_a_value_that_a_client_has_made_up_does_not_outrank_the_cookie():
-    world = World(COOKIE, KeyRule(KeySource.QUERY, "id", ttl_s=600))
-    cookie = cookie_field(world.ask())
-    world.settled(world.ask(target=b"/?id=7"), pin_of("s3"))
-    assert name(world.ask(cookie, target=b"/?id=7")) == "s1"
+    pool = FakePool(COOKIE, KeyRule(KeySource.QUERY, "id", ttl_s=600))
+    cookie = cookie_field(pool.ask())
+    pool.settled(pool.ask(target=b"/?id=7"), pin_of("s3"))
+    assert backend_name(pool.ask(cookie, target=b"/?id=7")) == "s1"
 
 
 def test_the_cookie_decides_while_the_backend_of_an_issued_id_is_down():
-    world = World(COOKIE)
-    cookie = cookie_field(world.ask())
-    issue(world, "s3", sid=b"7")
-    world.backends["s3"].takes_pinned = False
-    assert name(world.ask(cookie, target=b"/?sid=7")) == "s1"
+    pool = FakePool(COOKIE)
+    cookie = cookie_field(pool.ask())
+    issue(pool, "s3", sid=b"7")
+    pool.backends["s3"].takes_pinned = False
+    assert backend_name(pool.ask(cookie, target=b"/?sid=7")) == "s1"
 
 
 def test_a_cookie_decides_on_its_first_return_if_an_issued_id_has_the_same_backend():
-    world = World(COOKIE)
-    visit = world.ask()
-    issue(world, "s1", sid=b"7")
-    assert world.ask(cookie_field(visit), target=b"/?sid=7").key == visit.key
+    pool = FakePool(COOKIE)
+    visit = pool.ask()
+    issue(pool, "s1", sid=b"7")
+    assert pool.ask(cookie_field(visit), target=b"/?sid=7").key == visit.key
 
 
 def test_an_issued_id_chooses_among_the_addresses_of_the_backend_of_the_cookie():
-    world = World(COOKIE)
-    cookie = cookie_field(world.ask())
-    world.ask(cookie)  # The cookie gets its pin when it comes back.
-    key = issue(world, "s1", sid=b"7")
-    assert world.ask(cookie, target=b"/?sid=7").key != key
-    world.backends["s1"].spreads = True
-    assert world.ask(cookie, target=b"/?sid=7").key == key
+    pool = FakePool(COOKIE)
+    cookie = cookie_field(pool.ask())
+    pool.ask(cookie)  # The cookie gets its pin when it comes back.
+    key = issue(pool, "s1", sid=b"7")
+    assert pool.ask(cookie, target=b"/?sid=7").key != key
+    pool.backends["s1"].spreads = True
+    assert pool.ask(cookie, target=b"/?sid=7").key == key
 
 
 @pytest.mark.parametrize("backend", ["s1", "s3"])
 def test_a_request_with_a_cookie_and_an_issued_id_keeps_both_alive(backend: str):
-    world = World(COOKIE)
-    visit = world.ask()
-    world.ask(cookie_field(visit))
-    key = issue(world, backend, sid=b"7")
-    decision = world.ask(cookie_field(visit), target=b"/?sid=7", now=NOW + 1_000)
-    assert set(world.table.touched) == {visit.key, key}
-    world.table.touched.clear()
-    world.chooser.renew(decision, NOW + 1_100)
-    assert set(world.table.touched) == {visit.key, key}
+    pool = FakePool(COOKIE)
+    visit = pool.ask()
+    pool.ask(cookie_field(visit))
+    key = issue(pool, backend, sid=b"7")
+    decision = pool.ask(cookie_field(visit), target=b"/?sid=7", now=NOW + 1_000)
+    assert set(pool.table.touched) == {visit.key, key}
+    pool.table.touched.clear()
+    pool.chooser.renew(decision, NOW + 1_100)
+    assert set(pool.table.touched) == {visit.key, key}
 
 
 @pytest.mark.parametrize(
@@ -386,124 +390,126 @@ def test_a_request_with_a_cookie_and_an_issued_id_keeps_both_alive(backend: str)
     ],
 )
 def test_the_cluster_is_asked_about_an_unknown_id_of_a_protocol(line: bytes, is_asked_about: bool):
-    world = World(COOKIE)
-    request = world.parser.parse(line + b" HTTP/1.1\r\nHost: shop\r\n\r\n")
-    assert (world.chooser.inquiry(request, NOW) is not None) == is_asked_about
-    assert world.chooser.sessions.may_have_issued_id(request, NOW) == is_asked_about
-    assert name(world.ask()) == "s1", "the inquiry has used up a turn"
+    pool = FakePool(COOKIE)
+    request = pool.parser.parse(line + b" HTTP/1.1\r\nHost: shop\r\n\r\n")
+    assert (pool.chooser.inquiry(request, NOW) is not None) == is_asked_about
+    assert pool.chooser.sessions.may_have_issued_id(request, NOW) == is_asked_about
+    assert backend_name(pool.ask()) == "s1", "the inquiry has used up a turn"
 
 
 def test_a_rule_for_a_parameter_in_other_letter_case_does_not_hide_an_issued_id():
-    world = World(COOKIE, KeyRule(KeySource.QUERY, "SID", ttl_s=600))
-    issue(world, "s3", sid=b"7")
-    assert name(world.ask(target=b"/?sid=7")) == "s3"
+    pool = FakePool(COOKIE, KeyRule(KeySource.QUERY, "SID", ttl_s=600))
+    issue(pool, "s3", sid=b"7")
+    assert backend_name(pool.ask(target=b"/?sid=7")) == "s3"
 
 
 def test_a_websocket_goes_where_its_session_of_engineio_is_whatever_cookie_it_brings():
-    world = World(COOKIE)
-    visit = world.ask()
-    key = issue(world, "s3", sid=b"7")
+    pool = FakePool(COOKIE)
+    visit = pool.ask()
+    key = issue(pool, "s3", sid=b"7")
     opening = cookie_field(visit), b"Connection: Upgrade", b"Upgrade: websocket"
     target = b"/socket.io/?EIO=4&transport=websocket&sid=7"
-    assert (name(visit), name(world.ask(*opening, target=target))) == ("s1", "s3")
-    assert world.ask(*opening, target=target[:-1] + b"8").key == visit.key
+    assert (backend_name(visit), backend_name(pool.ask(*opening, target=target))) == ("s1", "s3")
+    assert pool.ask(*opening, target=target[:-1] + b"8").key == visit.key
     # Where both agree, the cookie's own pin is kept alive for as long as the WebSocket is open.
-    world.table.pins[key] = replace(world.table.pins[key], backend=BackendName("s1"))
-    assert world.ask(*opening, target=target).key == visit.key
+    pool.table.pins[key] = replace(pool.table.pins[key], backend=BackendName("s1"))
+    assert pool.ask(*opening, target=target).key == visit.key
 
 
 def test_rules_behind_one_that_always_matches_learn_no_sessions():
-    assert not World(ADDRESS, APP_COOKIE).chooser.learns
-    assert not World(COOKIE, ADDRESS, HEADER).chooser.learns
-    assert World(APP_COOKIE, COOKIE).chooser.learns
-    assert World(COOKIE, APP_COOKIE).chooser.learns
+    assert not FakePool(ADDRESS, APP_COOKIE).chooser.learns
+    assert not FakePool(COOKIE, ADDRESS, HEADER).chooser.learns
+    assert FakePool(APP_COOKIE, COOKIE).chooser.learns
+    assert FakePool(COOKIE, APP_COOKIE).chooser.learns
 
 
 def test_a_rule_behind_the_cookie_chooses_for_a_first_visit_and_the_cookie_keeps_it():
-    world = World(COOKIE, HEADER)
-    first = world.settled(world.ask(b"X-Key: 7"), pin_of("s2"))
+    pool = FakePool(COOKIE, HEADER)
+    first = pool.settled(pool.ask(b"X-Key: 7"), pin_of("s2"))
     assert first.cookie is not None, "the response has to set the cookie"
     for fields in ((b"X-Key: 8",), ()):
-        assert name(world.ask(cookie_field(first), *fields)) == "s2", "the cookie comes first"
-    without_cookie = world.ask(b"X-Key: 7")
-    assert name(without_cookie) == "s2", "a client without cookies is known by its header"
+        assert backend_name(pool.ask(cookie_field(first), *fields)) == "s2", (
+            "the cookie comes first"
+        )
+    without_cookie = pool.ask(b"X-Key: 7")
+    assert backend_name(without_cookie) == "s2", "a client without cookies is known by its header"
     assert without_cookie.cookie is not None
 
 
 def test_a_pin_of_a_rule_behind_the_cookie_lives_as_long_as_that_rule_says():
-    world = World(COOKIE, replace(HEADER, ttl_s=86_400, max_age_s=90_000))
-    proposal = world.ask(b"X-Key: 7").proposal
+    pool = FakePool(COOKIE, replace(HEADER, ttl_s=86_400, max_age_s=90_000))
+    proposal = pool.ask(b"X-Key: 7").proposal
     assert proposal is not None
     assert (proposal.ttl_s, proposal.max_age_s) == (86_400, 90_000)
 
 
 def test_a_client_with_neither_a_cookie_nor_another_key_begins_a_session_of_its_own():
-    world = World(COOKIE, HEADER)
-    assert [name(world.ask()) for _ in range(3)] == ["s1", "s2", "s3"]
+    pool = FakePool(COOKIE, HEADER)
+    assert [backend_name(pool.ask()) for _ in range(3)] == ["s1", "s2", "s3"]
 
 
 def test_an_address_behind_the_cookie_is_for_first_visits_unless_the_pool_takes_connections_too():
-    world = World(COOKIE, ADDRESS)
-    assert world.ask().proposal is not None, "the address has to be claimed"
-    world = World(COOKIE, ADDRESS, takes_connections=True)
-    assert [name(world.ask()) for _ in range(3)] == ["s1", "s2", "s3"]
+    pool = FakePool(COOKIE, ADDRESS)
+    assert pool.ask().proposal is not None, "the address has to be claimed"
+    pool = FakePool(COOKIE, ADDRESS, takes_connections=True)
+    assert [backend_name(pool.ask()) for _ in range(3)] == ["s1", "s2", "s3"]
 
 
 def test_the_session_behind_a_first_visit_is_found_for_its_limits():
-    world = World(COOKIE, HEADER)
-    begun = world.settled(world.ask(b"X-Key: 7"), pin_of("s2"))
-    asked = world.parser.parse(b"GET / HTTP/1.1\r\nHost: shop\r\nX-Key: 7\r\n\r\n")
-    assert world.chooser.sessions.find(asked, b"", NOW).key == begun.key
+    pool = FakePool(COOKIE, HEADER)
+    begun = pool.settled(pool.ask(b"X-Key: 7"), pin_of("s2"))
+    asked = pool.parser.parse(b"GET / HTTP/1.1\r\nHost: shop\r\nX-Key: 7\r\n\r\n")
+    assert pool.chooser.sessions.find(asked, b"", NOW).key == begun.key
 
 
 def test_a_decision_holds_until_its_pin_or_its_cookie_has_to_be_renewed():
-    world = World(COOKIE)
-    first = world.ask()
-    assert world.chooser.reuse_terms(first, NOW) is None  # The client has yet to get its cookie.
-    again = world.ask(cookie_field(first))
-    until, check_logins_from, moves = world.chooser.reuse_terms(again, NOW)
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    assert pool.chooser.reuse_terms(first, NOW) is None  # The client has yet to get its cookie.
+    again = pool.ask(cookie_field(first))
+    until, check_logins_from, moves = pool.chooser.reuse_terms(again, NOW)
     assert NOW < until < again.pin.expires_at
     assert check_logins_from == NOW + 30
-    assert moves == world.table.moves[0]
-    assert world.ask(cookie_field(first), now=until - 0.1).cookie is None
-    later = world.ask(cookie_field(first), now=until + 0.1)
-    assert later.cookie is not None or first.key in world.table.touched
-    assert world.chooser.reuse_terms(again, until + 0.1) is None
+    assert moves == pool.table.moves[0]
+    assert pool.ask(cookie_field(first), now=until - 0.1).cookie is None
+    later = pool.ask(cookie_field(first), now=until + 0.1)
+    assert later.cookie is not None or first.key in pool.table.touched
+    assert pool.chooser.reuse_terms(again, until + 0.1) is None
 
 
 def test_a_decision_does_not_hold_where_the_pin_has_moved_or_is_not_agreed_on():
-    world = World(COOKIE)
-    first = world.ask()
-    again = world.ask(cookie_field(first))
-    world.table.pins[first.key] = pin_of("s2", epoch=1)
-    world.table.moves[0] += 1
-    assert world.chooser.reuse_terms(again, NOW) is None
-    world.table.pins[first.key] = replace(again.pin, rank=Rank.PROVISIONAL)
-    assert world.chooser.reuse_terms(world.ask(cookie_field(first)), NOW) is None
-    world.table.pins[first.key] = again.pin
-    assert world.chooser.reuse_terms(again, NOW) is not None
-    world.table.moves[0] = 0
-    assert world.chooser.reuse_terms(again, NOW) is None
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    again = pool.ask(cookie_field(first))
+    pool.table.pins[first.key] = pin_of("s2", epoch=1)
+    pool.table.moves[0] += 1
+    assert pool.chooser.reuse_terms(again, NOW) is None
+    pool.table.pins[first.key] = replace(again.pin, rank=Rank.PROVISIONAL)
+    assert pool.chooser.reuse_terms(pool.ask(cookie_field(first)), NOW) is None
+    pool.table.pins[first.key] = again.pin
+    assert pool.chooser.reuse_terms(again, NOW) is not None
+    pool.table.moves[0] = 0
+    assert pool.chooser.reuse_terms(again, NOW) is None
 
 
 def test_a_pin_is_looked_up_again_only_if_some_pin_has_moved_since_the_decision():
-    world = World(COOKIE)
-    first = world.ask()
-    world.ask(cookie_field(first))  # This stores the pin.
-    world.table.look_ups = 0
-    again = world.ask(cookie_field(first))
-    assert world.chooser.reuse_terms(again, NOW) is not None
-    assert world.table.look_ups == 1
-    world.table.moves[0] += 1
-    assert world.chooser.reuse_terms(again, NOW)[2] == world.table.moves[0]
-    assert world.table.look_ups == 2
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.ask(cookie_field(first))  # This stores the pin.
+    pool.table.look_ups = 0
+    again = pool.ask(cookie_field(first))
+    assert pool.chooser.reuse_terms(again, NOW) is not None
+    assert pool.table.look_ups == 1
+    pool.table.moves[0] += 1
+    assert pool.chooser.reuse_terms(again, NOW)[2] == pool.table.moves[0]
+    assert pool.table.look_ups == 2
 
 
 def test_a_decision_does_not_hold_if_the_table_has_not_stored_the_pin_of_its_cookie():
-    world = World(COOKIE)
-    again = world.ask(cookie_field(world.ask()))
-    world.table.pins.clear()
-    assert world.chooser.reuse_terms(again, NOW) is None
+    pool = FakePool(COOKIE)
+    again = pool.ask(cookie_field(pool.ask()))
+    pool.table.pins.clear()
+    assert pool.chooser.reuse_terms(again, NOW) is None
 
 
 def test_the_move_of_a_pin_changes_only_the_count_of_its_own_key():
@@ -514,24 +520,24 @@ def test_the_move_of_a_pin_changes_only_the_count_of_its_own_key():
 
 
 def test_a_move_that_only_the_cookie_knows_of_is_proposed_again_with_the_same_backend():
-    world = World(COOKIE)
-    first = world.ask()
-    world.backends["s1"].takes_pinned = world.backends["s1"].takes_new = False
-    moved = world.settled(world.ask(cookie_field(first)), pin_of("s3", epoch=1))
-    world.table.pins[first.key] = pin_of("s1")  # The move was a local pin, which has ended.
-    assert {world.ask(cookie_field(moved)).proposal.backend for _ in range(3)} == {"s3"}
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.backends["s1"].takes_pinned = pool.backends["s1"].takes_new = False
+    moved = pool.settled(pool.ask(cookie_field(first)), pin_of("s3", epoch=1))
+    pool.table.pins[first.key] = pin_of("s1")  # The move was a local pin, which has ended.
+    assert {pool.ask(cookie_field(moved)).proposal.backend for _ in range(3)} == {"s3"}
 
 
 def test_a_session_that_has_to_move_keeps_the_date_at_which_it_began():
-    world = World(COOKIE)
-    first = world.ask()
-    world.table.pins.clear()
-    world.backends["s1"].takes_pinned = world.backends["s1"].takes_new = False
-    moved = world.settled(
-        world.ask(cookie_field(first), now=NOW + 60), pin_of("s2", epoch=1), NOW + 60
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.table.pins.clear()
+    pool.backends["s1"].takes_pinned = pool.backends["s1"].takes_new = False
+    moved = pool.settled(
+        pool.ask(cookie_field(first), now=NOW + 60), pin_of("s2", epoch=1), NOW + 60
     )
     assert moved.cookie is not None
-    opened = world.sealer.open(moved.cookie)
+    opened = pool.sealer.open(moved.cookie)
     assert opened is not None
     assert (opened.made_at, opened.refreshed_at) == (NOW, NOW + 60)
 
@@ -541,48 +547,48 @@ def test_a_session_that_has_to_move_keeps_the_date_at_which_it_began():
     [(FRESH_S + 1, None, True), (FRESH_S - 1, None, False), (FRESH_S + 1, "lax", False)],
 )
 def test_a_client_that_leaves_for_a_login_gets_a_young_cookie_once(later_s, same_site, is_renewed):
-    world = World(replace(COOKIE, same_site=same_site))
+    pool = FakePool(replace(COOKIE, same_site=same_site))
     now = NOW + later_s
-    decision = world.ask(cookie_field(world.ask()), now=now)
+    decision = pool.ask(cookie_field(pool.ask()), now=now)
     assert decision.cookie is None
-    assert (world.chooser.refreshed(decision, now).cookie is not None) is is_renewed
+    assert (pool.chooser.refreshed(decision, now).cookie is not None) is is_renewed
 
 
 def test_the_body_is_needed_only_if_no_rule_before_the_one_for_soap_finds_a_key():
     soap = KeyRule(by=KeySource.SOAP, name="Session", ttl_s=1_200)
 
     def needs_body(rules: tuple[KeyRule, ...], *fields: bytes) -> bool:
-        world = World(*rules)
+        pool = FakePool(*rules)
         head = b"\r\n".join((b"POST / HTTP/1.1", b"Host: shop", *fields)) + b"\r\n\r\n"
-        return world.chooser.sessions.needs_body(world.parser.parse(head), b"192.0.2.1", NOW)
+        return pool.chooser.sessions.needs_body(pool.parser.parse(head), b"192.0.2.1", NOW)
 
     assert needs_body((COOKIE, HEADER, soap))
     assert needs_body((COOKIE, HEADER, soap), b"Cookie: MESHLB=of-another-pool")
-    assert not needs_body((COOKIE, HEADER, soap), cookie_field(World(COOKIE).ask()))
+    assert not needs_body((COOKIE, HEADER, soap), cookie_field(FakePool(COOKIE).ask()))
     assert not needs_body((COOKIE, HEADER, soap), b"X-Key: k")
     assert not needs_body((COOKIE, HEADER))
 
 
 def test_a_cookie_without_a_pin_describes_its_session_until_that_has_ended():
-    world = World(HEADER, replace(COOKIE, max_age_s=600))
-    first = world.ask()
-    proposal, cookie = world.chooser.unrecorded(first.cookie, NOW + 599)
+    pool = FakePool(HEADER, replace(COOKIE, max_age_s=600))
+    first = pool.ask()
+    proposal, cookie = pool.chooser.unrecorded(first.cookie, NOW + 599)
     assert (proposal.key, proposal.backend, cookie.made_at) == (first.key, "s1", NOW)
-    assert world.chooser.unrecorded(first.cookie, NOW + 601) is None
-    assert world.chooser.unrecorded(b"forged", NOW) is None
-    assert World(HEADER).chooser.unrecorded(first.cookie, NOW) is None
-    assert World(COOKIE).chooser.unrecorded(first.cookie, NOW + 86_400) is None
+    assert pool.chooser.unrecorded(first.cookie, NOW + 601) is None
+    assert pool.chooser.unrecorded(b"forged", NOW) is None
+    assert FakePool(HEADER).chooser.unrecorded(first.cookie, NOW) is None
+    assert FakePool(COOKIE).chooser.unrecorded(first.cookie, NOW + 86_400) is None
 
 
 def test_only_another_backend_of_the_same_precedence_is_an_alternative():
-    world = World(COOKIE)
-    s1, s2, s3 = world.backends.values()
+    pool = FakePool(COOKIE)
+    s1, s2, s3 = pool.backends.values()
     s3.precedence = (1, False)
-    assert world.chooser.has_alternative(s1)
-    assert not world.chooser.has_alternative(s1, failed=[s2.name])
+    assert pool.chooser.has_alternative(s1)
+    assert not pool.chooser.has_alternative(s1, failed=[s2.name])
     s2.takes_new = False
-    assert not world.chooser.has_alternative(s1)
-    assert world.chooser.has_alternative(s3)
+    assert not pool.chooser.has_alternative(s1)
+    assert pool.chooser.has_alternative(s3)
 
 
 def test_a_pin_to_a_backend_outside_of_the_pool_is_touched_like_any_other():
@@ -605,11 +611,11 @@ def test_a_pin_to_a_backend_outside_of_the_pool_is_touched_like_any_other():
 
 
 def test_a_new_key_is_unproven_unless_a_backend_issues_it_or_a_tunnel_uses_it() -> None:
-    world = World(HEADER, ADDRESS)
+    pool = FakePool(HEADER, ADDRESS)
     proposals = [
-        world.ask(b"X-Key: a").proposal,
-        world.ask(b"X-Key: a", b"Connection: upgrade", b"Upgrade: websocket").proposal,
-        world.chooser.route(None, b"192.0.2.1", NOW).proposal,
-        world.chooser.learn(b"X-Key: a\r\n", world.backends["s1"], NOW)[0],
+        pool.ask(b"X-Key: a").proposal,
+        pool.ask(b"X-Key: a", b"Connection: upgrade", b"Upgrade: websocket").proposal,
+        pool.chooser.route(None, b"192.0.2.1", NOW).proposal,
+        pool.chooser.learn(b"X-Key: a\r\n", pool.backends["s1"], NOW)[0],
     ]
     assert [each and each.is_unproven for each in proposals] == [True, False, False, False]

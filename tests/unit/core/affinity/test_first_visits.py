@@ -12,20 +12,24 @@ from tests.unit.core.affinity.chooser import (
     COOKIE,
     HEADER,
     NOW,
-    World,
+    FakePool,
+    backend_name,
     cookie_field,
-    name,
     pin_of,
 )
 
 
 @pytest.mark.parametrize("rules", [(COOKIE,), (HEADER, COOKIE), (COOKIE, HEADER)])
 def test_the_shortcut_decides_like_full_routing(rules):
-    short, full = World(*rules), World(*rules)
+    short, full = FakePool(*rules), FakePool(*rules)
     request = RequestParser().parse(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
     for secure in (False, True, False, True):
         got, expected = short.chooser.begin_unrecorded(NOW), full.ask()
-        assert (name(got), got.key, got.cookie) == (name(expected), expected.key, expected.cookie)
+        assert (backend_name(got), got.key, got.cookie) == (
+            backend_name(expected),
+            expected.key,
+            expected.cookie,
+        )
         assert short.chooser.cookie_lines(got, request, secure=secure) == (
             b"Set-Cookie: MESHLB=%b; Path=/; HttpOnly%b\r\n" % (got.cookie, b"; Secure" * secure)
         )
@@ -34,126 +38,129 @@ def test_the_shortcut_decides_like_full_routing(rules):
 
 @pytest.mark.parametrize("rules", [(ADDRESS,), (ADDRESS, COOKIE), (COOKIE, ADDRESS)])
 def test_there_is_no_shortcut_if_every_request_has_a_key(rules):
-    assert World(*rules).chooser.begin_unrecorded(NOW) is None
+    assert FakePool(*rules).chooser.begin_unrecorded(NOW) is None
 
 
 @pytest.mark.parametrize("rules", [(), (HEADER,)])
 def test_without_a_cookie_rule_the_shortcut_only_takes_a_turn(rules):
-    decision = World(*rules).chooser.begin_unrecorded(NOW)
-    assert (name(decision), decision.key, decision.cookie) == ("s1", None, None)
+    decision = FakePool(*rules).chooser.begin_unrecorded(NOW)
+    assert (backend_name(decision), decision.key, decision.cookie) == ("s1", None, None)
 
 
 @pytest.mark.parametrize("rules", [(), (HEADER,), (COOKIE,)])
 def test_following_a_request_without_a_pin_takes_no_turn(rules):
-    world = World(*rules)
+    pool = FakePool(*rules)
     request = RequestParser().parse(b"GET / HTTP/1.1\r\nHost: shop\r\nX-User: ann\r\n\r\n")
-    assert world.chooser.follow(request, b"192.0.2.1", NOW) is None
-    assert name(world.ask()) == "s1"
+    assert pool.chooser.follow(request, b"192.0.2.1", NOW) is None
+    assert backend_name(pool.ask()) == "s1"
 
 
 def test_an_address_rule_for_tcp_clients_still_allows_the_shortcut():
     assert (
-        name(World(COOKIE, ADDRESS, takes_connections=True).chooser.begin_unrecorded(NOW)) == "s1"
+        backend_name(
+            FakePool(COOKIE, ADDRESS, takes_connections=True).chooser.begin_unrecorded(NOW)
+        )
+        == "s1"
     )
 
 
 def test_a_backend_with_several_addresses_needs_full_routing_and_keeps_its_turn():
-    world = World(COOKIE)
-    world.backends["s2"].spreads = True
-    assert name(world.chooser.begin_unrecorded(NOW)) == "s1"
-    assert world.chooser.begin_unrecorded(NOW) is None
-    assert name(world.ask()) == "s2"
+    pool = FakePool(COOKIE)
+    pool.backends["s2"].spreads = True
+    assert backend_name(pool.chooser.begin_unrecorded(NOW)) == "s1"
+    assert pool.chooser.begin_unrecorded(NOW) is None
+    assert backend_name(pool.ask()) == "s2"
 
 
 def test_the_shortcut_makes_no_cookie_for_a_backend_that_is_not_sticky():
-    world = World(COOKIE)
-    world.backends["s1"].is_sticky = False
-    decision = world.chooser.begin_unrecorded(NOW)
-    assert (name(decision), decision.cookie) == ("s1", None)
+    pool = FakePool(COOKIE)
+    pool.backends["s1"].is_sticky = False
+    decision = pool.chooser.begin_unrecorded(NOW)
+    assert (backend_name(decision), decision.cookie) == ("s1", None)
 
 
 def test_there_is_no_shortcut_in_strict_mode_or_without_a_backend():
-    strict, empty = World(COOKIE), World(COOKIE)
+    strict, empty = FakePool(COOKIE), FakePool(COOKIE)
     strict.table.is_strict = True
     empty.backends.clear()
     assert [each.chooser.begin_unrecorded(NOW) for each in (strict, empty)] == [None, None]
 
 
 def test_no_key_or_nonce_is_used_twice_across_draws():
-    world, count = World(COOKIE), 300
-    decisions = [world.chooser.begin_unrecorded(NOW) for _ in range(count)]
+    pool, count = FakePool(COOKIE), 300
+    decisions = [pool.chooser.begin_unrecorded(NOW) for _ in range(count)]
     assert len({each.key for each in decisions}) == count
     assert len({base64.urlsafe_b64decode(each.cookie + b"==")[1:13] for each in decisions}) == count
 
 
 def test_an_upgrade_and_a_backend_with_several_addresses_get_their_pin_at_once():
-    world = World(COOKIE)
-    world.backends["s2"].spreads = True
-    upgrade, spread = world.ask(b"Connection: upgrade", b"Upgrade: tunnel"), world.ask()
-    world.ask()
-    pinned = {key: pin.backend for key, pin in world.table.pins.items()}
+    pool = FakePool(COOKIE)
+    pool.backends["s2"].spreads = True
+    upgrade, spread = pool.ask(b"Connection: upgrade", b"Upgrade: tunnel"), pool.ask()
+    pool.ask()
+    pinned = {key: pin.backend for key, pin in pool.table.pins.items()}
     assert pinned == {upgrade.key: "s1", spread.key: "s2"}
 
 
 def test_a_first_response_gets_its_pin_only_if_it_takes_long():
-    world = World(COOKIE)
-    first = world.ask()
-    world.chooser.renew(first, NOW + UNRECORDED_S_MAX - 0.1)
-    assert world.table.pins == {}
-    world.chooser.renew(first, NOW + UNRECORDED_S_MAX)
-    assert world.table.pins[first.key].backend == "s1"
-    world.table.pins.clear()
-    world.chooser.renew(first, NOW + 2 * UNRECORDED_S_MAX)
-    assert world.table.pins == {}
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.chooser.renew(first, NOW + UNRECORDED_S_MAX - 0.1)
+    assert pool.table.pins == {}
+    pool.chooser.renew(first, NOW + UNRECORDED_S_MAX)
+    assert pool.table.pins[first.key].backend == "s1"
+    pool.table.pins.clear()
+    pool.chooser.renew(first, NOW + 2 * UNRECORDED_S_MAX)
+    assert pool.table.pins == {}
 
 
 def test_a_first_request_that_is_refused_gets_the_cookie_of_another_backend_and_no_pin():
-    world = World(COOKIE)
-    first = world.ask()
-    world.chooser.redirect(first, {"s1"})
-    opened = world.sealer.open(first.cookie)
-    assert name(first) in ("s2", "s3")
-    assert (opened.key, opened.backend, opened.epoch) == (first.key, name(first), 0)
-    assert (first.proposal, world.table.pins) == (None, {})
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.chooser.redirect(first, {"s1"})
+    opened = pool.sealer.open(first.cookie)
+    assert backend_name(first) in ("s2", "s3")
+    assert (opened.key, opened.backend, opened.epoch) == (first.key, backend_name(first), 0)
+    assert (first.proposal, pool.table.pins) == (None, {})
 
 
 def test_a_first_request_that_ends_at_a_backend_without_sessions_gets_no_cookie():
-    world = World(COOKIE)
-    world.backends["s3"].is_sticky = False
-    first = world.ask()
-    world.chooser.redirect(first, {"s1", "s2"})
-    world.chooser.renew(first, NOW + UNRECORDED_S_MAX)
-    assert (name(first), first.cookie, world.table.pins) == ("s3", None, {})
+    pool = FakePool(COOKIE)
+    pool.backends["s3"].is_sticky = False
+    first = pool.ask()
+    pool.chooser.redirect(first, {"s1", "s2"})
+    pool.chooser.renew(first, NOW + UNRECORDED_S_MAX)
+    assert (backend_name(first), first.cookie, pool.table.pins) == ("s3", None, {})
 
 
 def test_a_cookie_that_comes_back_to_a_draining_backend_stays_there():
-    world = World(COOKIE)
-    first = world.ask()
-    world.backends["s1"].takes_new = False
-    assert name(world.ask(cookie_field(first))) == "s1"
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.backends["s1"].takes_new = False
+    assert backend_name(pool.ask(cookie_field(first))) == "s1"
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_a_cookie_of_an_unusable_backend_gets_its_pin_before_it_moves(is_removed):
-    world = World(COOKIE)
-    first = world.ask()
-    world.backends["s1"].takes_new = world.backends["s1"].takes_pinned = False
+    pool = FakePool(COOKIE)
+    first = pool.ask()
+    pool.backends["s1"].takes_new = pool.backends["s1"].takes_pinned = False
     if is_removed:
-        del world.backends["s1"]
-    proposal = world.ask(cookie_field(first)).proposal
+        del pool.backends["s1"]
+    proposal = pool.ask(cookie_field(first)).proposal
     assert (proposal.key, proposal.moved_from, proposal.moved_from_epoch) == (first.key, "s1", 0)
-    assert world.table.pins[first.key].backend == "s1"
+    assert pool.table.pins[first.key].backend == "s1"
 
 
 def test_a_session_is_as_old_as_its_cookie_even_if_its_pin_is_new():
-    world = World(COOKIE)
-    came = world.sealer.open(world.ask(now=NOW - 60).cookie)
+    pool = FakePool(COOKIE)
+    came = pool.sealer.open(pool.ask(now=NOW - 60).cookie)
     pin, moved = (replace(pin_of("s1", epoch=n), stamp_ms=int(NOW * 1000)) for n in (0, 1))
     assert [pinned_at(pin, came), pinned_at(moved, came)] == [NOW - 59, NOW]
 
 
 def test_a_backend_that_is_put_back_keeps_its_turn():
-    world = World(COOKIE)
-    unused = world.chooser.begin_unrecorded(NOW)
-    world.chooser.put_back(unused.backend)
-    assert [name(world.ask()) for _ in range(3)] == ["s1", "s2", "s3"]
+    pool = FakePool(COOKIE)
+    unused = pool.chooser.begin_unrecorded(NOW)
+    pool.chooser.put_back(unused.backend)
+    assert [backend_name(pool.ask()) for _ in range(3)] == ["s1", "s2", "s3"]

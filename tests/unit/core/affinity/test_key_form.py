@@ -7,7 +7,7 @@ import pytest
 from meshlb.core.affinity.key_form import SEARCHED_BYTES_MAX
 from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.model import KeySource
-from tests.unit.core.affinity.chooser import COOKIE, NOW, World, pin_of, request
+from tests.unit.core.affinity.chooser import COOKIE, NOW, FakePool, pin_of, request
 
 PATH = KeyRule(KeySource.PATH, "", 60, is_shared=True)
 SEGMENT = replace(PATH, regex="^/rooms/([^/]+)")
@@ -48,30 +48,30 @@ def test_only_the_beginning_of_a_text_is_searched() -> None:
 
 
 def test_an_ordinary_key_keeps_its_pin_when_it_becomes_shared() -> None:
-    before = World(replace(QUERY, is_shared=False)).ask(target=b"/?id=Team+7").key
+    before = FakePool(replace(QUERY, is_shared=False)).ask(target=b"/?id=Team+7").key
     assert before is not None
-    assert World(QUERY).ask(target=b"/?id=Team+7").key == before
+    assert FakePool(QUERY).ask(target=b"/?id=Team+7").key == before
 
 
 @pytest.mark.parametrize("typed", [b"a b", b"A%20b", b"/rooms/a%20b/ws?token=1"])
 def test_an_operator_may_type_the_key_or_the_path(typed) -> None:
-    world = World(replace(SEGMENT, ignores_case=True))
-    assert world.keys_of(typed) == [world.ask(target=b"/rooms/a%20B").key]
+    pool = FakePool(replace(SEGMENT, ignores_case=True))
+    assert pool.keys_of(typed) == [pool.ask(target=b"/rooms/a%20B").key]
 
 
 def test_a_key_is_learned_in_the_form_in_which_it_is_looked_up() -> None:
-    world = World(KeyRule(KeySource.HEADER, "X-Key", 60, regex="^(.+):", ignores_case=True))
-    (learned,) = world.chooser.learn(b"X-Key: AB:1\r\n", world.backends["s2"], NOW)
-    assert learned.key == world.ask(b"X-Key: ab:2").key
-    assert not world.chooser.learn(b"X-Key: other\r\n", world.backends["s2"], NOW)
+    pool = FakePool(KeyRule(KeySource.HEADER, "X-Key", 60, regex="^(.+):", ignores_case=True))
+    (learned,) = pool.chooser.learn(b"X-Key: AB:1\r\n", pool.backends["s2"], NOW)
+    assert learned.key == pool.ask(b"X-Key: ab:2").key
+    assert not pool.chooser.learn(b"X-Key: other\r\n", pool.backends["s2"], NOW)
 
 
 def test_an_issued_id_is_found_in_the_form_of_its_rule() -> None:
     rule = KeyRule(KeySource.QUERY, "sid", 60, ignores_case=True)
-    assert World(COOKIE, rule).chooser.sessions.ids_in(request("/?sid=AB")) == [(rule, b"ab")]
+    assert FakePool(COOKIE, rule).chooser.sessions.ids_in(request("/?sid=AB")) == [(rule, b"ab")]
 
 
 def test_a_key_that_haproxy_has_cut_with_its_escapes_is_followed() -> None:
-    world = World(replace(PATH, old_key_length=6))
-    world.table.pins[world.keys_of(b"/a%20b")[0]] = pin_of("s3")
-    assert world.ask(target=b"/a%20bcdef").proposal.backend == "s3"
+    pool = FakePool(replace(PATH, old_key_length=6))
+    pool.table.pins[pool.keys_of(b"/a%20b")[0]] = pin_of("s3")
+    assert pool.ask(target=b"/a%20bcdef").proposal.backend == "s3"

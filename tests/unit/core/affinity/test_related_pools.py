@@ -11,20 +11,20 @@ from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.model import PoolName
-from tests.unit.core.affinity.chooser import COOKIE, HEADER, NOW, SECRET, Backend, World
+from tests.unit.core.affinity.chooser import COOKIE, HEADER, NOW, SECRET, Backend, FakePool
 
 RELATED = ((PoolName("a"), "LB"), (PoolName("b"), "LB"))
 SHARED = replace(COOKIE, name="LB", shares_name=True, related=RELATED)
 DUE = NOW + SHARED.reseal_s + 1
 
 
-def chooser_of(world: World, pool: str, rule: KeyRule) -> BackendChooser[Backend]:
+def chooser_of(fakes: FakePool, pool: str, rule: KeyRule) -> BackendChooser[Backend]:
     return BackendChooser(
         PoolName(pool),
         rules=[rule],
-        backends=world.backends,
+        backends=fakes.backends,
         policy=policy_named("rendezvous"),
-        table=world.table,
+        table=fakes.table,
         sealer=CookieSealer([SECRET], pool=PoolName(pool), name=rule.name, related=rule.related),
         key_secret=SECRET,
         draw=os.urandom,
@@ -33,14 +33,14 @@ def chooser_of(world: World, pool: str, rule: KeyRule) -> BackendChooser[Backend
 
 class Browser:
     def __init__(self) -> None:
-        self.world, self.jar, self.keys = World(), dict[bytes, bytes](), set[object]()
+        self.fakes, self.jar, self.keys = FakePool(), dict[bytes, bytes](), set[object]()
 
     def visit(self, pool: str, now: float = NOW, rule: KeyRule = SHARED) -> list[bytes]:
         """Return the names of the cookies that are set."""
         cookies = b"; ".join(map(b"=".join, self.jar.items()))
         head = b"GET / HTTP/1.1\r\nHost: a\r\nCookie: %b\r\n\r\n" % cookies
         request = RequestParser(drop_cookies=[b"LB=", b"X="]).parse(head)
-        chooser = chooser_of(self.world, pool, rule)
+        chooser = chooser_of(self.fakes, pool, rule)
         decision = chooser.route(request, b"", now)
         given = dict(
             re.findall(rb": (\S+?)=(\S+);", chooser.cookie_lines(decision, request, secure=True))
@@ -66,10 +66,10 @@ def test_an_unrelated_pool_begins_its_own_session() -> None:
 
 
 def test_a_key_that_begins_in_two_pools_at_once_gets_one_backend() -> None:
-    world = World()
-    pools = [chooser_of(world, pool, replace(HEADER, related=RELATED)) for pool in "ab"]
+    fakes = FakePool()
+    pools = [chooser_of(fakes, pool, replace(HEADER, related=RELATED)) for pool in "ab"]
     for user in range(20):
-        request = world.parser.parse(b"GET / HTTP/1.1\r\nHost: a\r\nX-Key: %d\r\n\r\n" % user)
+        request = fakes.parser.parse(b"GET / HTTP/1.1\r\nHost: a\r\nX-Key: %d\r\n\r\n" % user)
         first, second = (each.route(request, b"", NOW).proposal for each in pools)
         assert first is not None
         assert second is not None

@@ -10,16 +10,16 @@ from tests.unit.core.affinity.chooser import (
     COOKIE,
     NOW,
     SET_SID,
-    World,
+    FakePool,
     cookie_field,
     issue,
     pin_of,
 )
 
 
-def found(world: World, *fields: bytes, now: float = NOW):
-    request = world.parser.parse(b"\r\n".join((b"GET / HTTP/1.1\r\nHost: a", *fields, b"\r\n")))
-    return world.chooser.sessions.find(request, b"192.0.2.1", now)
+def found(pool: FakePool, *fields: bytes, now: float = NOW):
+    request = pool.parser.parse(b"\r\n".join((b"GET / HTTP/1.1\r\nHost: a", *fields, b"\r\n")))
+    return pool.chooser.sessions.find(request, b"192.0.2.1", now)
 
 
 @pytest.mark.parametrize("rules", [(APP_COOKIE,), (COOKIE, APP_COOKIE), (APP_COOKIE, COOKIE)])
@@ -28,37 +28,37 @@ def found(world: World, *fields: bytes, now: float = NOW):
 )
 @pytest.mark.parametrize("expires_at", [NOW + 600, NOW - 1], ids=["live", "in its grace period"])
 def test_the_cookie_that_has_a_pin_decides(rules, sent, expires_at):
-    world = World(*rules)
-    key = issue(world, "s3", SET_SID)
-    world.table.pins[key] = pin_of("s3", expires_at=expires_at)
-    session = found(world, b"Cookie: " + sent)
-    assert session.key == world.ask(b"Cookie: " + sent).key == key
-    assert world.chooser.sessions.has_begun(session, NOW)
+    pool = FakePool(*rules)
+    key = issue(pool, "s3", SET_SID)
+    pool.table.pins[key] = pin_of("s3", expires_at=expires_at)
+    session = found(pool, b"Cookie: " + sent)
+    assert session.key == pool.ask(b"Cookie: " + sent).key == key
+    assert pool.chooser.sessions.has_begun(session, NOW)
 
 
 def test_a_cookie_behind_too_many_of_its_name_is_ignored():
-    world = World(APP_COOKIE)
-    key = issue(world, "s3", SET_SID)
-    assert found(world, b"Cookie: " + b"sid=a; " * (COOKIES_TRIED_MAX - 1) + b"sid=7").key == key
-    assert found(world, b"Cookie: " + b"sid=a; " * COOKIES_TRIED_MAX + b"sid=7").pin is None
+    pool = FakePool(APP_COOKIE)
+    key = issue(pool, "s3", SET_SID)
+    assert found(pool, b"Cookie: " + b"sid=a; " * (COOKIES_TRIED_MAX - 1) + b"sid=7").key == key
+    assert found(pool, b"Cookie: " + b"sid=a; " * COOKIES_TRIED_MAX + b"sid=7").pin is None
 
 
 def test_an_operator_finds_a_cookie_in_quotes():
-    world = World(APP_COOKIE)
-    key = issue(world, "s3", SET_SID)
-    assert world.keys_of(b'"7"') == [key]
+    pool = FakePool(APP_COOKIE)
+    key = issue(pool, "s3", SET_SID)
+    assert pool.keys_of(b'"7"') == [key]
 
 
 def test_an_id_keeps_the_second_of_two_cookies_alive():
-    world = World(APP_COOKIE, COOKIE)
-    key = issue(world, "s2", SET_SID)
-    issue(world, "s3", b"Mcp-Session-Id: 8\r\n")
-    decision = world.ask(b"Cookie: sid=old; sid=7", b"Mcp-Session-Id: 8")
+    pool = FakePool(APP_COOKIE, COOKIE)
+    key = issue(pool, "s2", SET_SID)
+    issue(pool, "s3", b"Mcp-Session-Id: 8\r\n")
+    decision = pool.ask(b"Cookie: sid=old; sid=7", b"Mcp-Session-Id: 8")
     assert decision.other_keys == ((APP_COOKIE, key),)
 
 
 def test_a_cookie_beyond_its_max_age_has_no_session():
-    world = World(replace(COOKIE, max_age_s=600))
-    cookie = cookie_field(world.ask())
-    assert found(world, cookie, now=NOW + 599) is not None
-    assert found(world, cookie, now=NOW + 601) is None
+    pool = FakePool(replace(COOKIE, max_age_s=600))
+    cookie = cookie_field(pool.ask())
+    assert found(pool, cookie, now=NOW + 599) is not None
+    assert found(pool, cookie, now=NOW + 601) is None

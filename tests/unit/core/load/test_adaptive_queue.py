@@ -55,6 +55,7 @@ def test_preferred_clients_get_most_turns_but_not_all() -> None:
 
 
 def test_no_client_is_hopeless_until_several_have_given_up() -> None:
+    """A client is hopeless if it has waited so long that the queue sheds it."""
     queue = queue_of(3)
     queue.note_loss()
     assert queue.next_to_shed(1.0, 3_600.0) is None

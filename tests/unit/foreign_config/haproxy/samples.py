@@ -3,6 +3,8 @@
 import tomllib
 from typing import Any
 
+from meshlb.foreign_config.haproxy.syntax import Line, words_of
+from meshlb.foreign_config.source import SourceLine
 from meshlb.migration.convert import Conversion
 from tests.fakes.passwords import HASH_BY_TOOL
 from tests.unit.migration.importing import imported, listener_of
@@ -46,6 +48,10 @@ backend wiki
 """
 
 
+def line(text: str) -> Line:
+    return Line(SourceLine("x", 1), tuple(words_of(text)))
+
+
 def health(lines: str, server: str = "", mode: str = "http") -> tuple[dict[str, Any], int]:
     """The `health` of the pool without HAProxy's default time-out, and the number of notes."""
     text = WITH_CHECKS % (mode, lines.replace("; ", "\n    "), server)
@@ -58,8 +64,8 @@ def with_users(rule: str, *, has_files: bool = True) -> Conversion:
     return imported(WITH_USERS % rule, has_files=has_files)
 
 
-def doors(found: Conversion) -> dict[str, str]:
-    """Who may come to each path of the new file, or the error that everybody gets there."""
+def users_by_path(found: Conversion) -> dict[str, str]:
+    """Return, for each path, the users who may log in, "all", or the status that refuses all."""
     listener = listener_of(found)
     routes = listener.get("routes", [])
     if "pool" in listener:

@@ -6,13 +6,9 @@ import pytest
 
 from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.haproxy.binds import BindReader, Globals, addresses_of
-from meshlb.foreign_config.haproxy.syntax import Line, words_of
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import Address
-
-
-def line(text: str) -> Line:
-    return Line(SourceLine("x", 1), tuple(words_of(text)))
+from tests.unit.foreign_config.haproxy.samples import line
 
 
 @pytest.mark.parametrize(

@@ -6,13 +6,8 @@ import pytest
 
 from meshlb.foreign_config.haproxy.conditions import ClientContext
 from meshlb.foreign_config.haproxy.fields import edit_of
-from meshlb.foreign_config.haproxy.syntax import Line, words_of
-from meshlb.foreign_config.source import SourceLine
+from tests.unit.foreign_config.haproxy.samples import line
 from tests.unit.migration.importing import imported
-
-
-def line(text: str) -> Line:
-    return Line(SourceLine("x", 1), tuple(words_of(text)))
 
 
 @pytest.mark.parametrize(

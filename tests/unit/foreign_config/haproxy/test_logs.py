@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.unit.foreign_config.samples import SYSLOG
-from tests.unit.migration.importing import HAPROXY, carried_over
+from tests.unit.migration.importing import HAPROXY, log_options_and_notes
 
 
 @pytest.mark.parametrize(
@@ -33,9 +33,9 @@ def test_the_first_target_that_takes_requests_is_carried_over(
     lines: str, expected: dict[str, Any]
 ) -> None:
     text = "global\n log 192.0.2.1:514 local0\n log 192.0.2.1 local1 notice" + HAPROXY % lines
-    assert carried_over(text)[0] == expected
+    assert log_options_and_notes(text)[0] == expected
 
 
 def test_a_tcp_section_keeps_its_log() -> None:
     text = "listen db\n mode tcp\n bind :5432\n log stdout local0\n server a 10.0.0.1:5432\n"
-    assert carried_over(text)[0] == {"access_log": "stdout"}
+    assert log_options_and_notes(text)[0] == {"access_log": "stdout"}

@@ -20,7 +20,7 @@ from meshlb.foreign_config.routing.criteria import (
 )
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from tests.unit.foreign_config.haproxy.samples import doors, with_users
+from tests.unit.foreign_config.haproxy.samples import users_by_path, with_users
 from tests.unit.migration.importing import imported, listener_of
 
 
@@ -145,7 +145,7 @@ def test_rules_that_would_fill_the_file_are_refused_at_once() -> None:
 )
 def test_auth_rules_admit_the_same_users_as_before(rule: str, expected: dict[str, str]) -> None:
     found = with_users(rule)
-    assert doors(found) == expected
+    assert users_by_path(found) == expected
     assert "CLOSED NOW" not in " ".join(found.notes.lines())
 
 

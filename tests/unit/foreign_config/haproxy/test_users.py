@@ -2,7 +2,7 @@
 
 from meshlb.core.access.password_hashes import BCRYPT_BYTES_MAX, matches
 from tests.fakes.passwords import PASSWORD
-from tests.unit.foreign_config.haproxy.samples import SHA, WITH_USERS, doors, with_users
+from tests.unit.foreign_config.haproxy.samples import SHA, WITH_USERS, users_by_path, with_users
 from tests.unit.migration.importing import imported, listener_of
 
 
@@ -29,7 +29,7 @@ def test_users_that_cannot_log_in_are_noted() -> None:
 
 def test_without_a_place_for_the_file_its_routes_are_closed() -> None:
     found = with_users("http-request auth if { path_beg /a/ } !staff", has_files=False)
-    assert doors(found) == {"/a/*": "403", "/": "all"}
+    assert users_by_path(found) == {"/a/*": "403", "/": "all"}
     (note,) = found.notes.lines()
     assert "refuses everybody now: import with --output" in note
 

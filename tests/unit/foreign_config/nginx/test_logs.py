@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tests.unit.foreign_config.samples import SYSLOG
-from tests.unit.migration.importing import carried_over, imported, listener_of
+from tests.unit.migration.importing import imported, listener_of, log_options_and_notes
 
 NGINX = "http { %s server { listen 80; location / { proxy_pass http://10.0.0.1; } %s } }"
 ERRORS = "map $status $bad { %s } access_log /dev/stdout combined if=$bad;"
@@ -25,8 +25,8 @@ spec:
 @pytest.mark.parametrize("listen", ["53", "53 udp"])
 def test_a_server_of_stream_inherits_the_log_unless_it_turns_it_off(listen: str) -> None:
     text = "stream { access_log %s short; server { listen %s; proxy_pass 10.0.0.1:53; %s } }"
-    assert carried_over(text % (SYSLOG, listen, ""))[0] == {"access_log": SYSLOG}
-    assert carried_over(text % (SYSLOG, listen, "access_log off;"))[0] == {}
+    assert log_options_and_notes(text % (SYSLOG, listen, ""))[0] == {"access_log": SYSLOG}
+    assert log_options_and_notes(text % (SYSLOG, listen, "access_log off;"))[0] == {}
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_a_server_of_stream_inherits_the_log_unless_it_turns_it_off(listen: str)
 def test_a_log_or_a_switch_is_carried_over_or_named(
     lines: str, expected: dict[str, Any], noted: str
 ) -> None:
-    options, notes = carried_over(NGINX % (lines, ""))
+    options, notes = log_options_and_notes(NGINX % (lines, ""))
     assert options == expected
     assert noted in notes if noted else not notes
 

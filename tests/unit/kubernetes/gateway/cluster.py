@@ -48,7 +48,7 @@ def for_all(name: str = "http", **more: object) -> Object:
 
 
 class GatewayCluster(Cluster):
-    """Each object is newer than the one before. Only changes are translated."""
+    """Holds Ingress objects and routes, each newer than the last. Only changes are translated."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
         super().__init__(folder, settings=SETTINGS, **options)
@@ -116,23 +116,6 @@ class GatewayCluster(Cluster):
         parents = self.found(name, kind).parents
         return [each.refused.reason if each.refused else "Accepted" for each in parents]
 
-
-def cas(*names: str, kind: str = "ConfigMap") -> dict:
-    return {"caCertificateRefs": [{"group": "", "kind": kind, "name": each} for each in names]}
-
-
-def policy(created: str, section: str = "", **validation: object) -> dict:
-    target = {"group": "", "kind": "Service", "name": "app", "sectionName": section}
-    validation = {"hostname": f"of-{created}.test", **cas("good"), **validation}
-    return {"created": created, "spec": {"targetRefs": [target], "validation": validation}}
-
-
-def for_tls(secret: str, **more: object) -> Object:
-    tls = {"certificateRefs": [ref(secret)]}
-    return for_all("https", protocol="HTTPS", port=443, tls=tls, **more)
-
-
-class MixedCluster(GatewayCluster):
     def rule(self, name: str, *matches: Any, kind: str = "HTTPRoute", **more: Any) -> None:
         self.service(name)
         rule = to(named(name).name, *matches, **more)
@@ -167,5 +150,21 @@ class MixedCluster(GatewayCluster):
         found = table.answering(request, client=b"192.0.2.1", secure=tls)
         return found.pool.name.split("_")[1] if found.pool else found.action.status
 
-    def said(self, name: str) -> str:
+    def status_message(self, name: str) -> str:
+        """Return the message of a route's first condition."""
         return str(status.of_route(self.found(name))["parents"][0]["conditions"][0]["message"])
+
+
+def ca_refs(*names: str, kind: str = "ConfigMap") -> dict:
+    return {"caCertificateRefs": [{"group": "", "kind": kind, "name": each} for each in names]}
+
+
+def policy(created: str, section: str = "", **validation: object) -> dict:
+    target = {"group": "", "kind": "Service", "name": "app", "sectionName": section}
+    validation = {"hostname": f"of-{created}.test", **ca_refs("good"), **validation}
+    return {"created": created, "spec": {"targetRefs": [target], "validation": validation}}
+
+
+def for_tls(secret: str, **more: object) -> Object:
+    tls = {"certificateRefs": [ref(secret)]}
+    return for_all("https", protocol="HTTPS", port=443, tls=tls, **more)

@@ -10,7 +10,7 @@ from meshlb.kubernetes.gateway.policies import services_of
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import BACKEND_CA_BYTES_MAX, SecretFiles
 from tests.fakes.certificates import Authority
-from tests.unit.kubernetes.gateway.cluster import GatewayCluster, cas, policy
+from tests.unit.kubernetes.gateway.cluster import GatewayCluster, ca_refs, policy
 
 
 def translate(folder: Path, port: int = 443, **policies: dict) -> BackendTls:
@@ -45,10 +45,13 @@ def test_the_policy_for_the_port_applies_or_else_the_oldest(tmp_path: Path, port
 @pytest.mark.parametrize(
     ("validation", "unresolved"),
     [
-        *((cas(each), "InvalidCACertificateRef") for each in ("none", "junk", "empty", "large")),
-        (cas("good", kind="Secret"), "InvalidKind"),
-        (cas(), None),
-        ({**cas(), "wellKnownCACertificates": "Mozilla"}, None),
+        *(
+            (ca_refs(each), "InvalidCACertificateRef")
+            for each in ("none", "junk", "empty", "large")
+        ),
+        (ca_refs("good", kind="Secret"), "InvalidKind"),
+        (ca_refs(), None),
+        ({**ca_refs(), "wellKnownCACertificates": "Mozilla"}, None),
         ({"wellKnownCACertificates": "System"}, None),
         ({"hostname": ""}, None),
         ({"subjectAltNames": [{"type": "Email"}]}, None),
@@ -64,14 +67,14 @@ def test_an_invalid_policy_closes_the_port(tmp_path: Path, validation, unresolve
 
 
 def test_the_remaining_config_map_is_used_if_one_is_missing(tmp_path: Path) -> None:
-    found = translate(tmp_path, a=policy("1", **cas("none", "good")))
+    found = translate(tmp_path, a=policy("1", **ca_refs("none", "good")))
     assert "BEGIN CERTIFICATE" in Path(found.options["ca"]).read_text()
     assert "shop/none" in found.policies[0].unresolved.message
 
 
 def add_route_with_policy(cluster: GatewayCluster, namespace: str) -> None:
     names = [{"type": "URI", "uri": f"spiffe://{namespace}"}]
-    asked = policy("1", **cas(), wellKnownCACertificates="System", subjectAltNames=names)
+    asked = policy("1", **ca_refs(), wellKnownCACertificates="System", subjectAltNames=names)
     cluster.put({"kind": "BackendTLSPolicy", "metadata": Name(namespace, "app")._asdict(), **asked})
     cluster.route(f"{namespace}/app", f"{namespace}.test/")
 

@@ -1,18 +1,10 @@
 """The names by which an ExternalName reaches another namespace."""
 
-from pathlib import Path
-
 import pytest
 
 from meshlb.kubernetes.kinds import SERVICES
 from tests.peers.harness.gateways import grant
 from tests.unit.kubernetes.cluster import named
-from tests.unit.kubernetes.gateway.cluster import MixedCluster
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> MixedCluster:
-    return MixedCluster(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from meshlb.kubernetes.ingresses import NAMESPACE_PATHS_MAX, IngressTranslator
 from tests.peers.harness.gateways import exact, gateway, grant, ref, route, tls_listener, to
 from tests.unit.kubernetes.cluster import named
 from tests.unit.kubernetes.gateway.cluster import SETTINGS, SHARED, GatewayCluster, for_all
+from tests.unit.kubernetes.translation.cluster import CHALLENGE
 
-TOKEN = "/.well-known/acme-challenge/token"
 HOSTS = ("a.test", "x.a.test", "*.a.test", "*.test", "")
 
 
@@ -18,7 +18,7 @@ def change_something(cluster: GatewayCluster, draw: random.Random) -> None:
     name, chance = f"{draw.choice('yz')}/o{draw.randrange(3)}", draw.random()
     parent, place = (
         draw.choice((SHARED, SHARED, "y/o0")),
-        f"{draw.choice(HOSTS)}/{draw.choice(('p', 'q', 'p/x', TOKEN[1:]))}",
+        f"{draw.choice(HOSTS)}/{draw.choice(('p', 'q', 'p/x', CHALLENGE[1:]))}",
     )
     if chance < 0.35:
         cluster.delete(draw.choice(("Ingress", "HTTPRoute", "GRPCRoute", "Gateway")), name)
@@ -34,9 +34,9 @@ def change_something(cluster: GatewayCluster, draw: random.Random) -> None:
         )
         cluster.service(name)
         cluster.ingress(name, f"{place}={named(name).name}", draw.choice(says))
-    elif TOKEN in place:
+    elif CHALLENGE in place:
         hosts = [*filter(None, [place.partition("/")[0]])]
-        cluster.put(route(name, parent, to("o0", exact(TOKEN)), hostnames=hosts))
+        cluster.put(route(name, parent, to("o0", exact(CHALLENGE)), hostnames=hosts))
     else:
         cluster.route(name, place, parent, kind="HTTPRoute" if chance < 0.95 else "GRPCRoute")
 

@@ -9,8 +9,9 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import SERVICES
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.peers.harness.gateways import gateway, pairs, prefix, ref, route, to
-from tests.unit.kubernetes.cluster import OFFICE, named
+from tests.unit.kubernetes.cluster import named
 from tests.unit.kubernetes.gateway.cluster import CLOSED, SHARED, GatewayCluster, for_all, for_tls
+from tests.unit.kubernetes.translation.cluster import OFFICE
 
 Way = Callable[[GatewayCluster], None]
 

@@ -14,7 +14,7 @@ from meshlb.kubernetes.mirror import LOOK_EVERY_S, Mirror
 from tests.peers.harness.gateways import listener, route, to
 from tests.tasks import running_tasks
 from tests.unit.kubernetes.api_server import NAME, OWN, GatewayServer
-from tests.unit.kubernetes.gateway.cluster import cas, policy
+from tests.unit.kubernetes.gateway.cluster import ca_refs, policy
 
 POLICIES = "backendtlspolicies"
 
@@ -29,7 +29,7 @@ class PolicyServer(GatewayServer):
         self.put("gateways", spec={"gatewayClassName": "app", "listeners": [listener()]})
         self.put("httproutes", spec=route(str(NAME), str(NAME), to("app"))["spec"])
         self.put("services", spec={"ports": [{"port": 80}]})
-        self.put(POLICIES, spec=policy("1", **cas(), wellKnownCACertificates="System")["spec"])
+        self.put(POLICIES, spec=policy("1", **ca_refs(), wellKnownCACertificates="System")["spec"])
 
     @asynccontextmanager
     async def controller(self) -> AsyncIterator[None]:

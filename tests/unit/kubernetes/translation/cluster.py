@@ -16,8 +16,8 @@ LOGIN = {"auth-url": "http://login.test/verify"}
 PATTERN = {"use-regex": "true"}
 TLS = [{"hosts": ["a.test"]}]
 CHALLENGE = "/.well-known/acme-challenge/token"
-Ingress = tuple[Name, dict[str, Any]]
 COOKIE = {"affinity": "cookie"}
+Ingress = tuple[Name, dict[str, Any]]
 
 
 class Named:

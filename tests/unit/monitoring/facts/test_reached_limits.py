@@ -32,16 +32,16 @@ class ClockedLimits:
 
 
 def test_a_limit_is_logged_once_and_shown_for_as_long_as_it_is_reached() -> None:
-    scene = ClockedLimits()
-    assert scene.look(found()) == ([], set())
-    assert scene.look(found(backends=True)) == ([REACHED], {"pool app"})
-    assert scene.look(found(backends=True)) == ([], {"pool app"})
-    assert scene.look(found()) == (["limit no longer reached"], set())
+    limits = ClockedLimits()
+    assert limits.look(found()) == ([], set())
+    assert limits.look(found(backends=True)) == ([REACHED], {"pool app"})
+    assert limits.look(found(backends=True)) == ([], {"pool app"})
+    assert limits.look(found()) == (["limit no longer reached"], set())
 
 
 def test_a_briefly_reached_limit_stays_visible_for_a_while() -> None:
-    scene = ClockedLimits()
-    assert scene.look(found(heads=3)) == ([REACHED], {""})
-    assert scene.look(found(heads=3), after_s=SHOWN_S - 1) == ([], {""})
-    assert scene.look(found(heads=4)) == ([], {""})
-    assert scene.look(found(heads=4), after_s=SHOWN_S + 1) == (["limit no longer reached"], set())
+    limits = ClockedLimits()
+    assert limits.look(found(heads=3)) == ([REACHED], {""})
+    assert limits.look(found(heads=3), after_s=SHOWN_S - 1) == ([], {""})
+    assert limits.look(found(heads=4)) == ([], {""})
+    assert limits.look(found(heads=4), after_s=SHOWN_S + 1) == (["limit no longer reached"], set())

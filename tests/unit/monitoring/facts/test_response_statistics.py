@@ -53,14 +53,14 @@ class ReportingNode:
 
 
 def test_backend_statistics_cover_only_recent_responses() -> None:
-    scene = ReportingNode()
-    scene.answer("app/s2", 500, *[0.01] * 3)
+    node = ReportingNode()
+    node.answer("app/s2", 500, *[0.01] * 3)
     for now in (0.0, WINDOW_S, 2 * WINDOW_S):
-        scene.answers.rotate(now)
-    assert scene.shown == {}
-    scene.answer("app/s2", 200, 1.0, 1.0)
-    assert scene.shown == {S2: (2, 0)}
-    assert (quantile(0.5, scene.answers.everywhere()[S2].times) or 0) > 0.5
+        node.answers.rotate(now)
+    assert node.shown == {}
+    node.answer("app/s2", 200, 1.0, 1.0)
+    assert node.shown == {S2: (2, 0)}
+    assert (quantile(0.5, node.answers.everywhere()[S2].times) or 0) > 0.5
 
 
 async def test_statistics_of_all_nodes_are_summed() -> None:
@@ -92,16 +92,16 @@ async def test_many_backends_take_several_broadcasts_and_the_first_resets_the_li
 
 
 async def test_an_empty_report_is_broadcast_only_once() -> None:
-    scene = ReportingNode("there")
-    await scene.answers.broadcast()
-    assert scene.told == []
-    scene.answer("app/s1", 200, 0.001)
-    await scene.answers.broadcast()
+    node = ReportingNode("there")
+    await node.answers.broadcast()
+    assert node.told == []
+    node.answer("app/s1", 200, 0.001)
+    await node.answers.broadcast()
     for now in (0.0, WINDOW_S, 2 * WINDOW_S):
-        scene.answers.rotate(now)
+        node.answers.rotate(now)
     for _ in range(3):
-        await scene.answers.broadcast()
-    assert [len(msgpack.unpackb(payload)[1]) for payload in scene.told] == [1, 0]
+        await node.answers.broadcast()
+    assert [len(msgpack.unpackb(payload)[1]) for payload in node.told] == [1, 0]
 
 
 @pytest.mark.parametrize(
@@ -122,24 +122,24 @@ async def test_an_empty_report_is_broadcast_only_once() -> None:
     ],
 )
 def test_a_malformed_report_changes_nothing(said: tuple[Any, ...]) -> None:
-    scene = ReportingNode("there")
-    scene.hear("there", True, [[*S1, 3, 1, *TIMES, 3]])
-    scene.hear("there", *said)
-    scene.mesh.hear("there", ANSWERS, b"\xc1")
-    assert scene.shown == {S1: (3, 1)}
+    node = ReportingNode("there")
+    node.hear("there", True, [[*S1, 3, 1, *TIMES, 3]])
+    node.hear("there", *said)
+    node.mesh.hear("there", ANSWERS, b"\xc1")
+    assert node.shown == {S1: (3, 1)}
 
 
 def test_the_backends_in_a_members_report_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reports, "BACKENDS_MAX", 2)
-    scene = ReportingNode("there")
+    node = ReportingNode("there")
     for number in range(4):
-        scene.hear("there", False, [["app", f"s{number}", 1, 0, *TIMES, 1]])
-    assert len(scene.shown) == 2
+        node.hear("there", False, [["app", f"s{number}", 1, 0, *TIMES, 1]])
+    assert len(node.shown) == 2
 
 
 def test_a_report_with_a_number_that_json_cannot_carry_is_ignored() -> None:
-    scene = ReportingNode("there")
-    scene.hear("there", False, [["app", "s1", 2**53 + 1, 0, *TIMES, 1]])
-    assert not scene.shown
+    node = ReportingNode("there")
+    node.hear("there", False, [["app", "s1", 2**53 + 1, 0, *TIMES, 1]])
+    assert not node.shown

@@ -48,20 +48,20 @@ class CountedTraffic:
 
 
 def test_a_point_covers_only_its_own_interval() -> None:
-    scene = CountedTraffic()
-    assert scene.traffic.points() == ()
-    scene.answer(200, *[0.001] * 15)
-    scene.answer(503, *[0.001] * 5)
-    assert scene.look() == (2.0, 0.5, 0.0025)
-    assert scene.look() == (0.0, 0.0, None)
+    counted = CountedTraffic()
+    assert counted.traffic.points() == ()
+    counted.answer(200, *[0.001] * 15)
+    counted.answer(503, *[0.001] * 5)
+    assert counted.look() == (2.0, 0.5, 0.0025)
+    assert counted.look() == (0.0, 0.0, None)
 
 
 def test_a_listener_or_a_backend_that_goes_makes_no_point_negative() -> None:
-    scene = CountedTraffic()
-    scene.answer(200, 0.001)
-    scene.look()
-    scene.listeners.clear()
-    assert scene.look() == (0.0, 0.0, None)
+    counted = CountedTraffic()
+    counted.answer(200, 0.001)
+    counted.look()
+    counted.listeners.clear()
+    assert counted.look() == (0.0, 0.0, None)
 
 
 def test_a_listener_is_reported_while_none_of_its_requests_match_a_route(
@@ -69,27 +69,27 @@ def test_a_listener_is_reported_while_none_of_its_requests_match_a_route(
 ) -> None:
     now = [1_000.0]
     monkeypatch.setattr(traffic.time, "time", lambda: now[0])
-    scene = CountedTraffic()
-    assert scene.traffic.unrouted(0) == {}
+    counted = CountedTraffic()
+    assert counted.traffic.unrouted(0) == {}
     for _ in range(2):
-        scene.answer(404, 0.001)
-        scene.web.unrouted += 1
-    assert scene.traffic.unrouted(0) == {"web": 2}
-    scene.answer(200, 0.001)
-    assert scene.traffic.unrouted(0) == {}
+        counted.answer(404, 0.001)
+        counted.web.unrouted += 1
+    assert counted.traffic.unrouted(0) == {"web": 2}
+    counted.answer(200, 0.001)
+    assert counted.traffic.unrouted(0) == {}
     now[0] = 1_010.0  # After a reload.
-    scene.look()
-    scene.answer(404, 0.001)
-    scene.web.unrouted += 1
-    assert scene.traffic.unrouted(1_005.0) == {"web": 1}
-    assert scene.traffic.unrouted(0) == {}
+    counted.look()
+    counted.answer(404, 0.001)
+    counted.web.unrouted += 1
+    assert counted.traffic.unrouted(1_005.0) == {"web": 1}
+    assert counted.traffic.unrouted(0) == {}
 
 
 def test_a_quarter_of_an_hour_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    scene = CountedTraffic()
+    counted = CountedTraffic()
     for _ in range(traffic.POINTS_MAX + 3):
-        scene.look()
-    assert len(scene.traffic.points()) * traffic.STEP_S == 15 * 60
+        counted.look()
+    assert len(counted.traffic.points()) * traffic.STEP_S == 15 * 60
 
 
 @pytest.mark.parametrize(
@@ -110,23 +110,23 @@ def test_a_quantile_is_that_of_prometheus(
 
 
 def test_a_point_says_how_long_new_clients_waited_and_how_many_were_shed() -> None:
-    scene = CountedTraffic()
-    scene.web.waits.add([2.0] * 20)
-    scene.web.shed.update({"left": 20, "no-room": 10})
-    scene.look()
-    scene.look()
-    busy, calm = scene.traffic.points()
+    counted = CountedTraffic()
+    counted.web.waits.add([2.0] * 20)
+    counted.web.shed.update({"left": 20, "no-room": 10})
+    counted.look()
+    counted.look()
+    busy, calm = counted.traffic.points()
     assert (busy.wait_p95_s, busy.shed_per_s) == (pytest.approx(2.425), 3.0)
     assert (calm.wait_p95_s, calm.shed_per_s) == (None, 0.0)
 
 
 def test_periods_keep_their_ages_if_a_sample_is_late() -> None:
-    scene = CountedTraffic()
+    counted = CountedTraffic()
     for requests, delay_s in ((1, 0), (2, 10), (3, 0)):
-        scene.answer(200, *[0.001] * requests)
-        scene.now += delay_s
-        scene.look()
-    assert [each.requests for each in scene.traffic.periods(scene.now + 4)] == [3, 2, 1, 1]
+        counted.answer(200, *[0.001] * requests)
+        counted.now += delay_s
+        counted.look()
+    assert [each.requests for each in counted.traffic.periods(counted.now + 4)] == [3, 2, 1, 1]
 
 
 def test_cpu_includes_workers_and_survives_their_end() -> None:

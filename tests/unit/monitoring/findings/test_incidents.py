@@ -28,7 +28,7 @@ from tests.fakes.evidence import evidence_from
 from tests.fakes.node import FakeNode
 from tests.unit.monitoring.findings.echoed_verdict import FULL, Echo, verdict_with
 
-WELL = asdict(FakeNode().status()) | {"voters": ()}
+HEALTHY_STATUS = asdict(FakeNode().status()) | {"voters": ()}
 TODAY, DAY = datetime(2026, 1, 1, tzinfo=UTC), timedelta(days=1)
 Facts = dict[str, Any]
 
@@ -40,7 +40,9 @@ class WatchedNode:
     def has(self, facts: Facts, silent: str = "") -> list[Finding]:
         """Return the open incidents after the facts have lasted for a while."""
         given = {"members": (), "now": TODAY.timestamp(), **facts}
-        found = findings_of(evidence_from(**given | {"status": WELL | facts.get("status", {})}))
+        found = findings_of(
+            evidence_from(**given | {"status": HEALTHY_STATUS | facts.get("status", {})})
+        )
         for _ in range(2):
             self.uptime_s = at = self.uptime_s + 20
             result = self.incidents.update(found, now=at, uptime_s=at, silent=[silent])
@@ -106,13 +108,14 @@ def unmet(addresses: str, **status: object) -> Facts:
     ],
 )
 def test_no_incident_ends_before_its_subject_is_well(stages: list[Facts]) -> None:
-    site, before = WatchedNode(), set()
+    """Each stage is another fault of one subject. Open incidents keep their id and start time."""
+    node, open_before = WatchedNode(), set()
     for facts in stages:
-        present = {(it.id, it.reworded(it.text, it.detail).since) for it in site.has(facts)}
-        assert present
-        assert before <= present
-        before = present
-    assert site.has({}) == []
+        open_now = {(it.id, it.reworded(it.text, it.detail).since) for it in node.has(facts)}
+        assert open_now
+        assert open_before <= open_now
+        open_before = open_now
+    assert node.has({}) == []
 
 
 def test_an_incident_goes_on_after_an_upgrade_and_after_a_restart() -> None:
@@ -123,15 +126,15 @@ def test_an_incident_goes_on_after_an_upgrade_and_after_a_restart() -> None:
 
 
 def test_a_finding_is_dated_from_its_earliest_known_time_until_it_ends() -> None:
-    site = WatchedNode(Incidents({"Member b is dead": "2020"}))
-    assert site.has(member("dead"))[0].since == "2020"
-    site.has({})
-    assert site.has(member("dead"))[0].since == "2025-12-31T23:59:51.000+00:00"
+    node = WatchedNode(Incidents({"Member b is dead": "2020"}))
+    assert node.has(member("dead"))[0].since == "2020"
+    node.has({})
+    assert node.has(member("dead"))[0].since == "2025-12-31T23:59:51.000+00:00"
 
 
 def test_a_wrong_clock_is_not_repaired_by_the_death_of_its_member() -> None:
-    site = WatchedNode()
-    assert site.has(clocks(0, 0, 60)) == site.has(clocks(0, 0), silent="n2") != []
+    node = WatchedNode()
+    assert node.has(clocks(0, 0, 60)) == node.has(clocks(0, 0), silent="n2") != []
 
 
 @pytest.mark.parametrize(
@@ -175,8 +178,8 @@ def test_routine_work_and_standbys_are_no_errors(facts: Facts, severities: list[
 def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     facts: Facts, text: str, is_kept: bool, worse: Facts | None
 ) -> None:
-    site = WatchedNode()
-    first, *_ = found = site.has(facts)
+    node = WatchedNode()
+    first, *_ = found = node.has(facts)
     target = f"{first.kind}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
     assert (first.id == target, former_ids(found)[first.id]) == (is_kept, target)
     mutes = [Mute(target, 0, 9, covers_errors=first.severity == ERROR)]
@@ -184,7 +187,7 @@ def test_a_mute_of_release_0_4_holds_until_things_get_worse(
     shared = as_muted(found, [target])
     assert [(each.id, each.text) for each in shared] == [(target, text)]
     assert all(it.is_muted for it in with_mutes(merged({"a": found, "b": shared}, "a"), mutes))
-    assert worse is None or not all(it.is_muted for it in with_mutes(site.has(worse), mutes))
+    assert worse is None or not all(it.is_muted for it in with_mutes(node.has(worse), mutes))
 
 
 @pytest.mark.parametrize("fate", [MemberState.ALIVE, MemberState.LEFT])

@@ -24,6 +24,7 @@ from meshlb.net.admin_port.tls import AdminTls
 from meshlb.net.descriptors import left_to_strangers
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode
+from tests.tasks import running_tasks
 from tests.unit.cli.setup.first_steps import NODE, made_files
 
 
@@ -34,7 +35,7 @@ async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_p
     tls, trust = AdminTls.read(settings), ssl.create_default_context(cafile=tmp_path / "ca.pem")
     with closing(AdminSocket(Address("127.0.0.1", 0))) as door, ExitStack() as stalled:
         server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             await nursery.start(server, settings.admin, build_app(FakeNode().parts()))
             await wait_all_tasks_blocked()  # The listener has its descriptor by then.
             before = len(os.listdir("/proc/self/fd"))
@@ -45,7 +46,6 @@ async def test_stalled_handshakes_hold_few_descriptors_and_keep_nobody_out(tmp_p
             async with httpx.AsyncClient(verify=trust, timeout=60, trust_env=False) as operator:
                 assert (await operator.get(f"https://{door.place}/v1/status")).status_code == 200
             held = len(os.listdir("/proc/self/fd")) - before - limit
-            nursery.cancel_scope.cancel()
     assert held <= limit
 
 
@@ -67,7 +67,7 @@ async def test_a_local_client_needs_the_required_certificate_for_a_change(
 
     with closing(AdminSocket(Address("127.0.0.1", 0))) as door:
         server = partial(serve, door=door, token=lambda: None, tls=lambda: tls)
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             await nursery.start(server, settings.admin, build_app(FakeNode().parts()))
             file.write_text(f"MESHLB_ADMIN=http://{door.place}")
             assert (await run("members")).exit_code == 0
@@ -81,4 +81,3 @@ async def test_a_local_client_needs_the_required_certificate_for_a_change(
                 f'admin = "https://{door.place}"\n[[traffic]]\nname = "a"\nlistener = "typo"'
             )
             assert "name a listener" in (await run("drill", "file", str(drill))).stderr
-            nursery.cancel_scope.cancel()

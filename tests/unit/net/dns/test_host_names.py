@@ -10,6 +10,7 @@ import trio
 from meshlb.model import Address
 from meshlb.net.dns import host_names as names
 from meshlb.net.sockets.connecting import describe_address, known_place
+from tests.tasks import running_tasks
 
 AWAY = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
@@ -48,14 +49,13 @@ async def test_look_ups_that_hang_take_no_thread_from_files_nor_from_other_names
 ) -> None:
     names.use_own_threads()
     shared = trio.to_thread.current_default_thread_limiter()
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         for number in range(50):
             nursery.start_soon(names.look_up, Address(f"n{number}.example", 80))
         while len(system.asked) < 50:  # noqa: ASYNC110 - threads ask
             await trio.sleep(0.001)
         assert shared.borrowed_tokens == 0
         assert await names.look_up(Address("quick.example", 80))
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_question_is_asked_once_however_many_wait_and_goes_on_without_them(
@@ -63,12 +63,11 @@ async def test_a_question_is_asked_once_however_many_wait_and_goes_on_without_th
 ) -> None:
     names.use_own_threads()
     address = Address("slow.example", 80)
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         for _ in range(20):
             nursery.start_soon(names.look_up, address)
         while not system.asked:  # noqa: ASYNC110 - a thread asks
             await trio.sleep(0.001)
-        nursery.cancel_scope.cancel()
     found = []
 
     async def look() -> None:

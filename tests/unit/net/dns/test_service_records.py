@@ -13,6 +13,7 @@ from meshlb.model import Address
 from meshlb.net.dns import service_records as asking
 from meshlb.net.dns.service_records import ServiceAddress, find_host, look_up
 from tests.fakes.name_server import NameServer
+from tests.tasks import running_tasks
 
 HTTP = BackendSource("_http._tcp.app.test")
 APP = BackendSource("app.test", 8080)
@@ -204,11 +205,10 @@ async def test_a_long_time_out_of_the_system_does_not_delay_the_second_try(
 ) -> None:
     system("nameserver 127.0.0.1\nnameserver 127.0.0.1\noptions timeout:30\n")
     server.is_silent = True
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nursery.start_soon(look_up, HTTP, [])
         while not server.asked:
             await trio.testing.wait_all_tasks_blocked(0.01)
         mock_clock.jump(asking.TRY_S_MAX)
         while len(server.asked) < 2:
             await trio.testing.wait_all_tasks_blocked(0.01)
-        nursery.cancel_scope.cancel()

@@ -172,9 +172,7 @@ def test_an_end_that_was_not_stated_is_a_cut(pair: Pair) -> None:
 
 
 def test_a_reset_is_an_error_and_no_end(authority: Authority) -> None:
-    files = authority.sign("a.example")
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server.load_cert_chain(files.cert, files.key)
+    server = authority.sign("a.example").server_context()
     client, channel = shaken(*connected_pair(), server, authority)
     client.send(b"last")
     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)

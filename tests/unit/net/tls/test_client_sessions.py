@@ -11,8 +11,7 @@ from tests.fakes.certificates import Authority, unverified
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_a_saved_session_outlives_its_connection_and_resumes_several_times(tmp_path, version):
-    files, server = Authority(tmp_path).sign("a.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server.load_cert_chain(files.cert, files.key)
+    server = Authority(tmp_path).sign("a.test").server_context()
     server.maximum_version = version
     client = unverified()
     session = save_session(connect(client, server))

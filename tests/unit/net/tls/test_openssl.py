@@ -45,8 +45,7 @@ class Node:
         clock: Clock | None = None,
     ) -> None:
         self.keys = TicketKeys(secrets, purpose=b"web")
-        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.context.load_cert_chain(files.cert, files.key)
+        self.context = files.server_context()
         self.kept = openssl.find().share_tickets(
             self.context, self.keys, clock or Clock(), compiled
         )
@@ -107,8 +106,7 @@ def test_a_clock_that_fails_costs_a_full_handshake_and_nothing_else(
     def broken() -> float:
         raise RuntimeError("no clock")
 
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
+    context = files.server_context()
     kept = openssl.find().share_tickets(context, TicketKeys((b"a",), purpose=b""), broken, compiled)
     for version in VERSIONS:
         own = client(version)

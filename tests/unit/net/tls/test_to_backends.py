@@ -19,6 +19,7 @@ from meshlb.net.tls.client_chains import RESUMED_S_MAX
 from meshlb.net.tls.to_backends import ClientTls, connect
 from tests.fakes.certificates import DAY, Authority
 from tests.memory import malloc_bytes
+from tests.tasks import running_tasks
 
 
 def test_a_backend_is_known_by_its_host_or_by_the_name_that_the_pool_says() -> None:
@@ -55,20 +56,20 @@ async def test_a_backend_that_does_not_speak_tls_gives_502() -> None:
         await stream.receive_some()
         await stream.send_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         serve = await nursery.start(trio.serve_tcp, answer, 0)
         port = serve[0].socket.getsockname()[1]
         tls = ClientTls(PoolTlsSettings(), pool="app")
         with pytest.raises(UpstreamError, match=r"TLS handshake failed: \w+") as caught:
             await connect(Address("127.0.0.1", port), tls, timeout_s=5)
         assert caught.value.status == 502
-        nursery.cancel_scope.cancel()
 
 
-async def test_a_session_is_not_resumed_after_a_certificate_has_expired(tmp_path, monkeypatch):
-    authority, now = Authority(tmp_path, ends=DAY / 2), time.time()
-    files, context = authority.sign("a.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
+async def resumed_at(
+    authority: Authority, monkeypatch: pytest.MonkeyPatch, *ages_s: float
+) -> list[bool]:
+    """Connect to a backend at each of these times from now; return which connections resumed."""
+    now, context = time.time(), authority.sign("a.test").server_context()
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # Its ticket is part of the handshake.
     tls = ClientTls(PoolTlsSettings(ca=str(authority.ca), server_name="a.test"), pool="app")
 
@@ -76,46 +77,33 @@ async def test_a_session_is_not_resumed_after_a_certificate_has_expired(tmp_path
         with suppress(trio.BrokenResourceError):
             await stream.receive_some()
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         serve = partial(trio.serve_ssl_over_tcp, wait, 0, context, host="127.0.0.1")
         (listener,) = await nursery.start(serve)
         address, resumed = Address(*listener.transport_listener.socket.getsockname()), []
         with ExitStack() as channels:
-            for hours in (0, 1, 11, 13):
-                monkeypatch.setattr(time, "time", lambda hours=hours: now + hours * 3_600)
+            for age_s in ages_s:
+                monkeypatch.setattr(time, "time", lambda age_s=age_s: now + age_s)
                 channel = await tls.connect(address, timeout_s=600, first=b"")
                 resumed.append(channels.enter_context(channel).tls.session_reused)
-        nursery.cancel_scope.cancel()
+    return resumed
+
+
+async def test_a_session_is_not_resumed_after_a_certificate_has_expired(tmp_path, monkeypatch):
+    ages_s = (hours * 3_600 for hours in (0, 1, 11, 13))
+    resumed = await resumed_at(Authority(tmp_path, ends=DAY / 2), monkeypatch, *ages_s)
     assert resumed == [False, True, True, False]
 
 
-async def test_a_backend_shows_its_certificate_again_after_a_day(tmp_path, monkeypatch, nursery):
-    authority, now = Authority(tmp_path), time.time()
-    files, context = authority.sign("a.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
-    context.maximum_version = ssl.TLSVersion.TLSv1_2
-    tls = ClientTls(PoolTlsSettings(ca=str(authority.ca), server_name="a.test"), pool="app")
-
-    async def wait(stream: trio.abc.Stream) -> None:
-        with suppress(trio.BrokenResourceError):
-            await stream.receive_some()
-
-    (listener,) = await nursery.start(
-        partial(trio.serve_ssl_over_tcp, wait, 0, context, host="127.0.0.1")
-    )
-    address, resumed = Address(*listener.transport_listener.socket.getsockname()), []
-    with ExitStack() as channels:
-        for age_s in (0, RESUMED_S_MAX - 1, RESUMED_S_MAX + 1):
-            monkeypatch.setattr(time, "time", lambda age_s=age_s: now + age_s)
-            channel = await tls.connect(address, timeout_s=600, first=b"")
-            resumed.append(channels.enter_context(channel).tls.session_reused)
+async def test_a_backend_shows_its_certificate_again_after_a_day(tmp_path, monkeypatch):
+    ages_s = 0, RESUMED_S_MAX - 1, RESUMED_S_MAX + 1
+    resumed = await resumed_at(Authority(tmp_path), monkeypatch, *ages_s)
     assert resumed == [False, True, False]
 
 
 @pytest.mark.parametrize("has_tickets", [True, False])
 async def test_overlapping_connections_leave_no_memory_behind(tmp_path, nursery, has_tickets):
-    files, context = Authority(tmp_path).sign("a.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(files.cert, files.key)
+    context = Authority(tmp_path).sign("a.test").server_context()
     context.num_tickets = int(has_tickets)
     tls = ClientTls(PoolTlsSettings(verify=False), pool="app")
 

@@ -175,8 +175,7 @@ def test_without_calls_to_openssl_a_client_is_refused_after_its_handshake(tmp_pa
     own, odd = devices.sign("ann"), devices.sign("kiosk_77", names=())
     devices.alter(odd, NAME, b"\x2c\x08\x0c\x06kiosk7")
     (tmp_path / "lists").write_bytes(devices.revoking(factory) + factory.revoking())
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(own.cert, own.key)
+    context = own.server_context()
     Authorities(devices.ca, revoked=tmp_path / "lists").load(context)
     context.verify_mode = ssl.CERT_REQUIRED
     plain: Any = SimpleNamespace(wrap=partial(TlsChannel, context, server_side=True))

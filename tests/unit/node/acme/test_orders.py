@@ -243,11 +243,9 @@ async def test_every_member_has_the_challenge_response_before_validation_starts(
     members = meet(tmp_path, authority)
     answered: list[object] = []
     authority.on_answer = lambda: answered.extend(m.shown.answers for m in members)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(members[0].issuing.run)
+    async with running_tasks(members[0].issuing.run):
         await until(lambda: members[0].has_certificate)
         await until(lambda: not any(member.shown.answers for member in members))
-        nursery.cancel_scope.cancel()
     assert (
         answered == [{"shop.test": (ChallengeResponse("thumbprint", digest_of("shop.test")),)}] * 3
     )
@@ -435,7 +433,7 @@ async def test_an_order_of_an_earlier_release_is_answered_for_any_token(
     clock: MockClock, tmp_path: Path
 ) -> None:
     authority = Played()
-    first, second = members = meet(tmp_path, authority, size=2)
+    first, second = meet(tmp_path, authority, size=2)
     (ident,) = wanted_by(settings())
     order = Issuance(order="https://ca/9", thumbprint="a", holder="lb-1", held_until_ms=2**50)
     wanted = first.issuing.tables[ident]
@@ -448,7 +446,6 @@ async def test_an_order_of_an_earlier_release_is_answered_for_any_token(
         done = Value(pack(replace(order, order="")), 2**50)
         await first.issuing._values.change(wanted.key, lambda _: (done, None))
         await until(lambda: second.shown.answers == {})
-    assert members
 
 
 @pytest.mark.parametrize(
@@ -492,10 +489,8 @@ async def test_every_name_server_has_the_records_of_a_domain_and_its_wildcard_in
         (len(each.issuing.text_records["_acme-challenge.shop.test"]), len(each.shown.answers))
         for each in members
     )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(members[0].issuing.run)
+    async with running_tasks(members[0].issuing.run):
         await until(lambda: members[0].has_certificate)
-        nursery.cancel_scope.cancel()
     assert counts == {(2, 0)}
 
 

@@ -12,7 +12,7 @@ from meshlb.config import parse
 from meshlb.core.addresses.dns_answers import NodeStanding
 from meshlb.model import MemberState, NodeName
 from meshlb.node.addresses.delegated_names import DelegatedNames
-from tests.unit.config.samples import CONTRACT, DNS
+from tests.unit.config.samples import DNS, FULL_FILE
 
 OWN, OTHER = "10.0.0.1", "10.0.0.2"
 
@@ -20,7 +20,7 @@ OWN, OTHER = "10.0.0.1", "10.0.0.2"
 class AnsweringNode:
     """A node with another one, whose parts are as the test says."""
 
-    def __init__(self, text: str = CONTRACT + DNS) -> None:
+    def __init__(self, text: str = FULL_FILE + DNS) -> None:
         self.settings = parse(text, directory=Path("/"))
         self.closed = self.lacks = ""
         self.floating = SimpleNamespace(holders=lambda: self.holders, is_away=False)
@@ -89,7 +89,7 @@ def test_a_leaving_node_drops_out_of_its_own_answers_at_once() -> None:
 
 @pytest.mark.parametrize(("mode", "named"), [("available", [OWN]), ("strict", [OWN, OTHER])])
 def test_in_a_minority_the_answer_depends_on_the_cluster_mode(mode: str, named: list[str]) -> None:
-    rig = AnsweringNode((CONTRACT + DNS).replace('"available"', f'"{mode}"'))
+    rig = AnsweringNode((FULL_FILE + DNS).replace('"available"', f'"{mode}"'))
     rig.hear(NodeStanding.READY)
     rig.mesh.is_quorate = rig.other.is_live = False
     rig.other.state = MemberState.DEAD
@@ -108,12 +108,12 @@ def test_a_reload_applies_to_the_next_answer() -> None:
     rig = AnsweringNode()
     before = rig.names._zones()
     assert rig.names._zones() is before
-    rig.settings = parse(CONTRACT + DNS + 'ttl = "9s"\n', directory=Path("/"))
+    rig.settings = parse(FULL_FILE + DNS + 'ttl = "9s"\n', directory=Path("/"))
     assert rig.names._zones().ttl_s == 9
 
 
 async def test_a_node_without_names_has_nothing_to_answer_or_show() -> None:
-    names = AnsweringNode(CONTRACT).names
+    names = AnsweringNode(FULL_FILE).names
     with trio.fail_after(60):
         await names.run()
     names.leave()

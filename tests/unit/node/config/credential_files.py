@@ -32,7 +32,7 @@ def in_force(config: Path, label: str) -> CredentialFile:
     return next(each for each in NodeSecrets.read(load(config)).files if each.label == label)
 
 
-def follow(config: Path, label: str, *rotations: Rotation, is_trial: bool = False) -> None:
+def apply_rotations(config: Path, label: str, *rotations: Rotation, is_trial: bool = False) -> None:
     write_rotated(config, load(config), in_force(config, label), rotations, is_trial=is_trial)
 
 
@@ -41,6 +41,7 @@ def contents(config: Path) -> dict[str, bytes]:
 
 
 def replace_all(config: Path, seed: bytes = b"s" * 32, **how: bool) -> list[str]:
+    """Replace all credentials, as after a theft; return a line about each."""
     files, lines = after_theft(config, load(config), seed, **how)
     with drafts(config, files) as made:
         made.commit()

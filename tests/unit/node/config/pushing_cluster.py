@@ -30,13 +30,13 @@ from tests.fakes.mesh import a_member
 from tests.unit.config.samples import MINIMAL
 
 NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
-OLD = Versions(2, 2, NO_FEATURES)
-OTHER = MINIMAL.replace("s1", "s2").encode()
+VERSIONS_WITHOUT_PUSH = Versions(2, 2, NO_FEATURES)
+NEW_FILE = MINIMAL.replace("s1", "s2").encode()
 LABEL = cluster_label("shop")
 
 
 class Member:
-    """One node: its file, what it goes by, and its part in pushes."""
+    """A node's configuration file and pusher. It also fakes the other parts that they call."""
 
     def __init__(self, name: NodeName, cluster: "Cluster", folder: Path, keys: Any = None) -> None:
         folder.mkdir(exist_ok=True)
@@ -56,7 +56,7 @@ class Member:
             {topic: handler}
         )
         self.common = CommonFile(
-            self,  # type: ignore[arg-type]  # all that it asks
+            self,  # type: ignore[arg-type]  # it has the methods that are called
             self.file,
             values=self,  # type: ignore[arg-type]  # likewise
             reloader=self,
@@ -66,7 +66,7 @@ class Member:
         programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
         self.pushing = ConfigPusher(self.common, self, programs)  # type: ignore[arg-type]  # likewise
 
-    # What the rest of a node does for it
+    # These methods stand in for the mesh, the replicated values and the reloader.
 
     def clock_ms(self) -> int:
         return round(trio.current_time() * 1_000)
@@ -97,7 +97,10 @@ class Member:
         states = dict.fromkeys(NAMES, MemberState.DEAD)
         states |= dict.fromkeys(self.cluster.live, MemberState.ALIVE)
         return [
-            replace(a_member(name, state), versions=OLD if name in self.cluster.old else OURS)
+            replace(
+                a_member(name, state),
+                versions=VERSIONS_WITHOUT_PUSH if name in self.cluster.old else OURS,
+            )
             for name, state in states.items()
         ]
 
@@ -129,18 +132,20 @@ class Member:
     def hear(self, sender: NodeName, topic: Topic[Any], said: Any) -> None:
         self.handlers[topic](sender, said)
 
-    async def push(self, content: bytes = OTHER, **options: object) -> PushView:
+    async def push(self, content: bytes = NEW_FILE, **options: object) -> PushView:
         return await self.pushing.push(
             content, by="me", **{"is_forced": False, "is_for_upgrade": False, **options}
         )
 
 
 class Cluster:
+    """The members, and the one replicated value that names their agreed file."""
+
     def __init__(self, folder: Path) -> None:
         self.live = [*NAMES]
         self.value: Value | None = None
         self.old: set[NodeName] = set()
-        """Those whose program takes no files."""
+        """The members whose release is too old to accept a push."""
         self.members: dict[NodeName, Member] = {}
         for name in NAMES:
             self.members[name] = Member(name, self, folder / name)
@@ -158,16 +163,12 @@ class Cluster:
             if member is not new:
                 new.hear(member.name, common_file.RUNNING, member.common.running)
 
-    def all_run_by(self, content: bytes, *but: NodeName) -> bool:
+    def all_use(self, content: bytes, *but: NodeName) -> bool:
+        """Return whether each member not in `but` has `content` on disk and in force."""
         members = [each for name, each in self.members.items() if name not in but]
         return all(
             each.file.digest == each.file.digest_now() == digest_of(content) for each in members
         )
-
-
-@pytest.fixture
-def clock() -> MockClock:
-    return MockClock()
 
 
 async def go_on(clock: MockClock) -> None:
@@ -179,9 +180,9 @@ async def go_on(clock: MockClock) -> None:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, clock: MockClock, nursery: trio.Nursery) -> Cluster:
+async def cluster(tmp_path: Path, mock_clock: MockClock, nursery: trio.Nursery) -> Cluster:
     made = Cluster(tmp_path)
-    nursery.start_soon(go_on, clock)
+    nursery.start_soon(go_on, mock_clock)
     for member in made.members.values():
         nursery.start_soon(member.common.run)
     await trio.sleep(1)

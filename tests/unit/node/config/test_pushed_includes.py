@@ -10,15 +10,14 @@ from trio.testing import MockClock
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import AdminError, ConfigError
 from meshlb.node.config.pushed_includes import changes_for
-from tests.unit.config.samples import MAIN, MINIMAL, team, write_files
+from tests.unit.config.samples import MAIN_FILE, MINIMAL, team_file, write_files
 from tests.unit.node.config.pushing_cluster import NAMES, Cluster, Member
-from tests.unit.node.config.pushing_cluster import clock as clock
 from tests.unit.node.config.pushing_cluster import cluster as cluster
 
 
-async def push(cluster: Cluster, teams: str, main: str = MAIN, **options: bool) -> str:
+async def push(cluster: Cluster, teams: str, main: str = MAIN_FILE, **options: bool) -> str:
     """Push a file for each letter in `teams`; return why that was refused."""
-    files = {f"conf.d/{name}.toml": team(name).encode() for name in teams}
+    files = {f"conf.d/{name}.toml": team_file(name).encode() for name in teams}
     try:
         await cluster.members[NAMES[0]].push(main.encode(), beside=files, **options)
     except AdminError as error:
@@ -30,7 +29,9 @@ def files_of(member: Member) -> list[str]:
     return sorted(os.listdir(member.file.path.parent / "conf.d"))
 
 
-async def test_files_come_and_go_on_all_members_or_none(clock: MockClock, cluster: Cluster) -> None:
+async def test_files_come_and_go_on_all_members_or_none(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     first, _, third = members = cluster.members.values()
     assert await push(cluster, "ab") == ""
     third.refusal = ["a port is taken"]
@@ -48,19 +49,23 @@ async def test_files_come_and_go_on_all_members_or_none(clock: MockClock, cluste
     assert [*third.file.load().pools] == ["app", "a", "b"]
 
 
-async def test_the_main_file_alone_removes_no_routes(clock: MockClock, cluster: Cluster) -> None:
+async def test_the_main_file_alone_removes_no_routes(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     await push(cluster, "a")
     assert "conf.d/a.toml is not in the push" in await push(cluster, "")
-    assert "conf.d/a.toml was not sent" in await push(cluster, "", MAIN.replace("*", "a"))
+    assert "conf.d/a.toml was not sent" in await push(cluster, "", MAIN_FILE.replace("*", "a"))
     assert await push(cluster, "", is_forced=True) == ""
 
 
-async def test_changes_by_hand_are_shown_and_need_force(clock: MockClock, cluster: Cluster) -> None:
+async def test_changes_by_hand_are_shown_and_need_force(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     first, second, third = cluster.members.values()
     await push(cluster, "a")
-    (second.file.path.parent / "conf.d/a.toml").write_text(team("a", 1))
+    (second.file.path.parent / "conf.d/a.toml").write_text(team_file("a", 1))
     target = third.file.path.with_name("available.toml")
-    target.write_text(team("x"))
+    target.write_text(team_file("x"))
     (target.parent / "conf.d/x.toml").symlink_to(target)
     third.file.load()
     third.common.file_changed()
@@ -76,7 +81,7 @@ async def test_changes_by_hand_are_shown_and_need_force(clock: MockClock, cluste
 
 
 async def test_a_member_that_was_away_drops_removed_files(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     third = cluster.members[NAMES[2]]
     await push(cluster, "ab")
@@ -91,24 +96,30 @@ async def test_a_member_that_was_away_drops_removed_files(
     assert third.pushing.is_in_force
 
 
-async def test_a_push_cannot_bring_the_notes_of_a_push(clock: MockClock, cluster: Cluster) -> None:
+async def test_a_push_cannot_bring_the_notes_of_a_push(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     first = cluster.members[NAMES[0]]
-    (note,) = first.file.pending(MAIN.encode())
-    text = team("a").replace("path", f'users_file = "{note.name}"\npath')
+    (note,) = first.file.pending(MAIN_FILE.encode())
+    text = team_file("a").replace("path", f'users_file = "{note.name}"\npath')
     with pytest.raises(AdminError) as caught:
-        await first.push(MAIN.encode(), beside={"conf.d/a.toml": text.encode(), note.name: b"a:!"})
+        await first.push(
+            MAIN_FILE.encode(), beside={"conf.d/a.toml": text.encode(), note.name: b"a:!"}
+        )
     assert "name another file" in caught.value.faults[0]
 
 
-async def test_a_file_that_the_pusher_never_had_stays(clock: MockClock, cluster: Cluster) -> None:
+async def test_a_file_that_the_pusher_never_had_stays(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     third = cluster.members[NAMES[2]]
     await push(cluster, "ab")
     assert "conf.d/b.toml is not in the push" in await push(cluster, "ac")
     assert await push(cluster, "", MINIMAL) == ""
-    (third.file.path.parent / "conf.d/a.toml").write_text(team("a", 1))
+    (third.file.path.parent / "conf.d/a.toml").write_text(team_file("a", 1))
     assert "the file of an earlier push" in await push(cluster, "abc")
-    (third.file.path.parent / "conf.d/c.toml").write_text(team("c", 1))
-    assert "lb-3/conf.d/c.toml has other content" in await push(cluster, "c", MAIN + "# new")
+    (third.file.path.parent / "conf.d/c.toml").write_text(team_file("c", 1))
+    assert "lb-3/conf.d/c.toml has other content" in await push(cluster, "c", MAIN_FILE + "# new")
     assert await push(cluster, "abc", is_forced=True) == ""
     assert "a.toml.before-push-3" in files_of(third)
 
@@ -126,7 +137,7 @@ def test_even_force_leaves_other_files_alone(
     if link:
         (tmp_path / link).unlink(missing_ok=True)
         (tmp_path / link).symlink_to("conf.d/x.toml")
-    beside = {f"conf.d/{pushed}.toml": AttachedFile(team(pushed).encode(), 0)}
-    file = PushedFile.of(b"1", MAIN.encode(), by="me", asked=NAMES[0], beside=beside)
+    beside = {f"conf.d/{pushed}.toml": AttachedFile(team_file(pushed).encode(), 0)}
+    file = PushedFile.of(b"1", MAIN_FILE.encode(), by="me", asked=NAMES[0], beside=beside)
     with pytest.raises(ConfigError, match=r"x\.toml is not a file of routes and pools"):
         changes_for(config, file, 1, former=None, is_forced=True)

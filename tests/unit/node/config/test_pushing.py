@@ -44,8 +44,7 @@ from meshlb.wire.seal import key_id_of
 from tests.tasks import running_tasks
 from tests.unit.config.samples import MINIMAL, WITH_CREDENTIALS
 from tests.unit.node.config.credential_files import replace_all
-from tests.unit.node.config.pushing_cluster import LABEL, NAMES, OTHER, Cluster, Member
-from tests.unit.node.config.pushing_cluster import clock as clock
+from tests.unit.node.config.pushing_cluster import LABEL, NAMES, NEW_FILE, Cluster, Member
 from tests.unit.node.config.pushing_cluster import cluster as cluster
 
 STOLEN, NEW = b"s" * 32, b"n" * 32
@@ -76,15 +75,15 @@ def end_guard(keys: ClusterKeys) -> ClusterKeys:
 
 async def test_a_push_may_give_all_nodes_one_public_address(cluster: Cluster) -> None:
     dns = b'[dns]\nbind = []\nnames = ["a.test"]\nnameservers = ["n.s"]\naddresses = ["10.0.0.1"]'
-    told = await cluster.members[NAMES[0]].push(OTHER + dns)
+    told = await cluster.members[NAMES[0]].push(NEW_FILE + dns)
     assert sorted(told.taken_by) == sorted(NAMES)
 
 
-async def test_all_members_take_a_file_or_none(clock: MockClock, cluster: Cluster) -> None:
+async def test_all_members_take_a_file_or_none(mock_clock: MockClock, cluster: Cluster) -> None:
     first, second, third = cluster.members.values()
     told = await first.push()
     assert (told.number, told.taken_by, told.waiting_for) == (1, tuple(NAMES), ())
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)
     with pytest.raises(AdminError) as caught:
         await first.push("# é".encode("latin-1"))
     assert caught.value.faults == (
@@ -94,7 +93,7 @@ async def test_all_members_take_a_file_or_none(clock: MockClock, cluster: Cluste
     with pytest.raises(AdminError) as caught:
         await second.push(MINIMAL.encode())
     assert caught.value.faults == ("lb-3: a port is taken", "lb-3: a file is missing")
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)
     assert cluster.agreed.proposed is None
 
 
@@ -103,7 +102,7 @@ def files_below(folder: Path) -> dict[Path, bytes]:
 
 
 async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
-    clock: MockClock, cluster: Cluster, tmp_path: Path
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path
 ) -> None:
     first, _, third = cluster.members.values()
     hook = '[webhook]\nurl = "https://hooks.example/{}"\n'
@@ -134,7 +133,7 @@ async def test_a_dry_run_lists_the_changes_without_secrets_and_changes_nothing(
 
 
 async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_new_ones(
-    clock: MockClock, cluster: Cluster, nursery: trio.Nursery
+    mock_clock: MockClock, cluster: Cluster, nursery: trio.Nursery
 ) -> None:
     first = cluster.members[NAMES[0]]
     first.closed(NAMES[2])
@@ -158,11 +157,11 @@ async def test_stolen_credentials_are_not_replaced_while_a_push_could_read_the_n
 
 
 async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     first, own = cluster.members[NAMES[0]], MINIMAL.replace("s1", "s3").encode()
     await first.push(own)
-    await first.push(OTHER)
+    await first.push(NEW_FILE)
     planted = cluster.value
 
     async def theft() -> None:
@@ -192,9 +191,9 @@ async def test_no_push_from_before_the_end_of_a_theft_reaches_an_empty_disk(
 
 @pytest.mark.parametrize("was_stopped", [False, True])
 async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, was_stopped: bool
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, was_stopped: bool
 ) -> None:
-    await cluster.members[NAMES[0]].push(OTHER)
+    await cluster.members[NAMES[0]].push(NEW_FILE)
     keys = keys_in(tmp_path / "keys", STOLEN)
     keys.is_locked_down = was_stopped
     start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4", keys)
@@ -212,11 +211,11 @@ async def test_a_thiefs_push_is_withdrawn_although_the_node_restarts_first(
 
 @pytest.mark.parametrize("start", ["without the record", "with an empty disk", "by invitation"])
 async def test_a_node_that_starts_between_guard_and_withdrawal_ignores_the_thiefs_push(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, start: str
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, start: str
 ) -> None:
     first, old, new = cluster.members[NAMES[0]], tmp_path / "old", tmp_path / "new"
     first.keys = keys_in(tmp_path / "lb-1", STOLEN)
-    await first.push(OTHER)
+    await first.push(NEW_FILE)
     keys = end_guard(keys_in(old, STOLEN, NEW, theft=THEFT))
     content = (old / "secret").read_bytes()
     if start == "by invitation":
@@ -242,11 +241,11 @@ def test_the_note_of_a_theft_never_calls_a_later_secret_stolen(tmp_path: Path) -
 
 
 async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_theft(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     first, folder = cluster.members[NAMES[0]], tmp_path / "lb-4"
     first.keys = keys_in(tmp_path / "lb-1", NEW)
-    await first.push(OTHER)
+    await first.push(NEW_FILE)
     late = Member(NodeName("lb-4"), cluster, folder, keys_in(folder, STOLEN, NEW, theft=THEFT))
     cluster.greet(late)
     nursery.start_soon(late.common.run)
@@ -254,7 +253,7 @@ async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_th
     assert late.file.path.read_text() == MINIMAL
     end_guard(late.keys)
     await trio.sleep(3)
-    assert late.file.path.read_bytes() == OTHER
+    assert late.file.path.read_bytes() == NEW_FILE
 
     file = cluster.agreed.file
     assert file is not None
@@ -262,7 +261,7 @@ async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_th
 
 
 async def test_a_push_names_members_that_are_unreachable_or_too_old(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first = cluster.members[NAMES[0]]
     cluster.live.append(NodeName("lb-4"))
@@ -274,11 +273,11 @@ async def test_a_push_names_members_that_are_unreachable_or_too_old(
         "lb-4: runs an earlier release of meshlb, which does not support `meshlb push`;"
         " upgrade it first",
     )
-    assert cluster.all_run_by(MINIMAL.encode())
+    assert cluster.all_use(MINIMAL.encode())
 
 
 async def test_a_hanging_member_fails_the_push_unless_it_is_declared_dead(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
     third.is_deaf = True
@@ -290,11 +289,11 @@ async def test_a_hanging_member_fails_the_push_unless_it_is_declared_dead(
         await trio.sleep(20)
         assert first.pushing.waiting_for == ("lb-3",)
         cluster.live.remove(third.name)
-    assert cluster.all_run_by(OTHER, third.name)
+    assert cluster.all_use(NEW_FILE, third.name)
 
 
 async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
     third.is_deaf = True
@@ -309,11 +308,11 @@ async def test_a_proposal_is_dropped_when_the_pushing_member_dies(
     assert cluster.agreed.proposed is None
     third.is_deaf = False
     await second.push()
-    assert cluster.all_run_by(OTHER, first.name)
+    assert cluster.all_use(NEW_FILE, first.name)
 
 
 async def test_a_member_cut_off_during_a_push_applies_the_file_later(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
     third.is_deaf = True
@@ -323,16 +322,18 @@ async def test_a_member_cut_off_during_a_push_applies_the_file_later(
         second.is_cut_off = second.is_deaf = True
         cluster.live.remove(second.name)
         third.is_deaf = False
-    assert cluster.all_run_by(OTHER, second.name)
+    assert cluster.all_use(NEW_FILE, second.name)
     await trio.sleep(300)
     assert second.file.digest == digest_of(MINIMAL.encode())
     second.is_cut_off = False
     cluster.greet(second)
     await trio.sleep(common_file.UNSEEN_S + common_file.CHECK_EVERY_S)
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)
 
 
-async def test_a_push_without_a_majority_is_refused(clock: MockClock, cluster: Cluster) -> None:
+async def test_a_push_without_a_majority_is_refused(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     first = cluster.members[NAMES[0]]
     first.is_cut_off = True
     with pytest.raises(AdminError, match="the majority, so nothing was changed: this node is"):
@@ -340,7 +341,7 @@ async def test_a_push_without_a_majority_is_refused(clock: MockClock, cluster: C
 
 
 async def test_losing_the_majority_during_a_push_is_reported_and_changes_nothing(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
     third.is_deaf = True
@@ -357,11 +358,11 @@ async def test_losing_the_majority_during_a_push_is_reported_and_changes_nothing
     first.is_cut_off = False
     await trio.sleep(pushing.TRIAL_S_MAX + 60)
     assert cluster.agreed.proposed is None
-    assert cluster.all_run_by(MINIMAL.encode())
+    assert cluster.all_use(MINIMAL.encode())
 
 
 async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
     cluster.live.remove(third.name)
@@ -376,7 +377,7 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
     third.refusal = []
     await trio.sleep(common_file.AGAIN_S + 1)
     assert first.pushing.differing() == {}
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)
 
 
 @pytest.mark.parametrize(
@@ -393,13 +394,13 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
     ],
 )
 async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, members_run: str, is_applied: bool
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, members_run: str, is_applied: bool
 ) -> None:
     await cluster.members[NAMES[0]].push()
     start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4")
     new = start()
     reports = {
-        "pushed": RunningConfig(1, digest_of(OTHER)),
+        "pushed": RunningConfig(1, digest_of(NEW_FILE)),
         "own": RunningConfig(1, new.file.digest),
         "third": RunningConfig(1, b"third"),
         "missed": RunningConfig(0, new.file.digest),
@@ -410,16 +411,16 @@ async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
             await trio.sleep(1)  # The first report alone must not decide.
             new.hear(name, common_file.RUNNING, reports[word])
         await new.common.catch_up()
-    assert new.file.path.read_bytes() == (OTHER if is_applied else MINIMAL.encode())
+    assert new.file.path.read_bytes() == (NEW_FILE if is_applied else MINIMAL.encode())
     assert start().common.running.number == (1 if is_applied or "own" in members_run else 0)
 
 
 @pytest.mark.parametrize("has_record", [False, True])
 @pytest.mark.parametrize("is_undone", [False, True])
 async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_to_it(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, has_record: bool, is_undone: bool
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, has_record: bool, is_undone: bool
 ) -> None:
-    for content in (MINIMAL.encode(), OTHER):
+    for content in (MINIMAL.encode(), NEW_FILE):
         await cluster.members[NAMES[0]].push(content)
     (folder := tmp_path / "lb-4").mkdir()
     if has_record:
@@ -430,11 +431,11 @@ async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_
         away.hear(name, common_file.RUNNING, report)
     async with running_tasks(away.common.run):
         await away.common.catch_up()
-    assert away.file.has(OTHER) != is_undone
+    assert away.file.has(NEW_FILE) != is_undone
 
 
 async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     pushed_ms = round(1_000 * (time.time() + 86_400))
     for member in cluster.members.values():
@@ -445,12 +446,12 @@ async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
         away.hear(name, common_file.RUNNING, RunningConfig(1, b"edited"))
     nursery.start_soon(away.common.run)
     await away.common.catch_up()
-    assert away.file.has(OTHER)
+    assert away.file.has(NEW_FILE)
 
 
 @pytest.mark.parametrize("live", [1, 2, 3])
 async def test_a_push_that_the_members_have_undone_does_not_return_with_their_next_edit(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, live: int
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, live: int
 ) -> None:
     pushed_ms = round(1_000 * (time.time() + 86_400))
     for member in cluster.members.values():
@@ -468,7 +469,7 @@ async def test_a_push_that_the_members_have_undone_does_not_return_with_their_ne
 
 @pytest.mark.parametrize("are_dead", [False, True])
 async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, are_dead: bool
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, are_dead: bool
 ) -> None:
     await cluster.members[NAMES[0]].push()
     cluster.live = NAMES[:1] if are_dead else [*NAMES]
@@ -481,12 +482,12 @@ async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
     for name in NAMES[1:]:
         new.hear(name, common_file.RUNNING, cluster.members[name].common.running)
     await trio.sleep(2)
-    assert new.common.running == RunningConfig(1, digest_of(OTHER))
+    assert new.common.running == RunningConfig(1, digest_of(NEW_FILE))
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
 async def test_without_reports_a_node_keeps_only_a_file_that_is_newer_than_the_push(
-    clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, is_edited: bool
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, is_edited: bool
 ) -> None:
     pushed_ms = round(1_000 * (time.time() + (-86_400 if is_edited else 86_400)))
     for member in cluster.members.values():
@@ -496,11 +497,11 @@ async def test_without_reports_a_node_keeps_only_a_file_that_is_newer_than_the_p
     os.utime(new.file.path, (0, 0))
     nursery.start_soon(new.common.run)
     await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert new.file.has(OTHER) != is_edited
+    assert new.file.has(NEW_FILE) != is_edited
     assert new.common.running.faults == ((common_file.NOT_RUN,) if is_edited else ())
     cluster.greet(new)
     await trio.sleep(2)
-    assert new.common.running == RunningConfig(1, digest_of(OTHER))
+    assert new.common.running == RunningConfig(1, digest_of(NEW_FILE))
 
 
 WITH_USERS = MINIMAL.replace(
@@ -516,7 +517,7 @@ def users_at(cluster: Cluster) -> list[bytes | None]:
 
 
 async def test_files_come_with_the_configuration_to_all_members_or_to_none(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
     third.refusal = ["a port is taken"]
@@ -542,7 +543,7 @@ async def test_files_come_with_the_configuration_to_all_members_or_to_none(
 
 
 async def test_a_hand_edited_file_is_kept_or_backed_up_on_a_forced_push(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
     await first.push(WITH_USERS, beside={"lists/users": ALI})
@@ -564,7 +565,7 @@ async def test_a_hand_edited_file_is_kept_or_backed_up_on_a_forced_push(
 
 
 async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
     for member in (second, third):
@@ -583,12 +584,12 @@ async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
         cluster.live.append(member.name)
         cluster.greet(member)
     await trio.sleep(common_file.CHECK_EVERY_S + 1)
-    assert cluster.all_run_by(more)
+    assert cluster.all_use(more)
     assert users_at(cluster) == [ALI, ALI, BEA]
 
 
 async def test_a_push_with_files_names_members_that_are_too_old_for_them(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first = cluster.members[NAMES[0]]
     cluster.old = {NAMES[2]}
@@ -599,43 +600,43 @@ async def test_a_push_with_files_names_members_that_are_too_old_for_them(
     assert "copy lists/users to each node and push --without-files" in fault
     assert users_at(cluster) == [None] * 3
     await first.push()
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)
 
 
 async def test_a_rule_by_certificate_is_not_pushed_to_members_that_are_too_old_for_it(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     cluster.old = {NAMES[2]}
     backend = 'backend = [{ name = "a", address = "127.0.0.1:1" }]'
     rule = f'\n[pool.agents]\nsticky = [{{ by = "certificate" }}]\n{backend}\n'
     with pytest.raises(AdminError) as caught:
-        await cluster.members[NAMES[0]].push(OTHER + rule.encode())
+        await cluster.members[NAMES[0]].push(NEW_FILE + rule.encode())
     (fault,) = caught.value.faults
     assert fault.startswith("lb-3: runs meshlb 0.1.0, which has no sticky rule")
 
 
 @pytest.mark.parametrize("name", ["../users", "/etc/passwd", "own.toml"])
 async def test_a_push_cannot_write_outside_the_folder_or_over_the_own_file(
-    clock: MockClock, cluster: Cluster, name: str
+    mock_clock: MockClock, cluster: Cluster, name: str
 ) -> None:
     first = cluster.members[NAMES[0]]
-    named = WITH_USERS.replace(b"lists/users", name.encode()) if "/" in name else OTHER
+    named = WITH_USERS.replace(b"lists/users", name.encode()) if "/" in name else NEW_FILE
     with pytest.raises(AdminError) as caught:
         await first.push(named, beside={name: ALI})
     assert name in caught.value.faults[0]
     assert not (first.file.path.parent / name).is_file() or name == "/etc/passwd"
 
 
-async def test_remembered_proposals_are_bounded(clock: MockClock, cluster: Cluster) -> None:
+async def test_remembered_proposals_are_bounded(mock_clock: MockClock, cluster: Cluster) -> None:
     first = cluster.members[NAMES[0]]
     for number in range(common_file.ANSWERS_MAX + 5):
         first.hear(NAMES[1], common_file.PROPOSED, FileProposal(b"%d" % number, False, False))
     await trio.sleep(1)
     assert len(first.common._answers) == common_file.ANSWERS_MAX
-    assert cluster.all_run_by(MINIMAL.encode())
+    assert cluster.all_use(MINIMAL.encode())
 
 
-async def test_remembered_members_are_bounded(clock: MockClock, cluster: Cluster) -> None:
+async def test_remembered_members_are_bounded(mock_clock: MockClock, cluster: Cluster) -> None:
     first = cluster.members[NAMES[0]]
     for number in range(common_file.RUNNING_MAX + 5):
         first.hear(NodeName(f"x{number}"), common_file.RUNNING, RunningConfig())
@@ -643,10 +644,10 @@ async def test_remembered_members_are_bounded(clock: MockClock, cluster: Cluster
 
 
 async def test_a_proposal_is_dropped_once_its_time_is_over(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
-    file = PushedFile.of(b"a", OTHER, by="me", asked=first.name)
+    file = PushedFile.of(b"a", NEW_FILE, by="me", asked=first.name)
     now_ms = first.clock_ms()
     until_ms = now_ms + 30_000
     step = partial(proposed, file=file, now_ms=now_ms, until_ms=until_ms, is_live=lambda name: True)
@@ -659,16 +660,18 @@ async def test_a_proposal_is_dropped_once_its_time_is_over(
 
 
 async def test_a_damaged_record_of_the_last_push_is_treated_as_empty(
-    clock: MockClock, cluster: Cluster, tmp_path: Path
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path
 ) -> None:
     await cluster.members[NAMES[0]].push()
     path = tmp_path / NAMES[0] / "pushed"
-    assert taken_file(path.parent, LABEL).load() == (1, digest_of(OTHER))
+    assert taken_file(path.parent, LABEL).load() == (1, digest_of(NEW_FILE))
     path.write_bytes(path.read_bytes()[:-40])
     assert common_file._loaded(taken_file(path.parent, LABEL)) is None
 
 
-async def test_a_stopped_member_does_not_check_proposals(clock: MockClock, tmp_path: Path) -> None:
+async def test_a_stopped_member_does_not_check_proposals(
+    mock_clock: MockClock, tmp_path: Path
+) -> None:
     cluster = Cluster(tmp_path)
     first = cluster.members[NAMES[0]]
     async with running_tasks(first.common.run):
@@ -678,7 +681,7 @@ async def test_a_stopped_member_does_not_check_proposals(clock: MockClock, tmp_p
 
 
 async def test_a_member_reports_no_more_faults_than_a_message_takes(
-    clock, cluster: Cluster
+    mock_clock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
     second.refusal = [f"{number:100}" for number in range(FAULTS_BYTES_MAX // 50)]
@@ -688,7 +691,7 @@ async def test_a_member_reports_no_more_faults_than_a_message_takes(
 
 
 async def test_a_push_that_loses_the_majority_before_its_decision_ends(
-    clock, cluster: Cluster
+    mock_clock, cluster: Cluster
 ) -> None:
     first, second, _ = cluster.members.values()
     try_out = second.try_out
@@ -703,7 +706,9 @@ async def test_a_push_that_loses_the_majority_before_its_decision_ends(
         await first.push()
 
 
-async def test_a_push_names_a_member_that_never_applies_the_file(clock, cluster: Cluster) -> None:
+async def test_a_push_names_a_member_that_never_applies_the_file(
+    mock_clock, cluster: Cluster
+) -> None:
     first, second, _ = cluster.members.values()
 
     async def hang(load, may_begin, *, is_for_upgrade):
@@ -716,7 +721,7 @@ async def test_a_push_names_a_member_that_never_applies_the_file(clock, cluster:
         assert (await first.push()).waiting_for == (second.name,)
 
 
-async def test_a_proposal_expires_soon_after_its_trial(clock, cluster: Cluster) -> None:
+async def test_a_proposal_expires_soon_after_its_trial(mock_clock, cluster: Cluster) -> None:
     first, _, third = cluster.members.values()
     third.is_deaf = True
     async with running_tasks(first.push):
@@ -727,7 +732,7 @@ async def test_a_proposal_expires_soon_after_its_trial(clock, cluster: Cluster) 
 
 
 async def test_a_cancelled_push_ends_even_if_the_voters_do_not_answer(
-    clock, cluster: Cluster
+    mock_clock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
     third.is_deaf = True
@@ -746,7 +751,7 @@ async def test_a_cancelled_push_ends_even_if_the_voters_do_not_answer(
 
 @pytest.mark.parametrize("cut_after_s", [0, 2])
 async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
-    clock, cluster: Cluster, cut_after_s: int
+    mock_clock, cluster: Cluster, cut_after_s: int
 ) -> None:
     first, second, third = cluster.members.values()
     third.is_deaf = True
@@ -765,7 +770,7 @@ async def test_a_member_that_cannot_learn_the_decision_gives_the_file_up(
     async with running_tasks(first.push):
         await trio.sleep(2)
         second.change = refuse
-    clock.jump(TRIAL_S_MAX + DECIDE_S_MAX + common_file.HOLD_S_MAX)
+    mock_clock.jump(TRIAL_S_MAX + DECIDE_S_MAX + common_file.HOLD_S_MAX)
     await trio.sleep(2)
     assert decisions == [False]
 
@@ -781,7 +786,7 @@ async def test_a_member_starts_even_if_it_cannot_fetch_the_newer_file(
 
 @pytest.mark.parametrize("origin", ["pushed", "by hand", "removed"])
 async def test_replaced_content_returns_only_by_force(
-    clock: MockClock, cluster: Cluster, origin: str
+    mock_clock: MockClock, cluster: Cluster, origin: str
 ) -> None:
     first, second, _ = cluster.members.values()
     if origin == "by hand":
@@ -800,7 +805,7 @@ async def test_replaced_content_returns_only_by_force(
 
 
 async def test_a_file_that_all_members_have_is_not_listed_as_changed(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, *_ = members = [*cluster.members.values()]
     for users, have_it, changed in ((ALI, members, "the main file"), (BEA, [first], "lists/users")):
@@ -811,7 +816,7 @@ async def test_a_file_that_all_members_have_is_not_listed_as_changed(
 
 
 async def test_after_a_theft_no_old_checkout_brings_its_password_back(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     async def push(password: bytes, edit: bytes = b"") -> None:
         await cluster.members[NAMES[0]].push(
@@ -837,7 +842,7 @@ async def test_after_a_theft_no_old_checkout_brings_its_password_back(
 
 
 async def test_a_push_names_members_with_another_admin_token(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, third = cluster.members.values()
     first.credentials.admin_token = second.credentials.admin_token = "new"
@@ -845,9 +850,9 @@ async def test_a_push_names_members_with_another_admin_token(
 
 
 async def test_an_outdated_included_file_is_refused_next_to_a_new_one(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
-    push = partial(cluster.members[NAMES[0]].push, b'include = ["d/*.toml"]\n' + OTHER)
+    push = partial(cluster.members[NAMES[0]].push, b'include = ["d/*.toml"]\n' + NEW_FILE)
     await push(beside={"d/a.toml": b"# 1", "d/b.toml": b"# 1"})
     await push(beside={"d/a.toml": b"# 2", "d/b.toml": b"# 1"})
     with pytest.raises(AdminError, match=r"d/a\.toml: this is the file of an earlier"):
@@ -855,18 +860,18 @@ async def test_an_outdated_included_file_is_refused_next_to_a_new_one(
 
 
 async def test_members_of_one_release_are_compared_without_a_push(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, second, _ = members = cluster.members.values()
     for member in members:
         member.common.tables.use({"cluster": b"", "pool.app": member.name.encode()})
-    clock.jump(SETTLE_S)
+    mock_clock.jump(SETTLE_S)
     expected = {"lb-2": "it differs from lb-1 in pool.app"}
     assert first.pushing.differing() == second.pushing.differing() == expected
 
 
 async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first = cluster.members[NAMES[0]]
     await first.push()
@@ -879,7 +884,7 @@ async def test_equal_files_that_a_tool_wrote_after_a_push_are_no_finding(
 
 @pytest.mark.parametrize("is_pushed", [False, True])
 async def test_different_redis_passwords_are_a_finding(
-    clock: MockClock, cluster: Cluster, is_pushed: bool
+    mock_clock: MockClock, cluster: Cluster, is_pushed: bool
 ) -> None:
     first, second, _ = cluster.members.values()
     if is_pushed:
@@ -889,22 +894,24 @@ async def test_different_redis_passwords_are_a_finding(
         for member, password in ((first, "same"), (second, other)):
             member.file.tables, member.credentials.redis_password = {"redis": b""}, password
             member.common.compare_tables()
-        clock.jump(SETTLE_S)
+        mock_clock.jump(SETTLE_S)
         assert first.pushing.differing() == expected
 
 
 @pytest.mark.plants_bug
-async def test_a_bug_at_one_member_refuses_the_push(clock: MockClock, cluster: Cluster) -> None:
+async def test_a_bug_at_one_member_refuses_the_push(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
     first, _, third = cluster.members.values()
     third.changes_to = Mock(side_effect=KeyError)
     with pytest.raises(AdminError) as caught:
         await first.push()
     assert caught.value.faults[0].startswith("lb-3: internal error (KeyError)")
-    assert cluster.all_run_by(MINIMAL.encode())
+    assert cluster.all_use(MINIMAL.encode())
 
 
 async def test_a_member_that_fails_after_the_decision_tries_again(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
 
@@ -914,11 +921,11 @@ async def test_a_member_that_fails_after_the_decision_tries_again(
 
     third.common.file_changed = fail_once
     await first.push()
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)
 
 
 async def test_a_partly_applied_push_is_retried_with_pauses(
-    clock: MockClock, cluster: Cluster
+    mock_clock: MockClock, cluster: Cluster
 ) -> None:
     first, _, third = cluster.members.values()
     tried_at = []
@@ -934,4 +941,4 @@ async def test_a_partly_applied_push_is_retried_with_pauses(
     await first.push()
     await trio.sleep(3 * AGAIN_S)
     assert tried_at[2] - tried_at[1] > AGAIN_S / 2
-    assert cluster.all_run_by(OTHER)
+    assert cluster.all_use(NEW_FILE)

@@ -41,8 +41,8 @@ from tests.peers.harness.mesh import new_secret
 from tests.unit.config.samples import WITH_CREDENTIALS
 from tests.unit.node.config.credential_files import (
     TLS,
+    apply_rotations,
     contents,
-    follow,
     in_force,
     node_in,
     replace_all,
@@ -60,22 +60,22 @@ def test_a_node_follows_all_rotations_that_it_has_missed(config: Path) -> None:
     config.with_name("token").write_bytes(b"\xef\xbb\xbffirst\r\n")
     config.with_name("token").chmod(0o640)
     before = contents(config)
-    follow(config, "token", first, second, is_trial=True)
+    apply_rotations(config, "token", first, second, is_trial=True)
     assert contents(config) == before
-    follow(config, "token", first, second)
+    apply_rotations(config, "token", first, second)
     file = in_force(config, "token")
     assert (file.digest, file.earlier) == (second.new, first.new)
     assert file.path.stat().st_mode & 0o777 == 0o640
-    follow(config, "token", first, second._replace(is_finished=True))
-    follow(config, "token", first, second)  # The stores were restored from a snapshot.
+    apply_rotations(config, "token", first, second._replace(is_finished=True))
+    apply_rotations(config, "token", first, second)  # The stores were restored from a snapshot.
     assert in_force(config, "token").earlier is None
 
 
 def test_a_token_of_its_own_stays_and_cannot_open_the_new_one(config: Path) -> None:
     rotation = Rotation.of(in_force(config, "token"), 1)
-    follow(config, "token", rotation)
+    apply_rotations(config, "token", rotation)
     config.with_name("token").write_text("mine")
-    follow(config, "token", rotation)
+    apply_rotations(config, "token", rotation)
     own = in_force(config, "token")
     assert (own.content, own.earlier) == (b"mine", None)
     with pytest.raises(ValueError, match="copy that file"):
@@ -99,7 +99,7 @@ def test_a_read_only_file_that_has_the_new_token_is_not_a_fault(config: Path) ->
     file.path.write_bytes(rotation.content_after(file))
     file.path.chmod(0o440)
     before = contents(config)
-    follow(config, "token", rotation)
+    apply_rotations(config, "token", rotation)
     assert contents(config) == before
 
 
@@ -127,7 +127,7 @@ def test_an_edit_that_is_not_in_force_is_not_overwritten(config: Path) -> None:
 
 @pytest.mark.parametrize("renames", [1, 2, 3])
 def test_a_crash_while_finishing_leaves_only_the_new_ca(config: Path, renames: int) -> None:
-    follow(config, "ca", rotation := Rotation.of(in_force(config, "ca"), 1))
+    apply_rotations(config, "ca", rotation := Rotation.of(in_force(config, "ca"), 1))
     finished, rename, disks = rotation._replace(is_finished=True), os.replace, []
 
     def recorded(*names: str, **folders: int) -> None:
@@ -136,22 +136,22 @@ def test_a_crash_while_finishing_leaves_only_the_new_ca(config: Path, renames: i
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "replace", recorded)
-        follow(config, "ca", finished)
+        apply_rotations(config, "ca", finished)
     whole = contents(config)
     config.with_name("issuer.pem.replaced").unlink()
     for name, content in disks[renames].items():
         config.with_name(name).write_bytes(content)
-    follow(config, "ca", finished)
+    apply_rotations(config, "ca", finished)
     assert contents(config) == whole
 
 
 def test_the_file_for_clients_follows_a_ca_that_was_pushed(config: Path) -> None:
     made = new_authority()
     config.with_name("issuer.pem").write_bytes(made.chain + made.key)
-    follow(config, "ca")
+    apply_rotations(config, "ca")
     assert contents(config)["ca.pem"] == made.chain
     config.with_name("ca.pem").write_text("of the company")
-    follow(config, "ca")
+    apply_rotations(config, "ca")
     assert contents(config)["ca.pem"] == b"of the company"
 
 
@@ -171,7 +171,7 @@ def test_a_file_with_another_purpose_or_owner_is_left_alone(
     config.write_text(text)
     before = in_force(config, label)
     with pytest.raises(ConfigError, match=reason):
-        follow(config, label, Rotation.of(before, 1))
+        apply_rotations(config, label, Rotation.of(before, 1))
     assert any(f"{label}: NOT replaced" in line for line in replace_all(config))
     assert in_force(config, label) == before
 
@@ -242,7 +242,7 @@ async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
     if is_stolen:
         replace_all(config)
     else:
-        follow(config, "token", rotation)
+        apply_rotations(config, "token", rotation)
     file.path.write_bytes(file.content)
     node = node_with_rotations(config)
     node.change = AsyncMock(return_value=(rotation,))
@@ -254,7 +254,9 @@ async def test_a_revoked_token_is_replaced_again_but_not_by_a_thiefs_rotation(
 
 def test_rotating_a_token_does_not_revoke_a_password_that_equals_it(config: Path) -> None:
     config.with_name("password").write_text("first")
-    follow(config, "token", Rotation.of(in_force(config, "token"), 1)._replace(is_finished=True))
+    apply_rotations(
+        config, "token", Rotation.of(in_force(config, "token"), 1)._replace(is_finished=True)
+    )
     assert NodeSecrets.read(load(config)).redis_password == "first"
 
 

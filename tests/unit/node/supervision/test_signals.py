@@ -13,6 +13,7 @@ import trio
 from meshlb.net.fd_passing import Parcel
 from meshlb.node.supervision import stand_in
 from meshlb.node.supervision.signals import QUEUED_MAX, SuccessorProcess, Supervision
+from tests.tasks import running_tasks
 
 
 @pytest.fixture
@@ -31,15 +32,10 @@ async def supervised(
     """Someone to signal the node, and what it gets to hear."""
     signals, heard = trio.open_memory_channel[int](8)
     supervision = Supervision(heard)
-    async with trio.open_nursery() as nursery:
-
-        async def run(*, task_status: trio.TaskStatus[None]) -> None:
-            await supervision.run(is_first=False, task_status=task_status)
-
-        await nursery.start(run)
+    async with running_tasks() as nursery:
+        await nursery.start(partial(supervision.run, is_first=False))
         supervision.inherit(Parcel("watched", {"stays": stays}, [there]))
         yield signals, supervision
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_stop_signal_from_two_sources_is_delivered_once_and_a_repeat_again(
@@ -86,13 +82,12 @@ async def test_no_signal_is_lost_while_a_process_becomes_the_stand_in(
     here, there = channel
     with trio.open_signal_receiver(*stand_in.FORWARDED) as signals:
         supervision = Supervision(signals)
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             await nursery.start(partial(supervision.run, is_first=False))
             signal.raise_signal(number)
             for _ in range(turns):
                 await trio.lowlevel.checkpoint()
             await supervision.leave_signals_to(SuccessorProcess(0, here))
-            nursery.cancel_scope.cancel()
         assert there.recv(16) == bytes([number]), "it came just before the tasks ended"
         signal.raise_signal(number)
         assert there.recv(16) == bytes([number]), "it came after they had ended"

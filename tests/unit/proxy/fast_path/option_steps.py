@@ -113,7 +113,7 @@ _ROUTE: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("refuse", "redirect", "redirect_status", "error_pages"), (Do.ANSWER,)),
 }
 
-_POOL: Final[Mapping[str, Entry]] = {
+POOL_OPTIONS: Final[Mapping[str, Entry]] = {
     **dict.fromkeys(("health", "discover", "resolvers"), Without.EFFECT),
     **dict.fromkeys(("connect_timeout_s", "queue_timeout_s"), Without.TIMER),
     **dict.fromkeys(("response_timeout_s", "stream_timeout_s"), (Do.CHECK_WITHIN,)),
@@ -151,5 +151,5 @@ _POOL: Final[Mapping[str, Entry]] = {
 OPTIONS: Final[Mapping[type[Table], Mapping[str, Entry]]] = {
     ListenerSettings: _LISTENER,
     RouteSettings: _ROUTE,
-    PoolSettings: _POOL,
+    PoolSettings: POOL_OPTIONS,
 }

@@ -12,7 +12,7 @@ from meshlb.config.schema import PoolSettings, Table
 from meshlb.config.schema.declarations import HTTP, declaration_of, option_for
 from meshlb.config.schema.pool import StickySettings
 from meshlb.config.values.kinds import ValueKind
-from tests.unit.proxy.fast_path.option_steps import _POOL, OPTIONS, Entry, Without
+from tests.unit.proxy.fast_path.option_steps import OPTIONS, POOL_OPTIONS, Entry, Without
 
 
 def differences(table: type[Table], listed: Mapping[str, Entry]) -> Iterator[str]:
@@ -46,4 +46,4 @@ def test_a_new_option_is_noticed_at_any_depth_unless_it_is_left_to_python():
         issuer: str | None = option_for(HTTP)
         sticky: tuple[LaterRule, ...] = option_for(HTTP, default=())
 
-    assert [*differences(Later, _POOL)] == ["issuer", "sticky.part"]
+    assert [*differences(Later, POOL_OPTIONS)] == ["issuer", "sticky.part"]

@@ -11,16 +11,20 @@ from meshlb.core.protocols.http.request import RequestParser
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 
-OFFICE = "10.1.2.3"
+OFFICE_IP = "10.1.2.3"
 
 
 def ask(target: str, host: str = "shop.example", method: str = "GET"):
+    """Return the parsed head of a request."""
     head = f"{method} {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
     return RequestParser().parse(head)
 
 
 def routes_of(routes: str, known: dict[str, list[ChallengeResponse]] | None = None) -> RouteTable:
-    """Those of a listener, beside a pool `app`."""
+    """Return the table of a listener with these `routes`, which may use the pool `app`.
+
+    `known` has the responses to pending ACME challenges, by host name.
+    """
     text = f"""
 [[listener]]
 name = "web"

@@ -30,7 +30,7 @@ from meshlb.proxy.routing.route_matching import (
     is_for,
 )
 from tests.memory import expire_caches
-from tests.unit.proxy.routing.tables import OFFICE, ask
+from tests.unit.proxy.routing.tables import OFFICE_IP, ask
 
 
 def place(host: str, path: str = "", *, exact: bool = False) -> Route:
@@ -353,12 +353,12 @@ def test_a_redirect_loop_without_a_fallback_gets_no_route():
 @pytest.mark.parametrize(
     ("client", "method", "target", "taken_by"),
     [
-        (OFFICE, "GET", "/a/b", "1"),
+        (OFFICE_IP, "GET", "/a/b", "1"),
         ("192.0.2.1", "GET", "/a/b", "3"),
         ("192.0.2.1", "GET", "/b", "4"),
         ("192.0.2.1", "POST", "/b", "6"),
         ("192.0.2.1", "GET", "/a", "5"),
-        (OFFICE, "GET", "/a", "2"),
+        (OFFICE_IP, "GET", "/a", "2"),
     ],
 )
 def test_the_first_pattern_whose_conditions_hold_wins(client, method, target, taken_by):
@@ -405,7 +405,7 @@ def test_a_path_that_is_closed_to_all_but_some_is_closed_in_other_spellings_too(
         for _ in range(2):
             stranger = routes.answering(ask(target), client=b"192.0.2.1", secure=True)
             assert stranger.name == "closed"
-    assert routes.answering(ask("/admin"), client=OFFICE.encode(), secure=True).name == "office"
+    assert routes.answering(ask("/admin"), client=OFFICE_IP.encode(), secure=True).name == "office"
 
 
 def test_a_path_that_needs_two_logins_gets_403_with_the_pages_of_the_listener() -> None:

@@ -12,7 +12,7 @@ from meshlb.proxy.actions.pool import ToPool
 from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import RouteTable
-from tests.unit.proxy.routing.tables import OFFICE, ask, routes_of
+from tests.unit.proxy.routing.tables import OFFICE_IP, ask, routes_of
 
 
 @pytest.mark.parametrize(
@@ -57,15 +57,15 @@ routes = [
 @pytest.mark.parametrize(
     ("client", "method", "target", "status"),
     [
-        (OFFICE, "GET", "/admin", 308),
+        (OFFICE_IP, "GET", "/admin", 308),
         ("10.9.9.9", "GET", "/admin", 403),
         ("192.0.2.1", "GET", "/admin", 403),
         ("::ffff:10.1.2.3", "GET", "/admin", 308),
         ("somebody", "GET", "/admin", 403),
-        (OFFICE, "GET", "/files", 404),
-        (OFFICE, "PUT", "/files/a", 410),
-        (OFFICE, "GET", "/plain", 500),
-        (OFFICE, "GET", "/", 500),
+        (OFFICE_IP, "GET", "/files", 404),
+        (OFFICE_IP, "PUT", "/files/a", 410),
+        (OFFICE_IP, "GET", "/plain", 500),
+        (OFFICE_IP, "GET", "/", 500),
         ("192.0.2.1", "GET", "/", 503),
         ("2001:db8::7", "GET", "/x", 500),
     ],

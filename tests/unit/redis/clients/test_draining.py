@@ -1,6 +1,5 @@
 """The moments at which clients go."""
 
-import trio
 from trio.testing import MockClock
 
 from meshlb.redis.clients.draining import (
@@ -37,4 +36,3 @@ async def test_a_client_that_never_pauses_is_detected(mock_clock: MockClock) -> 
         mock_clock.jump(2 * FOLLOWED_UP_S)
         calm.asked()
     assert (busy.skips_pause, calm.skips_pause) == (True, False)
-    assert trio.current_time() > 0

@@ -24,13 +24,14 @@ PODS = BackendSource("_http._tcp.app.test")
 
 
 class FakeResolver(trio.abc.HostnameResolver):
-    """Gives `places`, or fails with `error`, after `takes_s`; `parts`: so many of them, in turn."""
+    """Answers with `places` in rotating order, or fails with `error`, after `takes_s`."""
 
     def __init__(self, *places: str) -> None:
         self.places = list(places)
         self.error: Exception | None = None
         self.takes_s = 0.0
-        self.parts = 0
+        self.answer_size = 0
+        """The number of addresses in an answer; 0 means all."""
         trio.socket.set_custom_hostname_resolver(self)
 
     async def getaddrinfo(  # type: ignore[override] # what it is asked besides does not matter
@@ -42,7 +43,7 @@ class FakeResolver(trio.abc.HostnameResolver):
         self.places.append(self.places.pop(0))
         return [
             (socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, 80))
-            for ip in self.places[: self.parts or None]
+            for ip in self.places[: self.answer_size or None]
         ]
 
     async def getnameinfo(self, sockaddr: object, flags: int) -> tuple[str, str]:

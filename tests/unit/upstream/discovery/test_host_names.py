@@ -132,7 +132,7 @@ async def test_addresses_that_a_name_server_gives_by_turns_are_all_kept(
     scene: NamedBackend, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     names = FakeResolver(A, B, C)
-    names.parts = 1
+    names.answer_size = 1
     await scene.begin(nursery)
     await some_looks(8)
     for _ in range(5):
@@ -176,7 +176,7 @@ async def test_addresses_that_are_given_by_turns_are_bounded_too(
     scene: NamedBackend, nursery, autojump_clock
 ) -> None:
     names = FakeResolver(A, B, C)
-    names.parts = 1
+    names.answer_size = 1
     await scene.begin(nursery)
     await some_looks(8)
     FakeResolver(*(f"10.0.{n // 250}.{n % 250}" for n in range(resolving.ENDPOINTS_MAX)))

@@ -242,9 +242,7 @@ def test_another_first_message_is_refused_at_its_first_byte() -> None:
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_only_the_hello_of_a_returning_client_offers_a_ticket(tmp_path, version) -> None:
-    files = Authority(tmp_path).sign("app")
-    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    serving.load_cert_chain(files.cert, files.key)
+    serving = Authority(tmp_path).sign("app").server_context()
     asking = unverified()
     asking.maximum_version, session, offered = version, None, []
     for _ in range(2):
