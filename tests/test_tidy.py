@@ -19,10 +19,9 @@ TESTS = sorted((ROOT / "tests").rglob("*.py"))
 MIRRORING = [
     path
     for path in (each.relative_to(ROOT / "tests") for each in TESTS)
-    if path.parts[0] in ("unit", "runtime") or path.name.startswith("test_")
-    if path.parts[0] != "peers"
+    if path.name.startswith("test_") and path.parts[0] != "peers"
 ]
-"""The tests and their scaffolding, except those of whole nodes."""
+"""The test files, except those of whole nodes. An import by scaffolding tests nothing."""
 
 FUNCTION_LINES_MAX = 60
 
@@ -152,6 +151,14 @@ UNMIRRORED = {
     "meshlb/kubernetes/gateway/matches.py": "tests/runtime/kubernetes/test_rules.py",
     "meshlb/proxy/exchange/begun_in_c.py": "only declares what the fast path hands to Python",
     "meshlb/proxy/exchange/claims_in_c.py": "tests/runtime/proxy/fast_path/test_sessions_in_c.py",
+    "meshlb/proxy/fast_path/session_questions.py": (
+        "tests/runtime/proxy/fast_path/test_sessions_in_c.py"
+    ),
+    "meshlb/cluster/options.py": "tests/unit/config/test_loader.py, and tests/runtime/cluster",
+    "meshlb/upstream/connections/connector.py": (
+        "tests/runtime/proxy/upstream/test_backend_failures.py"
+    ),
+    "meshlb/upstream/pool.py": "tests/runtime/proxy/listeners/test_reload.py",
     "meshlb/upstream/upgrade.py": "tests/runtime/proxy/upstream/test_backend_handoff.py",
     "meshlb/workers/upgrade/pin_questions.py": "tests/unit/proxy/context",
     "meshlb/store/pins/bulk.py": "tests/peers: a joining node takes packed pins",

@@ -71,122 +71,127 @@ class SickCluster:
 
 
 FAULTS: dict[str, tuple[Callable[[SickCluster], None], Check]] = {
-    "50 ms": (lambda site: site.delay(0.05), Check.LINE_SLOW),
-    "450 ms": (lambda site: site.delay(0.45), Check.LINE_SLOW),
-    "30 % loss": (lambda site: site.lose(0.3), Check.LINE_LOSS),
-    "no TCP": (lambda site: site.delay_streams(1_000.0), Check.NO_STREAM),
-    "backed up": (lambda site: site.delay_streams(0.3), Check.LINE_NARROW),
-    "MTU": (lambda site: site.drop(lambda it: PADDING in it.messages), Check.LARGE_PACKETS),
-    "short stalls": (lambda site: site.stutter(0.4, 0.1), Check.CPU),
-    "long stalls": (lambda site: site.stutter(1.2, 2.0), Check.CPU),
+    "50 ms": (lambda cluster: cluster.delay(0.05), Check.LINE_SLOW),
+    "450 ms": (lambda cluster: cluster.delay(0.45), Check.LINE_SLOW),
+    "30 % loss": (lambda cluster: cluster.lose(0.3), Check.LINE_LOSS),
+    "no TCP": (lambda cluster: cluster.delay_streams(1_000.0), Check.NO_STREAM),
+    "backed up": (lambda cluster: cluster.delay_streams(0.3), Check.LINE_NARROW),
+    "MTU": (lambda cluster: cluster.drop(lambda it: PADDING in it.messages), Check.LARGE_PACKETS),
+    "short stalls": (lambda cluster: cluster.stutter(0.4, 0.1), Check.CPU),
+    "long stalls": (lambda cluster: cluster.stutter(1.2, 2.0), Check.CPU),
 }
 
 
 @pytest.mark.parametrize("nodes", [3, 7])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_sick_machine_is_named_and_gives_up_its_duties(fault: str, nodes: int) -> None:
-    site, (strike, check) = SickCluster(nodes).start(), FAULTS[fault]
-    strike(site)
-    site.world.pass_time(NOTICED_S)
-    assert site.given_up() == {site.sick: MEMBER_DUTIES}
-    assert site.diagnoses() == [((site.sick,), check)]
+    cluster, (strike, check) = SickCluster(nodes).start(), FAULTS[fault]
+    strike(cluster)
+    cluster.world.pass_time(NOTICED_S)
+    assert cluster.given_up() == {cluster.sick: MEMBER_DUTIES}
+    assert cluster.diagnoses() == [((cluster.sick,), check)]
 
 
 def test_duties_return_after_the_line_has_been_good_for_a_minute() -> None:
-    site = SickCluster().start()
-    site.delay(0.15)
-    site.world.pass_time(NOTICED_S)
-    site.delay(0.0)
-    site.world.pass_time(55.0)
-    assert site.given_up()
-    site.world.pass_time(15.0)
-    assert not site.given_up()
-    assert not site.diagnoses()
-    assert all(process.dispatcher.is_settled for process in site.mesh.processes())
+    cluster = SickCluster().start()
+    cluster.delay(0.15)
+    cluster.world.pass_time(NOTICED_S)
+    cluster.delay(0.0)
+    cluster.world.pass_time(55.0)
+    assert cluster.given_up()
+    cluster.world.pass_time(15.0)
+    assert not cluster.given_up()
+    assert not cluster.diagnoses()
+    assert all(process.dispatcher.is_settled for process in cluster.mesh.processes())
 
 
 def test_a_machine_without_udp_is_named_and_keeps_its_duties() -> None:
-    site = SickCluster().start()
-    site.drop(lambda _: True)
-    site.world.pass_time(NOTICED_S)
-    assert (site.given_up(), site.diagnoses()) == ({}, [((site.sick,), Check.NO_DATAGRAMS)])
+    cluster = SickCluster().start()
+    cluster.drop(lambda _: True)
+    cluster.world.pass_time(NOTICED_S)
+    assert cluster.given_up() == {}
+    assert cluster.diagnoses() == [((cluster.sick,), Check.NO_DATAGRAMS)]
 
 
 def test_late_answers_do_not_hide_that_udp_is_missing() -> None:
-    site = SickCluster().start()
-    site.drop(lambda _: True)
-    site.delay(0.05)
-    site.world.pass_time(NOTICED_S)
-    assert ((site.sick,), Check.NO_DATAGRAMS) in site.diagnoses()
+    cluster = SickCluster().start()
+    cluster.drop(lambda _: True)
+    cluster.delay(0.05)
+    cluster.world.pass_time(NOTICED_S)
+    assert ((cluster.sick,), Check.NO_DATAGRAMS) in cluster.diagnoses()
 
 
 @pytest.mark.parametrize("directions", [1, 2])
 def test_one_end_of_a_cut_cable_yields_and_the_other_hears_of_it(directions: int) -> None:
-    site = SickCluster().start()
-    site.mesh.network.cut(site.ways[:directions])
-    site.world.pass_time(NOTICED_S)
-    assert site.given_up() == {max(site.ways[0]): MEMBER_DUTIES}
-    assert site.diagnoses() == [(site.ways[0], Check.LINE_CUT)]
+    cluster = SickCluster().start()
+    cluster.mesh.network.cut(cluster.ways[:directions])
+    cluster.world.pass_time(NOTICED_S)
+    assert cluster.given_up() == {max(cluster.ways[0]): MEMBER_DUTIES}
+    assert cluster.diagnoses() == [(cluster.ways[0], Check.LINE_CUT)]
 
 
 def test_a_pair_names_both_ends_of_its_line() -> None:
-    site = SickCluster(2).start()
-    site.delay(0.15)
-    site.world.pass_time(NOTICED_S)
-    assert (site.given_up(), site.diagnoses()) == ({}, [(site.ways[0], Check.LINE_SLOW)])
+    cluster = SickCluster(2).start()
+    cluster.delay(0.15)
+    cluster.world.pass_time(NOTICED_S)
+    assert (cluster.given_up(), cluster.diagnoses()) == ({}, [(cluster.ways[0], Check.LINE_SLOW)])
 
 
 @pytest.mark.parametrize("nodes", [3, 7])
 def test_nothing_moves_if_all_lines_are_slow(nodes: int) -> None:
-    site = SickCluster(nodes).start()
-    site.ways = [(one, other) for one in site.mesh.hosts for other in site.mesh.hosts]
-    site.delay(0.06)
-    site.world.pass_time(NOTICED_S)
-    assert not site.given_up()
+    cluster = SickCluster(nodes).start()
+    cluster.ways = [(one, other) for one in cluster.mesh.hosts for other in cluster.mesh.hosts]
+    cluster.delay(0.06)
+    cluster.world.pass_time(NOTICED_S)
+    assert not cluster.given_up()
 
 
 @pytest.mark.parametrize("is_witness", [True, False])
 def test_a_witness_or_another_zone_is_judged_by_its_usual_distance(is_witness: bool) -> None:
-    site = SickCluster(is_witness=is_witness)
-    site.delay(0.06)
-    site.world.pass_time(1.0)
-    for process in () if is_witness else site.mesh.processes():
-        process.dispatcher.fitness.zone_of = {site.sick: "far"}.get
-    site.world.pass_time(NOTICED_S)
-    assert (site.given_up(), site.diagnoses()) == ({}, [])
-    site.delay(0.3)
-    site.world.pass_time(NOTICED_S)
-    assert site.given_up() == {site.sick: Duty.AWAITED if is_witness else MEMBER_DUTIES}
+    cluster = SickCluster(is_witness=is_witness)
+    cluster.delay(0.06)
+    cluster.world.pass_time(1.0)
+    for process in () if is_witness else cluster.mesh.processes():
+        process.dispatcher.fitness.zone_of = {cluster.sick: "far"}.get
+    cluster.world.pass_time(NOTICED_S)
+    assert (cluster.given_up(), cluster.diagnoses()) == ({}, [])
+    cluster.delay(0.3)
+    cluster.world.pass_time(NOTICED_S)
+    assert cluster.given_up() == {cluster.sick: Duty.AWAITED if is_witness else MEMBER_DUTIES}
 
 
 def test_a_tunnel_that_never_carried_large_datagrams_is_not_sick() -> None:
-    site = SickCluster()
-    FAULTS["MTU"][0](site)
-    site.start().world.pass_time(NOTICED_S)
-    assert (site.given_up(), site.diagnoses()) == ({}, [])
+    cluster = SickCluster()
+    FAULTS["MTU"][0](cluster)
+    cluster.start().world.pass_time(NOTICED_S)
+    assert (cluster.given_up(), cluster.diagnoses()) == ({}, [])
 
 
 def test_a_slow_node_of_an_older_release_is_named_and_nobody_yields() -> None:
-    site = SickCluster()
-    site.mesh.hosts[site.sick].versions = replace(OURS, features=OURS.features & ~Feature.FITNESS)
-    site.start().mesh.processes()[0].dispatcher.fitness.freeze_for_upgrade()
-    site.delay(0.15)
-    site.world.pass_time(NOTICED_S)
-    assert (site.given_up(), site.diagnoses()) == ({}, [((site.sick,), Check.LINE_SLOW)])
+    cluster = SickCluster()
+    cluster.mesh.hosts[cluster.sick].versions = replace(
+        OURS, features=OURS.features & ~Feature.FITNESS
+    )
+    cluster.start().mesh.processes()[0].dispatcher.fitness.freeze_for_upgrade()
+    cluster.delay(0.15)
+    cluster.world.pass_time(NOTICED_S)
+    assert (cluster.given_up(), cluster.diagnoses()) == ({}, [((cluster.sick,), Check.LINE_SLOW)])
 
 
 @pytest.mark.parametrize("for_s", [1.0, 2.5, 5.0, 12.0])
 @pytest.mark.parametrize("kind", ["pause", "crash", "cut"])
 def test_a_single_clean_failure_moves_no_duty(kind: str, for_s: float) -> None:
-    site = SickCluster().start()
-    site.mesh.do(Fault(at=8.0, kind=kind, host=site.sick, for_s=for_s, ways=tuple(site.ways)))
-    site.world.pass_time(for_s + NOTICED_S)
-    assert (site.given_up(), site.diagnoses()) == ({}, [])
+    cluster = SickCluster().start()
+    cluster.mesh.do(
+        Fault(at=8.0, kind=kind, host=cluster.sick, for_s=for_s, ways=tuple(cluster.ways))
+    )
+    cluster.world.pass_time(for_s + NOTICED_S)
+    assert (cluster.given_up(), cluster.diagnoses()) == ({}, [])
 
 
 def test_a_healthy_cluster_adds_only_a_large_ping_every_few_seconds() -> None:
-    site, sent = SickCluster().start(), []
-    site.drop(lambda it: bool(it.sender == site.sick and sent.extend(it.messages)))
-    site.mesh.processes()[0].note_sent = sent.extend
-    site.world.pass_time(20.0)
+    cluster, sent = SickCluster().start(), []
+    cluster.drop(lambda it: bool(it.sender == cluster.sick and sent.extend(it.messages)))
+    cluster.mesh.processes()[0].note_sent = sent.extend
+    cluster.world.pass_time(20.0)
     assert [each for each in sent if isinstance(each, Broadcast)] == [PADDING] * 4

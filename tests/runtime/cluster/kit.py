@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import trio
-import trio.lowlevel
 
 from meshlb.cluster.mesh import ClusterMember, Mesh
 from meshlb.cluster.options import ClusterOptions
@@ -33,13 +32,15 @@ from meshlb.wire.handshake import EPHEMERAL_BYTES, Identity, Initiator, SecureSt
 from meshlb.wire.messages import BackendOverride, Message, Ping
 from meshlb.wire.seal import Keyring, cluster_label
 from tests.fakes.pins import DictStore
+from tests.tasks import running_tasks
 
 SECRET = b"s" * 32
 FREE = Address("127.0.0.1", 0)
 PATIENCE_S = 60.0
 """How long a test waits for what must happen; it never asserts how fast."""
-SLOW = NodeName("slow")
-BOOT = BootId(77)
+FAKE_PEER = NodeName("slow")
+FAKE_PEER_BOOT = BootId(77)
+"""The name and boot id of the member that a test plays with `connect`."""
 
 
 class Node:
@@ -108,11 +109,10 @@ class Node:
         self.mesh.pins.buckets.replace(key, self.store.pop(key), None)
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             with self._scope:
                 nursery.start_soon(self._reactor.run)
                 await self.mesh.run(task_status=task_status)
-            nursery.cancel_scope.cancel()
         self._reactor.close()
         self._stopped.set()
 
@@ -145,7 +145,7 @@ async def cluster(
     """Nodes that all see each other alive and in sync, and the nursery they run in."""
     if len(names) == 1:  # A lone node first waits for as long as others may take to contact it.
         timings = replace(timings, contact_max_s=timings.contact_first_s)
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nodes: list[Node] = []
         for name in names:
             seeds = [node.address for node in nodes]
@@ -154,7 +154,6 @@ async def cluster(
             await nursery.start(node.run)
         await until(lambda: all(n.sees_alive(*names) and owners(n) == len(names) for n in nodes))
         yield nodes, nursery
-        nursery.cancel_scope.cancel()
 
 
 def owners(node: Node) -> int:
@@ -188,7 +187,7 @@ def proposal(key: SessionKey, backend: str) -> Proposal:
 async def connect(node: Node) -> tuple[trio.SocketStream, SecureStream]:
     """A stream to `node` in the hands of the test, as a member that nobody has heard of."""
     stream = await trio.open_tcp_stream(node.address.host, node.address.port)
-    me = Identity(SLOW, BOOT, FREE)
+    me = Identity(FAKE_PEER, FAKE_PEER_BOOT, FREE)
     side = Initiator(
         me,
         keyring=Keyring((SECRET,)),

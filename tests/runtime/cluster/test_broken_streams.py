@@ -9,9 +9,18 @@ from meshlb.cluster.transport import link as socket_link
 from meshlb.wire.codec import encode
 from meshlb.wire.handshake import SecureStream
 from meshlb.wire.messages import DeltaAck, Ping
-from tests.runtime.cluster.kit import BOOT, SLOW, cluster, connect, key_of, proposal, say, until
+from tests.runtime.cluster.kit import (
+    FAKE_PEER,
+    FAKE_PEER_BOOT,
+    cluster,
+    connect,
+    key_of,
+    proposal,
+    say,
+    until,
+)
 
-FRAME = encode([Ping(number, SLOW) for number in range(100)])
+FRAME = encode([Ping(number, FAKE_PEER) for number in range(100)])
 
 Break = Callable[[trio.SocketStream, SecureStream], Awaitable[None]]
 
@@ -57,11 +66,11 @@ async def test_a_peer_whose_stream_breaks_off_is_cut_off_and_nobody_else_notices
         a, b, _ = nodes
         links = a.part.links
         stream, established = await connect(a)
-        await say(stream, established, DeltaAck(BOOT, 0))
-        await until(lambda: links.to(SLOW) is not None)
+        await say(stream, established, DeltaAck(FAKE_PEER_BOOT, 0))
+        await until(lambda: links.to(FAKE_PEER) is not None)
 
         nursery.start_soon(broken, stream, established)
-        await until(lambda: links.to(SLOW) is None)
+        await until(lambda: links.to(FAKE_PEER) is None)
 
         assert a.mesh.counters.links_closed[reason] >= 1
         await b.mesh.table.claim(proposal(key_of(1), "s1"))

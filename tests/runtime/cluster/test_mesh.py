@@ -37,13 +37,12 @@ async def test_where_the_address_of_a_node_leads_nowhere_both_sides_say_so() -> 
     nowhere = Address("127.0.0.1", 1)
     a = Node("a")
     b = Node("b", join=[a.address], advertise=nowhere)
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         with capture_logs() as lines:
             await nursery.start(a.run)
             await nursery.start(b.run)
             await until(lambda: sum("check" in line for line in lines) == 2)
         assert all(node.sees_alive("a", "b") for node in (a, b))
-        nursery.cancel_scope.cancel()
     told = {(line["member"], line["address"]) for line in lines if "check" in line}
     assert told == {("a", str(nowhere)), ("b", str(nowhere))}
 
@@ -157,7 +156,7 @@ async def test_nodes_that_start_with_pins_from_their_disks_end_with_the_union() 
     for number in range(30):
         alone.table.create_unclaimed(proposal(key_of(number), "s1"))
     pins = list(store.items())
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nodes: list[Node] = []
         for index, name in enumerate("abc"):
             disk = dict(pins[index * 10 : index * 10 + 10])
@@ -166,7 +165,6 @@ async def test_nodes_that_start_with_pins_from_their_disks_end_with_the_union() 
             await nursery.start(node.run)
         await until(lambda: all(owners(node) == 3 for node in nodes))
         await until(lambda: all(len(node.store) == 30 for node in nodes))
-        nursery.cancel_scope.cancel()
 
 
 async def test_an_order_for_which_a_member_has_no_room_is_an_error() -> None:

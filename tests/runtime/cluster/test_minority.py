@@ -4,7 +4,6 @@ import dataclasses
 import time
 
 import pytest
-import trio
 
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName
@@ -12,6 +11,7 @@ from meshlb.wire.messages import Rank
 from tests.fakes.pins import a_pin
 from tests.peers.harness.ports import free_port
 from tests.runtime.cluster.kit import Node, cluster, key_of, proposal, until
+from tests.tasks import running_tasks
 
 
 async def leave_alone(nodes: list[Node]) -> Node:
@@ -43,7 +43,7 @@ async def test_the_first_node_to_start_agrees_on_nothing_until_the_others_are_in
     """Found by a model: their disks may have pins that it has missed, of the very same keys."""
     late = [Address("127.0.0.1", free_port()) for _ in range(2)]
     disk = {key_of(n): a_pin("s1", expires_at=time.time() + 600.0) for n in range(50)}
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         first = Node("a", join=late)
         await nursery.start(first.run)
         await until(lambda: first.is_synced)
@@ -57,7 +57,6 @@ async def test_the_first_node_to_start_agrees_on_nothing_until_the_others_are_in
         made = [await first.mesh.table.claim(proposal(key, "s2")) for key in disk]
         assert all(pin.backend == "s1" or pin.rank is Rank.MINORITY for pin in made)
         await until(lambda: all(first.look_up(key).backend == "s1" for key in disk))
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_strict_minority_refuses_new_sessions_and_serves_existing_ones() -> None:

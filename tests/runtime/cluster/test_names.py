@@ -14,6 +14,7 @@ from meshlb.model import Address
 from meshlb.wire.messages import Rank
 from tests.peers.harness.ports import free_port
 from tests.runtime.cluster.kit import FREE, Node, cluster, key_of, owners, proposal, until
+from tests.tasks import running_tasks
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -61,7 +62,7 @@ async def test_a_node_whose_name_to_join_by_never_resolves_starts_alone_and_is_n
     None
 ):
     resolver = Resolver()
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         alone = Node("b", join=[DnsSeed("mesh.internal", 7946)])
         await nursery.start(alone.run)
         await until(lambda: alone.is_synced)
@@ -69,7 +70,6 @@ async def test_a_node_whose_name_to_join_by_never_resolves_starts_alone_and_is_n
         pin = await alone.mesh.table.claim(proposal(key_of(1), "s1"))
         assert pin.backend == "s1", "clients are served"
         resolver.host = alone.address.host
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("is_strict", [True, False])
@@ -81,7 +81,7 @@ async def test_a_node_that_names_lead_to_itself_alone_is_no_majority_until_it_ma
     Resolver().host = bind.host
     if not is_strict:
         monkeypatch.setattr(mesh, "ALONE_S", 5.0)
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         alone = Node("a", bind=bind, join=[DnsSeed("mesh", bind.port)], is_strict=is_strict)
         await nursery.start(alone.run)
         await until(lambda: alone.is_synced)
@@ -90,12 +90,11 @@ async def test_a_node_that_names_lead_to_itself_alone_is_no_majority_until_it_ma
             assert "cluster.size = 1" in why_minority(alone.mesh.membership)
             alone.mesh.reconfigure(dataclasses.replace(alone.options, size=1))
         await until(lambda: alone.mesh.is_quorate)
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_cluster_on_ipv6_addresses_agrees() -> None:
     loopback = Address("::1", 0)
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         first = Node("a", bind=loopback)
         await nursery.start(first.run)
         second = Node("b", bind=loopback, join=[first.address])
@@ -105,4 +104,3 @@ async def test_a_cluster_on_ipv6_addresses_agrees() -> None:
         pins = [await node.mesh.table.claim(proposal(key_of(7), "s1")) for node in (first, second)]
         assert [pin.rank for pin in pins] == [Rank.QUORATE] * 2
         await until(lambda: first.mesh.counters.datagrams_received > 0)
-        nursery.cancel_scope.cancel()

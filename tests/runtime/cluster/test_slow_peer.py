@@ -16,9 +16,9 @@ from meshlb.wire.codec import decode
 from meshlb.wire.handshake import SecureStream
 from meshlb.wire.messages import Delta, DeltaAck, MemberUpdate, Rank
 from tests.runtime.cluster.kit import (
-    BOOT,
+    FAKE_PEER,
+    FAKE_PEER_BOOT,
     FREE,
-    SLOW,
     Node,
     cluster,
     connect,
@@ -51,7 +51,9 @@ async def test_a_peer_that_stops_reading_delays_nobody_and_resumes_where_it_was(
     async with cluster("a", "b", timings=replace(LOCAL, suspicion_s=120.0)) as (nodes, _):
         a, b = nodes
         stream, established = await connect(a)
-        hello = MemberUpdate(SLOW, FREE, BOOT, 1, MemberState.ALIVE, False, SLOW)
+        hello = MemberUpdate(
+            FAKE_PEER, FREE, FAKE_PEER_BOOT, 1, MemberState.ALIVE, False, FAKE_PEER
+        )
         await say(stream, established, hello, DeltaAck(BootId(0), 0))
         await until(lambda: "slow" in a.states())
         for start in range(0, PINS, 500):
@@ -59,7 +61,7 @@ async def test_a_peer_that_stops_reading_delays_nobody_and_resumes_where_it_was(
                 a.mesh.table.create_unclaimed(proposal(key_of(number), "s1"))
             await trio.lowlevel.checkpoint()
         await until(lambda: len(b.store) == PINS)
-        await until(lambda: a.part.links.to(SLOW) is None)
+        await until(lambda: a.part.links.to(FAKE_PEER) is None)
         await stream.aclose()
 
         # From here on it reads as fast as the machine lets it, and says nothing meanwhile.

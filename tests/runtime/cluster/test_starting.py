@@ -9,6 +9,7 @@ from meshlb.model import Address
 from meshlb.wire.messages import Rank
 from tests.peers.harness.ports import free_port
 from tests.runtime.cluster.kit import Node, cluster, key_of, proposal, until
+from tests.tasks import running_tasks
 
 
 def empty_addresses(count: int) -> list[Address]:
@@ -54,7 +55,7 @@ async def test_nodes_that_were_replaced_at_once_have_the_table_before_they_are_i
 
 async def test_second_addresses_of_nodes_do_not_cost_them_the_majority() -> None:
     addresses, second = empty_addresses(3), empty_addresses(3)
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nodes = [
             Node(name, bind=bind, join=[*addresses, *second], is_strict=True)
             for name, bind in zip("abc", addresses, strict=True)
@@ -68,7 +69,6 @@ async def test_second_addresses_of_nodes_do_not_cost_them_the_majority() -> None
         await until(lambda: all("c" in node.states() for node in nodes[:2]))
         await until(lambda: all(len(live(node)) == 2 for node in nodes[:2]))
         assert all(node.mesh.is_quorate for node in nodes[:2])
-        nursery.cancel_scope.cancel()
 
 
 def live(node: Node) -> list[str]:

@@ -16,6 +16,7 @@ from meshlb.net.tls.between_nodes import MutualTls, TlsStream
 from meshlb.wire.handshake import FrameKind, frame
 from tests.fakes.certificates import DAY, Authority, Files
 from tests.runtime.cluster.kit import Node, key_of, proposal, until
+from tests.tasks import running_tasks
 
 
 def tls(files: Files, authority: Authority, *, verify_names: bool = True) -> MutualTls:
@@ -28,11 +29,10 @@ def tls(files: Files, authority: Authority, *, verify_names: bool = True) -> Mut
 async def running(*nodes: Node) -> AsyncIterator[list[Any]]:
     """Nodes that run; what they log."""
     with capture_logs() as lines:
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             for node in nodes:
                 await nursery.start(node.run)
             yield lines
-            nursery.cancel_scope.cancel()
 
 
 def told(lines: list[Any], level: str) -> list[tuple[str, str]]:

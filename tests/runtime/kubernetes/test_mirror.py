@@ -20,6 +20,7 @@ from meshlb.kubernetes.kinds import SECRETS, Name
 from meshlb.kubernetes.mirror import FRESH_S_MAX, RELIST_S_MAX, RETRY_S_MAX, RETRY_S_MIN, Mirror
 from tests.fakes.certificates import Authority
 from tests.runtime.proxy.rig import PATIENCE_S, eventually
+from tests.tasks import running_tasks
 
 PLACE = SECRETS, "shop"
 
@@ -83,14 +84,13 @@ class Server:
 async def watching(folder: Path) -> AsyncIterator[tuple[Server, Mirror]]:
     server = Server(folder)
     with trio.fail_after(PATIENCE_S):
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
             server.url = f"https://localhost:{listeners[0].socket.getsockname()[1]}"
             nursery.start_soon(trio.serve_listeners, server.serve, listeners)
             mirror = server.mirror()
             nursery.start_soon(mirror.run)
             yield server, mirror
-            nursery.cancel_scope.cancel()
 
 
 def held(mirror: Mirror) -> dict[str, str]:

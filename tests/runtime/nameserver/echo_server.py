@@ -4,11 +4,12 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-import trio
+import trio.testing
 
 from meshlb.model import Address
 from meshlb.nameserver.messages import DnsOutcome
 from meshlb.nameserver.server import AnswerQuery, NameServer
+from tests.tasks import running_tasks
 
 PATIENCE_S = 60.0
 
@@ -26,8 +27,6 @@ async def served(
     """A server at a free port."""
     names = NameServer(answer)
     with kind(Address(host, 0)) as bound:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(names.run, [bound])
+        async with running_tasks(lambda: names.run([bound])):
             await trio.testing.wait_all_tasks_blocked()
             yield names, bound.getsockname()[1]
-            nursery.cancel_scope.cancel()

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 import trio
-import trio.lowlevel
 import trio.testing
 
 from meshlb.net.reactor import Reactor

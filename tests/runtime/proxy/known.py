@@ -78,7 +78,6 @@ async def known(
         await backend.say(ok())
         lines = (await client.message()).all("set-cookie")
         session = Known(rig, client, backend, b"; ".join(line.partition(b";")[0] for line in lines))
-        await client.say(session.asks())
-        await backend.message()
+        await client.ask(backend, session.asks())
         await session.answered()
         yield session

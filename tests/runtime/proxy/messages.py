@@ -5,6 +5,7 @@ OK = b"HTTP/1.1 200 OK"
 ENDPOINT = b"event: endpoint\ndata: /messages?sessionId=7\n\n"
 EVENTS_START = b"HTTP/1.1 200 OK\r\nContent-Type: Text/Event-Stream\r\n"
 CHUNKS = b"Transfer-Encoding: chunked\r\n\r\n9\r\n"
+"""The end of a chunked response's head, and the size line of a first chunk of 9 bytes."""
 
 
 def head(line: bytes, *fields: bytes) -> bytes:
@@ -43,7 +44,8 @@ def ok_chunked(*chunks: bytes, trailers: tuple[bytes, ...] = ()) -> bytes:
 
 
 EVENT_STREAM = head(OK, b"Content-Type: text/event-stream", b"Transfer-Encoding: chunked")
-EVENTS = head(b"HTTP/1.1 200 OK", b"Content-Type: Text/Event-Stream", b"Transfer-Encoding: chunked")
+EVENTS = EVENT_STREAM.replace(b"text/event-stream", b"Text/Event-Stream")
+"""The same head, in mixed case on purpose: the proxy must ignore the case of a media type."""
 
 
 def chunk(piece: bytes) -> bytes:

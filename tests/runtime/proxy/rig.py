@@ -181,9 +181,9 @@ class Rig:
     def add_backend(self, name: str) -> str:
         """Open a backend that the test plays, and return the lines that a reload needs for it."""
         self.origins[name] = Origin()
-        return f"\n{self.lines_of(name)}\n"
+        return f"\n{self.backend_config(name)}\n"
 
-    def lines_of(self, name: str) -> str:
+    def backend_config(self, name: str) -> str:
         return _backend(name, self.origins[name].port).rstrip()
 
     async def client(self, *, receive_bytes: int | None = None) -> Wire:
@@ -203,23 +203,29 @@ class Rig:
         self.clients.append(wire)
         return wire
 
-    async def exchange(self, request: bytes) -> Wire:
+    async def exchange(self, request: bytes, *, receive_bytes: int | None = None) -> Wire:
         """A new client that has said `request`."""
-        client = await self.client()
+        client = await self.client(receive_bytes=receive_bytes)
         await client.say(request)
         return client
 
-    async def asked(self, request: bytes = ASKED) -> tuple[Wire, Wire]:
+    async def asked(
+        self, request: bytes = ASKED, *, receive_bytes: int | None = None
+    ) -> tuple[Wire, Wire]:
         """A new client that has said `request`, and the backend that has heard it."""
-        client = await self.exchange(request)
-        backend = await self.accept()
-        await backend.message()
-        return client, backend
+        client = await self.exchange(request, receive_bytes=receive_bytes)
+        return client, await self.accept_request()
 
-    async def answered(self, request: bytes = ASKED) -> tuple[Wire, Wire]:
-        """Return a new client and its backend, after one whole exchange."""
+    async def head_forwarded(self, request: bytes) -> tuple[Wire, Wire]:
+        """Return a new client that has sent `request`, and the backend that has read its head."""
+        return await self.exchange(request), await self.accept_head()
+
+    async def answered(
+        self, request: bytes = ASKED, body: bytes = b"", *fields: bytes
+    ) -> tuple[Wire, Wire]:
+        """Return a new client and its backend, which has answered with `body` and `fields`."""
         client, backend = await self.asked(request)
-        await backend.answer(client)
+        await backend.answer(client, body, *fields)
         return client, backend
 
     async def response_to(self, request: bytes) -> Message:
@@ -414,7 +420,6 @@ class LocalOccupancy:
 
 async def reused(rig: Rig) -> tuple[Wire, Wire]:
     """A client after one exchange, and the idle connection to the backend."""
-    client, backend = await rig.asked(get(b"/first"))
-    await backend.answer(client, b"first")
+    client, backend = await rig.answered(get(b"/first"), b"first")
     await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
     return client, backend

@@ -4,7 +4,7 @@ import time
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
-from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import COOKIE_SECRET, Rig, eventually
 from tests.runtime.proxy.wire import Message, Wire
 
@@ -21,9 +21,7 @@ async def served(rig: Rig, name: str, *fields: bytes) -> tuple[Message, Message]
     client = await rig.exchange(get(b"/", *fields, b"Connection: close"))
     backend = await rig.accept(name)
     request = await backend.message()
-    await backend.say(ok(name.encode(), b"Connection: close"))
-    response = await client.message()
-    assert response.body == name.encode()
+    response = await backend.answer(client, name.encode(), b"Connection: close")
     await client.ended()
     return request, response
 

@@ -5,7 +5,7 @@ from structlog.testing import capture_logs
 
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.tunnels.opening import tunnel
 
 pytestmark = pytest.mark.plants_bug
@@ -45,7 +45,7 @@ async def test_a_table_that_fails_costs_the_connection_that_asked(tmp_path, verb
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
         table = break_table(rig, verb)
         with capture_logs() as logs:
-            client = await rig.exchange(get(b"/", b"X-Key: k"))
+            client = await rig.exchange(get(b"/", KEYED))
             await client.broken()
         assert [line["event"] for line in logs] == ["internal error on a connection; closing it"]
         await rig.settled()

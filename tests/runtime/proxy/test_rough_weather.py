@@ -13,17 +13,19 @@ from structlog.testing import capture_logs
 
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER, KEYED
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Origin, Wire
+from tests.tasks import running_tasks
 
 CLIENTS = 150
-STICKY = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\n[[pool.app.sticky]]\nby = "cookie"'
+STICKY = f"{BY_HEADER}\n{BY_COOKIE}"
 SHORT = 'timeouts = { head = "200ms", idle = "200ms", tunnel_idle = "1s" }'
 BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
 REQUESTS = [
     get(),
-    get(b"/", b"X-Key: k", b"Connection: close"),
+    get(b"/", KEYED, b"Connection: close"),
     get(b"/", b"Connection: keep-alive", version=b"1.0"),
     head(b"HEAD / HTTP/1.1", b"Host: shop"),
     post(b"x" * 100),
@@ -116,13 +118,12 @@ async def test_whatever_clients_and_backends_do_no_bug_shows_and_nothing_is_left
         async with scripted(
             tmp_path, "s1", "s2", sticky=STICKY, listener=SHORT, pool='response_timeout = "100ms"'
         ) as rig:
-            async with trio.open_nursery() as nursery:
+            async with running_tasks() as nursery:
                 for origin in rig.origins.values():
                     nursery.start_soon(backend, rng, origin)
                 async with trio.open_nursery() as clients:
                     for _ in range(CLIENTS):
                         clients.start_soon(client, rng, rig)
                         await trio.sleep(0.003)
-                nursery.cancel_scope.cancel()
             assert rig.tally.accepted == CLIENTS
     assert [line for line in logs if line["log_level"] in ("error", "critical")] == []

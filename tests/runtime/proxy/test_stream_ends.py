@@ -34,8 +34,7 @@ async def test_a_tcp_tunnel_that_the_node_cuts_is_reset_at_both_sides(tmp_path, 
 
 async def test_a_drain_waits_a_while_for_a_reply_that_is_on_its_way(tmp_path, unhurried):
     async with scripted(tmp_path, protocol="tcp") as rig:
-        client = await rig.client(receive_bytes=2_048)
-        await client.say(b"?")
+        client = await rig.exchange(b"?", receive_bytes=2_048)
         await (await rig.accept()).say(bytes(12_000))
         (tunnel,) = rig.plane.tunnels
         await eventually(lambda: tunnel.downstream.owed_bytes > 0)
@@ -49,8 +48,7 @@ async def test_a_drain_waits_a_while_for_a_reply_that_is_on_its_way(tmp_path, un
 
 async def test_a_cut_spares_the_direction_that_its_sender_has_finished(tmp_path):
     async with scripted(tmp_path, protocol="tcp") as rig:
-        client = await rig.client(receive_bytes=2_048)
-        await client.say(b"?")
+        client = await rig.exchange(b"?", receive_bytes=2_048)
         backend = await rig.accept()
         await backend.say(bytes(12_000))
         await backend.stream.send_eof()

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from tests.fakes.certificates import Authority, Files, with_fast_curve
-from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig
 from tests.runtime.proxy.wire import Origin, Wire
 
@@ -70,8 +70,7 @@ async def exchange(rig: Rig, client: Wire, body: bytes = b"hello") -> None:
     """One request, on a backend connection of its own."""
     await client.say(get())
     backend = await rig.accept_request()
-    await backend.say(ok(body, b"Connection: close"))
-    assert (await client.message()).body == body
+    await backend.answer(client, body, b"Connection: close")
 
 
 def sni_routes(origin: Origin, more: str = "") -> dict[str, str]:

@@ -86,12 +86,22 @@ class Wire:
         await self.say(request)
         await backend.message()
 
+    async def response_to(self, request: bytes) -> Message:
+        """Send `request`, or the rest of it, from this end, and return the response."""
+        await self.say(request)
+        return await self.message()
+
     async def answer(self, client: "Wire", body: bytes = b"", *fields: bytes) -> Message:
         """A response of the backend at this end, which the client gets whole."""
         await self.say(ok(body, *fields))
         heard = await client.message()
         assert (heard.status, heard.body) == (200, body)
         return heard
+
+    async def accept_upgrade(self, client: "Wire", response: bytes) -> None:
+        """Send a 101 `response` from the backend at this end, and wait until `client` has it."""
+        await self.say(response)
+        await client.head()
 
     async def say_in_vain(self, message: bytes) -> None:
         """Until either end is closed."""
@@ -234,8 +244,7 @@ class Wire:
 
     def reset(self) -> None:
         """Close with a RST."""
-        self.stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-        self.stream.socket.close()
+        reset(self.stream.socket)
 
     def _take(self, size: int | None = None) -> bytes:
         """The first `size` bytes of what has been heard, or all."""
@@ -248,6 +257,12 @@ class Wire:
         if not piece:
             raise AssertionError(f"ended early, after {bytes(self._heard[-200:])!r}")
         self._heard += piece
+
+
+def reset(sock: trio.socket.SocketType) -> None:
+    """Close `sock` with a RST."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
+    sock.close()
 
 
 def _keep_port(listening: socket.socket) -> None:

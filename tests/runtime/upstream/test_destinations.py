@@ -19,8 +19,8 @@ from meshlb.upstream.discovery.destination_affinity import (
 from tests.runtime.proxy.listeners.forward_proxy import (
     ALLOW,
     ESTABLISHED,
-    LIKE_ONE,
     ONE,
+    SAME_CODE_AS_ONE,
     TWO,
     Names,
     basic,
@@ -36,11 +36,11 @@ from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually
 
 
-@pytest.mark.parametrize("dns", [[TWO], [LIKE_ONE], []])
+@pytest.mark.parametrize("dns", [[TWO], [SAME_CODE_AS_ONE], []])
 async def test_a_process_that_never_got_the_address_follows_the_pin(tmp_path, dns):
-    assert code_of(ONE) == code_of(LIKE_ONE)
+    assert code_of(ONE) == code_of(SAME_CODE_AS_ONE)
     async with pinned(tmp_path) as service:
-        await service.reload()
+        await service.rig.reload()
         await service.expect(ONE, dns=dns)
 
 
@@ -66,14 +66,16 @@ async def test_a_pin_that_arrives_between_two_look_ups_is_not_moved(tmp_path, mi
 
 async def test_a_pin_does_not_lead_to_an_address_that_is_no_longer_allowed(tmp_path):
     async with pinned(tmp_path) as service:
-        await service.reload("127.0.0.0/8", LIKE_ONE)
-        await service.expect(LIKE_ONE, dns=[LIKE_ONE])
+        await service.rig.reload(("127.0.0.0/8", SAME_CODE_AS_ONE))
+        await service.expect(SAME_CODE_AS_ONE, dns=[SAME_CODE_AS_ONE])
 
 
 async def test_the_pin_to_a_destination_is_not_taken_for_one_to_a_parent(tmp_path):
     async with pinned(tmp_path) as service:
         rig, service.names.answers["parent.test"] = service.rig, [[TWO]]
-        await service.reload("allow =", f'parent = "http://parent.test:{port_of(rig)}"\nallow =')
+        await service.rig.reload(
+            ("allow =", f'parent = "http://parent.test:{port_of(rig)}"\nallow =')
+        )
         await through(rig, TWO, await rig.exchange(connect(rig, "a.test")))
 
 
@@ -83,7 +85,7 @@ async def test_the_pin_of_an_older_node_gets_its_pieces(tmp_path):
         for key in [key for key, pin in pins.items() if pin.pool == ADDRESSES]:
             del pins[key]
         await service.expect(ONE, dns=[TWO])
-        await service.reload()
+        await service.rig.reload()
         await service.expect(ONE, dns=[TWO])
 
 
@@ -93,7 +95,7 @@ async def test_a_tunnel_of_many_hours_keeps_the_whole_address(tmp_path):
         for _ in range(9):
             service.skip(RULE.ttl_s / 2)
             service.rig.plane.tunnels.renew_pins(endpoint_key(key), RULE.ttl_s)
-        await service.reload()
+        await service.rig.reload()
         await service.expect(ONE, dns=[TWO])
 
 
@@ -111,7 +113,7 @@ async def test_varying_answers_have_to_lack_an_address_for_a_day_since_it_was_se
             await service.expect(ONE, dns=[ONE])
             for turn in range(60):
                 service.skip(VARYING_HOLD_S / 60)
-                await service.expect(ONE, dns=[TWO, LIKE_ONE][: 1 + turn % 2])
+                await service.expect(ONE, dns=[TWO, SAME_CODE_AS_ONE][: 1 + turn % 2])
         service.skip(VARYING_HOLD_S / 60)
         await service.expect(TWO, dns=[TWO])
 
@@ -166,12 +168,12 @@ async def test_a_request_that_begins_again_after_a_reload_needs_a_valid_login(tm
     users.write_text(f"ali:{hashed}\n")
     async with pinned(tmp_path) as service:
         rig, service.names.answers["a.test"] = service.rig, [[ONE], [TWO]]
-        await service.reload("allow =", 'users_file = "users"\nallow =')
+        await service.rig.reload(("allow =", 'users_file = "users"\nallow ='))
         rig.origins[ONE].close()
         client = await rig.exchange(get(rig)[:-2] + basic(b"ali:word") + b"\r\n\r\n")
         await eventually(lambda: len(rig.table.pins) == 6)
         users.write_text(f"baba:{hashed}\n" + ("" if is_removed else users.read_text()))
-        await service.reload("127.0.0.0/8", TWO)
+        await service.rig.reload(("127.0.0.0/8", TWO))
         if is_removed:
             assert (await client.message()).status == 407
         else:

@@ -22,8 +22,7 @@ async def test_workers_have_the_pages_that_their_member_has_read(tmp_path) -> No
         (tmp_path / "later.html").unlink()
         client = await team.client()
         for path, body in ((b"/static/a.txt", b"a"), (b"/static/b", b"lost")):
-            await client.say(get(path))
-            assert (await client.message()).body == body
+            assert (await client.response_to(get(path))).body == body
         await team.parts.mesh.set_backend_states(APP, list(team.origins), BackendState.MAINTENANCE)
         await team.serving.caught_up()
         assert (await (await team.exchange()).message()).body == b"later"

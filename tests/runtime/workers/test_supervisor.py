@@ -24,7 +24,7 @@ from meshlb.workers import supervisor as supervisor_module
 from meshlb.workers import worker_slot as slot_module
 from tests.peers.harness.ports import free_port
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Origin, Wire
 from tests.runtime.workers.team import PATIENCE_S, Team, eventually, refused, working, write_config
 
@@ -52,8 +52,7 @@ async def serve(origin: Origin, answer: bytes) -> None:
 
 
 async def ask(client: Wire, *fields: bytes) -> str:
-    await client.say(get(b"/", *fields))
-    return (await client.message()).body.decode()
+    return (await client.response_to(get(b"/", *fields))).body.decode()
 
 
 async def clients_at_every_worker(team: Team) -> list[Wire]:
@@ -334,8 +333,7 @@ async def test_a_drain_lets_requests_end_and_leaves_no_worker(tmp_path: Path) ->
         await backend.message()
         team.parts.leave()
         assert await idle.stream.receive_some() == b""
-        await backend.say(ok(b"in time"))
-        assert (await client.message()).body == b"in time"
+        await backend.answer(client, b"in time")
         address = team.address
         while not await refused(address):  # noqa: ASYNC110 - by other processes
             await trio.sleep(0.01)
@@ -368,7 +366,7 @@ async def test_workers_that_were_paused_go_on_with_all_whom_they_have(tmp_path, 
         await team.serving.pause(())
         waiting = await team.exchange()
         for client in clients:
-            await client.say(get(b"/", b"X-Key: k"))
+            await client.say(get(b"/", KEYED))
         await clients[0].silent()
         team.go_on()
         for client in [*clients, waiting]:

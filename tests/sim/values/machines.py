@@ -111,8 +111,7 @@ class History:
 
     def settle(self) -> bool:
         """All machines run until all is well. Where it is not, an operator forgets who is gone."""
-        for index in range(len(self.hosts)):
-            self.cluster.boot(index)
+        self.cluster.boot(*range(len(self.hosts)))
         self.cluster.run(SETTLED_S)
         if not self.is_well():
             names = {host.name for host in self.hosts}
@@ -132,8 +131,7 @@ class History:
 
     def stop_all(self) -> None:
         """All stop, as for the night, and some start again."""
-        for index in range(len(self.hosts)):
-            self.cluster.kill(index)
+        self.cluster.kill(*range(len(self.hosts)))
         for index in range(len(self.hosts)):
             if self.rng.random() < 0.7:
                 self.cluster.boot(index)
@@ -156,8 +154,7 @@ class History:
 
     def rename_all(self) -> None:
         """All do."""
-        for index in range(len(self.hosts)):
-            self.cluster.kill(index)
+        self.cluster.kill(*range(len(self.hosts)))
         for index in range(len(self.hosts)):
             self.cluster.rename(index, self.new_name())
         for index in range(len(self.hosts)):
@@ -168,9 +165,7 @@ class History:
         """A machine loses its disk, and keeps its name."""
         if self.size > 1 and self.settle():
             index = self.rng.randrange(len(self.hosts))
-            self.cluster.kill(index)
-            self.hosts[index].disk = Disk()
-            self.cluster.boot(index)
+            self.cluster.replace_disk(index)
             self.cluster.run(SETTLED_S)
 
     def retire(self) -> None:
@@ -199,8 +194,7 @@ class History:
         """All but one machine, which is off, are set up anew, and go on without it."""
         if self.size < 3 or not self.settle():
             return
-        for index in range(len(self.hosts)):
-            self.cluster.kill(index)
+        self.cluster.kill(*range(len(self.hosts)))
         off = self.rng.randrange(len(self.hosts))
         others = [host for index, host in enumerate(self.hosts) if index != off]
         for host in others:

@@ -14,6 +14,7 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.value import Change, Value
 from meshlb.model import NodeName
+from tests.sim.values.disk import Disk
 from tests.sim.values.world import Host, Hosts
 
 
@@ -108,6 +109,12 @@ class Cluster:
         for index in indexes:
             self.world.kill(self.hosts[index])
 
+    def replace_disk(self, index: int) -> None:
+        """Restart a machine with an empty disk."""
+        self.kill(index)
+        self.hosts[index].disk = Disk()
+        self.boot(index)
+
     def cut(self, indexes: list[int], for_s: float) -> None:
         self.world.cut_off([self.hosts[index] for index in indexes], for_s)
         self.run(2.0)  # Streams break, and who is alone takes notice.
@@ -125,8 +132,6 @@ def fill(cluster: Cluster, index: int, *, writer: int) -> Any:
 
 
 def restart(cluster: Cluster, *indexes: int) -> None:
-    for index in indexes:
-        cluster.kill(index)
-    for index in indexes:
-        cluster.boot(index)
+    cluster.kill(*indexes)
+    cluster.boot(*indexes)
     cluster.run(1.5)

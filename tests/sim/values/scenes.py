@@ -10,7 +10,6 @@ from meshlb.core.consensus.copying import Copying
 from meshlb.core.consensus.value import Value
 from meshlb.errors import NoMajorityError
 from meshlb.wire.values import Agreed, RecordAnswer
-from tests.sim.values.disk import Disk
 from tests.sim.values.lease_scenes import LEASE_SCENES
 from tests.sim.values.scene import Cluster
 from tests.sim.values.world import quick_times
@@ -21,9 +20,7 @@ def a_member_without_its_disk_stands_in_for_one_that_has_the_value() -> None:
     cluster.kill(2)
     assert cluster.put(0, b"k", b"v") is True
     cluster.kill(0)
-    cluster.kill(1)
-    cluster.hosts[1].disk = Disk()
-    cluster.boot(1)
+    cluster.replace_disk(1)
     cluster.boot(2)
     cluster.run(0.02)
     assert isinstance(cluster.get(2, b"k"), NoMajorityError)
@@ -50,10 +47,8 @@ def all_machines_lose_power_as_a_client_is_answered() -> None:
     cluster.world.flush_s = 0.05
     for data in (b"1", b"2", b"3", b"4"):  # By chance a disk may be as quick as the network.
         assert cluster.put(0, b"k", data) is True
-        for index in range(3):
-            cluster.kill(index)
-        for index in range(3):
-            cluster.boot(index)
+        cluster.kill(0, 1, 2)
+        cluster.boot(0, 1, 2)
         cluster.run(3.0)
         assert cluster.get(1, b"k") == data
 

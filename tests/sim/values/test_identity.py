@@ -101,9 +101,7 @@ def test_a_member_of_an_earlier_cluster_overwrites_no_new_value(mode: str, seed:
     for key in KEYS:
         assert cluster.put(0, key, b"old") is True
     for _ in range(3):  # Each new disk raises the version of the old list of voters.
-        cluster.kill(2)
-        cluster.hosts[2].disk = Disk()
-        cluster.boot(2)
+        cluster.replace_disk(2)
         cluster.run(4.0)
     stop_all(cluster)
     start_new_cluster(cluster, cluster.hosts[:2])

@@ -274,9 +274,7 @@ def test_only_the_latest_stores_of_a_member_are_remembered_and_sent() -> None:
     sent: list[object] = []
     cluster.world.loses = lambda source, target, message: sent.append(message)
     for _ in range(REMEMBERED_MAX):
-        cluster.kill(0)
-        cluster.hosts[0].disk = Disk()
-        cluster.boot(0)
+        cluster.replace_disk(0)
         cluster.run(1.5)
     machine = cluster.hosts[1].machine
     assert machine is not None

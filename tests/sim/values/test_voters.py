@@ -34,9 +34,7 @@ def test_values_outlast_all_disks_when_they_are_lost_one_after_another() -> None
     for key in KEYS:
         assert cluster.put(0, key, key) is True
     for index in range(3):
-        cluster.kill(index)
-        cluster.hosts[index].disk = Disk()
-        cluster.boot(index)
+        cluster.replace_disk(index)
         cluster.run(4.0)
         assert cluster.voters(index) == ["n0", "n1", "n2"]
     assert all(cluster.get(0, key) == key for key in KEYS)
@@ -221,9 +219,7 @@ def test_a_cluster_without_disks_goes_on_when_most_members_are_started_anew_at_o
     cluster = Cluster(3, mode="strict")
     assert cluster.put(0, b"k", b"v") is True
     for index in (1, 2):
-        cluster.kill(index)
-        cluster.hosts[index].disk = Disk()
-        cluster.boot(index)
+        cluster.replace_disk(index)
     cluster.run(8.0)
     assert cluster.voters(2) == ["n0", "n1", "n2"]
     assert cluster.get(2, b"k") == b"v"
@@ -234,9 +230,7 @@ def test_a_voter_that_has_lost_its_disk_behind_a_cut_gets_a_vote_again(mode: str
     cluster = Cluster(2, mode)
     assert cluster.put(1, b"k", b"old") is True
     cluster.cut([0], 4.0)
-    cluster.kill(0)
-    cluster.hosts[0].disk = Disk()
-    cluster.boot(0)
+    cluster.replace_disk(0)
     cluster.run(1.0)
     if mode == "available":
         assert cluster.put(0, b"new", b"of the minority") is True
@@ -271,8 +265,7 @@ def test_any_three_of_four_are_a_majority_in_the_morning(missing: int) -> None:
     cluster.run(2.0)
     assert cluster.put(1, b"k", b"of the evening") is True
     cluster.kill(1, 2, 3)
-    for index in {0, 1, 2, 3} - {missing}:
-        cluster.boot(index)
+    cluster.boot(*{0, 1, 2, 3} - {missing})
     cluster.run(5.0)
     assert cluster.get((missing + 1) % 4, b"k") == b"of the evening"
 

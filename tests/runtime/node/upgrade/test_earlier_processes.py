@@ -18,16 +18,16 @@ from meshlb.node.upgrade.earlier_processes import (
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from tests.descriptors import allow_descriptors
 from tests.runtime.proxy.rig import PATIENCE_S, eventually, scripted
+from tests.tasks import running_tasks
 
 
 @asynccontextmanager
 async def running(directory: Path) -> AsyncIterator[tuple[EarlierProcesses, DataPlane]]:
-    async with scripted(directory) as rig, trio.open_nursery() as nursery:
+    async with scripted(directory) as rig, running_tasks() as nursery:
         earlier = EarlierProcesses(rig.plane)
         await nursery.start(earlier.run)
         with trio.fail_after(PATIENCE_S):
             yield earlier, rig.plane
-        nursery.cancel_scope.cancel()
 
 
 async def greeted(earlier: EarlierProcesses, *, age_s: float = 0.0) -> ParcelService:

@@ -210,8 +210,7 @@ async def test_a_response_in_progress_may_end_and_an_endless_one_is_cut(tmp_path
         await endless.until(b"data: 1\n")
         await rig.reload((TO_APP, ROUTE.format("refuse = 403")))
         await for_short.answer(short, b"as it began")
-        await short.say(get())
-        assert (await short.message()).status == 403
+        assert (await short.response_to(get())).status == 403
         began_at = trio.current_time()
         await endless.gone()
         assert trio.current_time() >= began_at + GRACE_S / 2
@@ -260,8 +259,7 @@ async def test_a_client_without_a_certificate_is_closed_once_one_is_required(tmp
         needed = f'{pair(site.files)}, client_ca = "{site.authority.ca}"'
         await rig.reload((pair(site.files), needed))
         await idle.gone()
-        await backend.say(ok(b"as it began", b"Connection: close"))
-        assert (await busy.message()).body == b"as it began"
+        await backend.answer(busy, b"as it began", b"Connection: close")
         await busy.gone()
 
 
@@ -337,8 +335,7 @@ async def test_full_and_resumed_sessions_stay_exactly_if_a_new_handshake_succeed
             client = Wire(TlsEnd(tls))
             await client.say(OPENING)
             backend = await rig.accept_request()
-            await backend.say(ACCEPTING)
-            await client.head()
+            await backend.accept_upgrade(client, ACCEPTING)
             assert tls.session_reused == (number > 0)
             session = tls.session
             tunnels.append((client, backend))

@@ -18,6 +18,8 @@ from tests.memory import allocating_below, sparse_file
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
+from tests.tasks import running_tasks
 
 LARGE = bytes(range(256)) * 20_000
 FILES = f"""{LOGGED}
@@ -68,7 +70,7 @@ async def test_a_file_is_there_with_its_type_and_a_folder_shows_its_index(tmp_pa
         assert (moved.status, moved["location"]) == (301, b"./docs/?a=b")
         for path, body in ((b"/", b"<h1>home"), (b"/%2e%2e/secret.txt", b"lost 404")):
             request = head(b"GET %b HTTP/1.1" % path, b"Host: files.example")
-            assert (await (await rig.exchange(request)).message()).body == body
+            assert (await rig.response_to(request)).body == body
 
 
 @pytest.mark.parametrize(
@@ -112,8 +114,7 @@ async def test_a_client_that_has_the_file_gets_what_it_lacks(tmp_path, site):
             await client.say(get(b"/static/large.bin", *fields))
             answer = await client.message(bodiless=status == 304)
             assert (answer.status, answer.body) == (status, body)
-        await client.say(get(b"/static/large.bin", b"Range: bytes=9000000-"))
-        answer = await client.message()
+        answer = await client.response_to(get(b"/static/large.bin", b"Range: bytes=9000000-"))
         assert (answer.status, answer["content-range"]) == (416, b"bytes */%d" % len(LARGE))
 
 
@@ -221,13 +222,11 @@ async def test_the_page_of_an_application_answers_where_there_is_no_file(tmp_pat
             (b"/index.html", 200, b"<h1>home"),
             (b"/broken/x", 404, b"404 Not Found\n"),
         ):
-            await client.say(get(path))
-            answer = await client.message()
+            answer = await client.response_to(get(path))
             assert (answer.status, answer.body) == (status, body), path
         await client.say(get(b"/cart/8", b"If-None-Match: *"))
         assert (await client.message(bodiless=True)).status == 304
-        await client.say(post(b"x", path=b"/cart/8"))
-        assert (await client.message()).status == 405
+        assert (await client.response_to(post(b"x", path=b"/cart/8"))).status == 405
 
 
 async def test_a_path_may_lack_the_ending_of_its_file(tmp_path, site):
@@ -242,8 +241,7 @@ async def test_a_path_may_lack_the_ending_of_its_file(tmp_path, site):
             (b"/made/none", 404, b"404 Not Found\n"),
             (b"/made/docs.html/", 404, b"404 Not Found\n"),
         ):
-            await client.say(get(path))
-            answer = await client.message()
+            answer = await client.response_to(get(path))
             assert (answer.status, answer.body) == (status, body), path
             assert answer["content-type"].startswith(b"text/html" if status == 200 else b"text/")
 
@@ -259,11 +257,9 @@ async def test_a_listing_shows_names_as_text_and_nothing_that_is_hidden(tmp_path
         assert b'<li><a href="./sub/">sub/</a></li>' in answer.body
         assert b'<a href="./%3Cb%3E%26%27.txt">&lt;b&gt;&amp;&#x27;.txt</a>' in answer.body
         assert b".git" not in answer.body
-        await client.say(get(b"/share/docs/%3Cb%3E%26%27.txt"))
-        assert (await client.message()).body == b"strange"
+        assert (await client.response_to(get(b"/share/docs/%3Cb%3E%26%27.txt"))).body == b"strange"
         for path, status in ((b"/share/none/", 404), (b"/share/up/", 404), (b"/share/", 200)):
-            await client.say(get(path))
-            assert (await client.message()).status == status, path
+            assert (await client.response_to(get(path))).status == status, path
 
 
 MIXED = f"""{LOGGED}
@@ -277,13 +273,11 @@ strip_prefix = "/shop"
 
 
 async def test_a_request_without_a_file_goes_to_the_pool(tmp_path, site):
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, listener=MIXED, sticky=sticky) as rig:
+    async with scripted(tmp_path, listener=MIXED, sticky=BY_COOKIE) as rig:
         client = await rig.client()
         cookie = b""
         for path, body in ((b"/in.html", b"<h1>docs"), (b"/", b"<h1>home"), (b"/large.bin", LARGE)):
-            await client.say(get(b"/shop" + path))
-            assert (await client.message()).body == body, path
+            assert (await client.response_to(get(b"/shop" + path))).body == body, path
         backend = None
         for method, path in (
             (b"GET", b"/cart/7"),
@@ -367,8 +361,7 @@ async def test_a_file_that_was_missing_is_served_as_soon_as_it_exists(
             await client.say(get(path))
             assert (await client.message()).body.startswith(b"GET "), "the pool answers"
         create(site)
-        await client.say(get(path))
-        assert (await client.message()).body in (b"new", b"301 Moved Permanently\n")
+        assert (await client.response_to(get(path))).body in (b"new", b"301 Moved Permanently\n")
 
 
 async def test_no_client_chooses_the_number_of_its_request_on_an_error_page(tmp_path, site):
@@ -384,7 +377,7 @@ async def test_a_listing_of_a_huge_folder_is_cut(tmp_path, site) -> None:
     for number in range(LISTED_MAX + 1):
         os.link(site / "index.html", f"{site}/many/{number}")
     async with scripted(tmp_path, listener=APPLICATION) as rig:
-        answer = await (await rig.exchange(get(b"/share/many/"))).message()
+        answer = await rig.response_to(get(b"/share/many/"))
     assert answer.body.count(b"<li>") == 1 + LISTED_MAX  # One leads to the parent.
 
 
@@ -417,11 +410,9 @@ async def test_no_request_goes_to_the_address_that_stands_for_the_folder(
             await trio.lowlevel.wait_readable(stranger)
             raise AssertionError("the node has connected to another program")
 
-        async with scripted(tmp_path, listener=FILES) as rig, trio.open_nursery() as nursery:
-            nursery.start_soon(fail_on_connection)
+        async with scripted(tmp_path, listener=FILES) as rig, running_tasks(fail_on_connection):
             for _ in range(3):
                 assert (await asked(rig, b"/index.html", *fields, method=method)).status == status
-            nursery.cancel_scope.cancel()
 
 
 async def test_clients_cannot_fill_the_log_with_one_failure(tmp_path, site, monkeypatch):
@@ -440,8 +431,7 @@ async def test_files_leave_the_last_descriptors_to_the_node(tmp_path, site, monk
         client = await rig.exchange(get(b"/static/"))
         await client.message()
         monkeypatch.setattr(resource, "getrlimit", lambda _: (3, 3))
-        await client.say(get(b"/static/large.bin"))
-        assert (await client.message()).status == 503
+        assert (await client.response_to(get(b"/static/large.bin"))).status == 503
 
 
 @pytest.mark.parametrize("path", [b"/static/index.html", b"/static/large.bin"])

@@ -70,9 +70,7 @@ async def test_an_address_waits_for_what_takes_long_and_not_for_what_comes_meanw
 
 
 async def test_a_client_that_takes_its_response_slowly_is_waited_for(rig: Rig):
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(get())
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(receive_bytes=4_096)
     await backend.say(ok(bytes(100_000)))
     await eventually(lambda: not rig.downstreams[0].backlog)
     assert rig.plane.clients.has_requests_for(0.0, HERE), "the kernel has the rest"

@@ -37,8 +37,7 @@ def fail(monkeypatch):
 
 
 async def assert_serves(rig: Rig) -> None:
-    client, backend = await rig.asked(get(b"/", b"Connection: close"))
-    await backend.answer(client, b"fine", b"Connection: close")
+    client, _ = await rig.answered(get(b"/", b"Connection: close"), b"fine", b"Connection: close")
     await client.close()
 
 

@@ -4,7 +4,7 @@ from meshlb.proxy.decision_cache import decisions
 from meshlb.proxy.decision_cache.backend_turns import PREPARED_MAX, BackendTurns
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import Rig, scripted
-from tests.runtime.proxy.sticky import BY_COOKIE
+from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER
 
 
 async def come_back(rig: Rig, *fields: bytes) -> None:
@@ -46,8 +46,7 @@ async def test_sessions_that_come_by_a_trusted_proxy_are_known(tmp_path):
 
 
 async def test_a_session_with_a_very_long_key_is_served_but_not_remembered(tmp_path):
-    sticky = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"'
-    async with scripted(tmp_path, sticky=sticky) as rig:
+    async with scripted(tmp_path, sticky=BY_HEADER) as rig:
         rig.record()
         for key in (b"short", b"k" * (decisions.SESSION_BYTES_MAX + 1)) * 3:
             assert (await rig.response_to(get(b"/", b"X-Key: " + key))).status == 200

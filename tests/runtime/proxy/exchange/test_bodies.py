@@ -137,8 +137,7 @@ async def test_a_client_that_expects_100_continue_waits_for_the_backends_word(ri
 async def test_a_backend_that_answers_without_its_word_gets_no_further_request_that_way(
     rig: Rig, hint
 ):
-    client = await rig.exchange(post(b"hello", b"Expect: 100-continue")[:-5])
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(post(b"hello", b"Expect: 100-continue")[:-5])
     await client.pass_to(backend, b"hello")
     await backend.say(hint + ok(b"thanks"))
     if hint:
@@ -237,9 +236,7 @@ async def test_a_large_upload_reaches_a_slow_backend_whole_and_within_bounds(rig
 
 
 async def test_a_large_download_without_a_stated_end_goes_on_in_chunks(rig: Rig):
-    client = await rig.client(receive_bytes=65_536)
-    await client.say(get())
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(receive_bytes=65_536)
     rig.nursery.start_soon(_send_large, backend, "close")
     assert (await client.message()).body == LARGE
 
@@ -275,9 +272,7 @@ async def _send_large(backend: Wire, frame: str) -> None:
 
 
 async def test_a_slow_client_gets_all_of_a_response_whose_backend_broke_off_behind_it(rig: Rig):
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(get(b"/", b"Connection: close"))
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(get(b"/", b"Connection: close"), receive_bytes=4_096)
     size = 300_000
     await backend.say(ok(LARGE[:size]))
     await eventually(lambda: rig.backend().connections == 0)
@@ -287,9 +282,7 @@ async def test_a_slow_client_gets_all_of_a_response_whose_backend_broke_off_behi
 
 
 async def test_a_broken_backend_does_not_push_its_last_bytes_past_the_bound(rig: Rig):
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(get())
-    backend = await rig.accept_request()
+    _, backend = await rig.asked(receive_bytes=4_096)
     await backend.say(head(b"HTTP/1.1 200 OK", b"Content-Length: 90000000"))
     rig.nursery.start_soon(backend.say_in_vain, LARGE * 10)
     await eventually(rig.is_stalled)

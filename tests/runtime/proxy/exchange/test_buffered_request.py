@@ -96,8 +96,7 @@ async def test_max_body_is_exact_for_chunks_and_no_backend_sees_the_excess(tmp_p
 
 async def test_a_request_is_sent_again_only_if_the_backend_cannot_have_all_of_it(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
-    client = await rig.exchange(post(LARGE))
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(post(LARGE))
     backend.reset()
     backend = await rig.accept()
     is_whole = (await backend.message()).body == LARGE
@@ -109,8 +108,7 @@ async def test_a_request_is_sent_again_only_if_the_backend_cannot_have_all_of_it
 
 async def test_a_connection_that_has_answered_early_gets_no_other_request(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
-    client = await rig.exchange(post(LARGE))
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(post(LARGE))
     await backend.answer(client, b"enough")
     await rig.settled(clients=1, descriptors=1)
     await freed(rig)
@@ -118,8 +116,7 @@ async def test_a_connection_that_has_answered_early_gets_no_other_request(rig: R
 
 async def test_a_connection_with_a_login_gets_the_whole_body_after_an_early_answer(rig: Rig):
     rig.origins["s1"].receive_at_most(65_536)
-    client = await rig.exchange(post(LARGE, b"Authorization: NTLM TlRMTVNTUAADAAAA"))
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(post(LARGE, b"Authorization: NTLM TlRMTVNTUAADAAAA"))
     await backend.answer(client, b"enough")
     is_whole = await backend.exactly(len(LARGE)) == LARGE
     assert is_whole
@@ -178,8 +175,7 @@ async def test_a_guard_that_a_reload_adds_refuses_an_upload_in_progress(
     client = await rig.exchange(post(b"ab", path=b"/up")[:-1])
     await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
     await rig.reload(("http2 = true", f'routes = [{{ path = "/up", {guard} }}]'))
-    await client.say(b"b")
-    assert (await client.message()).status == status
+    assert (await client.response_to(b"b")).status == status
     await freed(rig)
 
 

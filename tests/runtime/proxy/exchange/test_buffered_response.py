@@ -24,9 +24,7 @@ def settings() -> dict[str, str]:
 
 
 async def slow_download(rig: Rig, request: bytes = b"") -> tuple[Wire, Wire]:
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(request or get())
-    return client, await rig.accept_request()
+    return await rig.asked(request or get(), receive_bytes=4_096)
 
 
 @contextmanager

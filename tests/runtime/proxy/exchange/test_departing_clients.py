@@ -12,11 +12,10 @@ from meshlb.model import Address
 from meshlb.proxy.http1.connection import Http1Connection
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Wire
 
 UPLOAD = head(b"POST / HTTP/1.1", b"Host: shop", b"Content-Length: 1000")
-KEYED = b"X-Key: k"
 KEYED_CHUNKS = head(b"POST / HTTP/1.1", b"Host: a", KEYED, b"Transfer-Encoding: chunked") + chunked(
     b"all"
 )
@@ -52,7 +51,7 @@ async def test_nothing_of_a_client_that_has_left_waits_for_its_time_outs(rig: Ri
 async def test_a_client_that_leaves_while_its_key_is_claimed_leaves_nothing_behind(tmp_path, how):
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
         rig.table.answers = trio.Event()
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         await eventually(lambda: bool(rig.table.claims))
         leave(client, how)
         await rig.settled()
@@ -61,7 +60,7 @@ async def test_a_client_that_leaves_while_its_key_is_claimed_leaves_nothing_behi
 
 async def test_a_client_that_leaves_before_its_task_runs_leaves_nothing_behind(tmp_path):
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         client.reset()
         await eventually(lambda: rig.tally.accepted == 1)
         await eventually(lambda: rig.tally.connections == 0)
@@ -73,8 +72,7 @@ async def test_a_client_that_leaves_before_its_task_runs_leaves_nothing_behind(t
 @pytest.mark.parametrize("how", LEAVE)
 @pytest.mark.parametrize("body", [b"", b"x" * 400])
 async def test_a_client_that_leaves_within_its_upload_leaves_nothing_behind(rig: Rig, how, body):
-    client = await rig.exchange(UPLOAD + body)
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(UPLOAD + body)
     await backend.exactly(len(body))
     leave(client, how)
     await backend.gone()
@@ -83,8 +81,7 @@ async def test_a_client_that_leaves_within_its_upload_leaves_nothing_behind(rig:
 
 @pytest.mark.parametrize("how", LEAVE)
 async def test_a_client_that_leaves_a_stalled_upload_leaves_nothing_behind(rig: Rig, how):
-    client = await rig.exchange(UPLOAD.replace(b"1000", b"100000000"))
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(UPLOAD.replace(b"1000", b"100000000"))
     rig.nursery.start_soon(client.say_in_vain, b"x" * 100_000_000)
     await eventually(rig.is_stalled)
     leave(client, how)
@@ -161,9 +158,7 @@ async def test_a_client_that_leaves_within_its_download_leaves_nothing_behind(ri
 
 @pytest.mark.parametrize("how", LEAVE)
 async def test_a_client_that_leaves_a_full_download_leaves_nothing_behind(rig: Rig, how):
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(get())
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(receive_bytes=4_096)
     await backend.say(head(b"HTTP/1.1 200 OK", b"Content-Length: 100000000"))
     rig.nursery.start_soon(backend.say_in_vain, b"x" * 100_000_000)
     await eventually(rig.is_stalled)
@@ -214,8 +209,7 @@ async def test_a_half_closed_client_that_is_waited_for_gets_its_download_to_the_
 
 
 async def test_a_half_closed_client_in_the_middle_of_its_upload_is_gone(rig: Rig):
-    client = await rig.exchange(UPLOAD)
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(UPLOAD)
     await client.fin()
     await backend.gone()
     await client.gone()
@@ -254,8 +248,7 @@ async def half_closed(rig: Rig, request: bytes) -> Wire:
 
 @pytest.mark.parametrize("listener", ["", PATIENT])
 async def test_many_clients_that_come_and_go_leave_nothing_behind(tmp_path, listener):
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, sticky=sticky, listener=listener) as rig:
+    async with scripted(tmp_path, sticky=BY_COOKIE, listener=listener) as rig:
         recorder = rig.record()
         async with trio.open_nursery() as nursery:
             for number in range(100):

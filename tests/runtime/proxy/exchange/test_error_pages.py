@@ -8,6 +8,7 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 PAGES = """
 http2 = true
@@ -38,14 +39,14 @@ def asks(target: bytes, *fields: bytes, method: bytes = b"GET") -> bytes:
 async def test_errors_of_the_node_have_the_pages_of_the_configuration(tmp_path):
     write_pages(tmp_path)
     async with scripted(tmp_path, listener=PAGES) as rig:
-        answer = await (await rig.exchange(asks(b"/shut", b"X-Request-ID: a<b"))).message()
+        answer = await rig.response_to(asks(b"/shut", b"X-Request-ID: a<b"))
         assert answer.line == b"HTTP/1.1 410 Gone"
         assert answer["content-type"] == b"text/html; charset=utf-8"
         assert answer.body == b"<h1>410 Gone</h1>a&lt;b"
-        answer = await (await rig.exchange(b"nonsense\r\n\r\n")).message()
+        answer = await rig.response_to(b"nonsense\r\n\r\n")
         assert answer.body.startswith(b"<h1>400 Bad Request</h1>")
         assert len(answer.body) == 24 + 32
-        answer = await (await rig.exchange(asks(b"/closed"))).message()
+        answer = await rig.response_to(asks(b"/closed"))
         assert len(answer.body) == 200_007
         asked = asks(b"/closed", method=b"HEAD")
         answer = await (await rig.exchange(asked)).message(bodiless=True)
@@ -77,26 +78,25 @@ async def test_a_pool_in_maintenance_has_a_page_of_its_own(tmp_path, accept, bod
         request = asks(b"/", b"Accept: " + accept)
         rig.backend("s1").set_admin_state(BackendState.MAINTENANCE)
         rig.backend("s2").set_healthy(False)
-        assert (await (await rig.exchange(request)).message()).body == body
+        assert (await rig.response_to(request)).body == body
         rig.backend("s2").set_admin_state(BackendState.MAINTENANCE)
-        answer = await (await rig.exchange(request)).message()
+        answer = await rig.response_to(request)
         assert (answer.status, answer.body) == (503, b"later")
         assert answer["retry-after"] == b"1"
 
 
 async def test_sessions_stay_while_a_whole_pool_is_in_maintenance(tmp_path):
-    async with scripted(tmp_path, "s1", "s2", sticky='[[pool.app.sticky]]\nby = "cookie"') as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE) as rig:
         rig.backend("s2").set_admin_state(BackendState.MAINTENANCE)
         client, backend = await rig.asked(get())
         await backend.say(ok(b"", b"Connection: close"))
         cookie = (await client.message())["set-cookie"].partition(b";")[0]
         rig.backend("s1").set_admin_state(BackendState.MAINTENANCE)
         asked = get(b"/", b"Cookie: " + cookie)
-        assert (await (await rig.exchange(asked)).message()).status == 503
+        assert (await rig.response_to(asked)).status == 503
         for name in ("s2", "s1"):
             rig.backend(name).set_admin_state(BackendState.UP)
-        client, backend = await rig.asked(asked)
-        await backend.answer(client, b"", b"Connection: close")
+        await rig.answered(asked, b"", b"Connection: close")
 
 
 async def test_a_reload_reads_pages_again_and_a_missing_one_changes_nothing(tmp_path):
@@ -104,7 +104,7 @@ async def test_a_reload_reads_pages_again_and_a_missing_one_changes_nothing(tmp_
     async with scripted(tmp_path, listener=PAGES) as rig:
         (tmp_path / "lost.html").write_text("new")
         await rig.reload()
-        assert (await (await rig.exchange(asks(b"/shut"))).message()).body == b"new"
+        assert (await rig.response_to(asks(b"/shut"))).body == b"new"
         (tmp_path / "lost.html").unlink()
         with pytest.raises(ConfigError, match=r"lost\.html: No such file"):
             load(tmp_path / "rig.toml")

@@ -42,7 +42,7 @@ async def test_fields_depend_on_what_has_come_also_in_a_known_session(tmp_path):
 
 async def test_answers_of_the_node_have_the_fields_of_their_status(tmp_path):
     async with scripted(tmp_path, listener=FIELDS) as rig:
-        answer = await (await rig.exchange(get(b"/closed"))).message()
+        answer = await rig.response_to(get(b"/closed"))
         assert answer["x-frame-options"] == b"DENY"
         assert answer["cache-control"] == b"no-store"
         assert "vary" not in answer

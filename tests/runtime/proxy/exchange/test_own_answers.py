@@ -35,8 +35,7 @@ async def test_a_route_answers_by_itself(tmp_path):
         )
         assert answer["content-type"] == b"text/plain; charset=utf-8"
         assert (answer["cache-control"], answer["x-a"]) == (b"max-age=60", b"b")
-        await client.say(get(b"/version"))
-        answer = await client.message()
+        answer = await client.response_to(get(b"/version"))
         assert (answer["content-type"], answer.body) == (
             b"application/json; charset=utf-8",
             b'{"v": 1}',
@@ -47,16 +46,13 @@ async def test_a_route_answers_by_itself(tmp_path):
         assert "content-length" not in answer
         assert "content-type" not in answer
         for path in (b"/closed", b"/x%2F..%2Fclosed;a=b", b"//closed/a"):
-            await client.say(get(path))
-            answer = await client.message()
+            answer = await client.response_to(get(path))
             assert (answer.status, answer.body) == (403, b"not here"), path
-        await client.say(get(b"/plain"))
-        assert (await client.message()).body == b"200 OK\n"
+        assert (await client.response_to(get(b"/plain"))).body == b"200 OK\n"
 
 
 async def test_a_long_security_policy_reaches_the_client(tmp_path):
     policy = "script-src " + " ".join(f"https://cdn{number}.shop.example" for number in range(50))
     route = f'{SAID}headers.set_response.Content-Security-Policy = "{policy}"\n'
     async with scripted(tmp_path, listener=route) as rig:
-        client = await rig.exchange(get(b"/plain"))
-        assert (await client.message())["content-security-policy"] == policy.encode()
+        assert (await rig.response_to(get(b"/plain")))["content-security-policy"] == policy.encode()

@@ -76,8 +76,7 @@ async def test_a_long_refusal_of_a_backend_that_has_gone_comes_whole(rig: Rig):
     downstream.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
     await backend.say(head(b"HTTP/1.1 403 No", b"Content-Length: %d" % len(text)) + text)
     await backend.close()
-    await client.say(request[1_000:])
-    assert (await client.message()).body == text
+    assert (await client.response_to(request[1_000:])).body == text
 
 
 @pytest.mark.parametrize(

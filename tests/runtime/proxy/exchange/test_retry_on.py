@@ -31,8 +31,7 @@ async def test_a_first_request_gets_the_response_and_cookie_of_another_backend(t
         await first.say(response)
         second = await rig.accept_request("s2")
         cookie = (await second.answer(client, b"fine")).cookie
-        await client.say(get(b"/a", b"Cookie: " + cookie))
-        await second.message()
+        await client.ask(second, get(b"/a", b"Cookie: " + cookie))
         await second.answer(client)
 
 

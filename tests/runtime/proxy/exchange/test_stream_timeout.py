@@ -56,8 +56,7 @@ async def test_a_websocket_may_be_silent_for_as_long(tmp_path, unhurried):
         pairs = []
         for unusual in ([BY_PYTHON], [], []):
             client, backend, _ = await asked(rig, *unusual)
-            await backend.say(switching())
-            await client.head()
+            await backend.accept_upgrade(client, switching())
             pairs.append((client, backend))
         await trio.sleep(2 * PAUSE_S)
         for client, backend in pairs:

@@ -15,7 +15,8 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.known import known
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
+from tests.runtime.proxy.tunnels.opening import silent_tcp_tunnel
 from tests.runtime.proxy.wire import Wire
 
 SHORT_HEAD = 'timeouts = { head = "150ms", idle = "30s" }'
@@ -93,8 +94,7 @@ async def test_the_time_for_a_head_begins_with_its_first_byte(tmp_path, unhurrie
         await client.silent(0.4)
         rig.record()
         for _ in range(2):
-            await client.say(get())
-            assert (await client.message()).status == 200
+            assert (await client.response_to(get())).status == 200
             await client.silent(0.4)
 
 
@@ -164,9 +164,7 @@ async def test_a_slow_upload_that_makes_progress_is_not_cut(tmp_path, unhurried)
 
 async def test_a_download_that_nobody_reads_is_cut_with_a_reset(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
-        client = await rig.client(receive_bytes=4_096)
-        await client.say(get())
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(receive_bytes=4_096)
         await backend.say_in_vain(ok(b"x" * 100_000_000))
         await rig.settled()
         await client.broken()
@@ -174,9 +172,7 @@ async def test_a_download_that_nobody_reads_is_cut_with_a_reset(tmp_path, unhurr
 
 async def test_the_end_of_a_download_that_nobody_reads_is_cut_too(tmp_path, unhurried):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
-        client = await rig.client(receive_bytes=4_096)
-        await client.say(get())
-        backend = await rig.accept_request()
+        _, backend = await rig.asked(receive_bytes=4_096)
         await backend.say(head(b"HTTP/1.1 200 OK"))
         sent = 0
         while not rig.is_stalled():
@@ -189,9 +185,7 @@ async def test_the_end_of_a_download_that_nobody_reads_is_cut_too(tmp_path, unhu
 @pytest.mark.parametrize("fields", [(), (b"Connection: close",)])
 async def test_a_download_that_only_the_kernel_has_taken_is_cut_too(tmp_path, unhurried, fields):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
-        client = await rig.client(receive_bytes=4_096)
-        await client.say(get(b"/", *fields))
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(get(b"/", *fields), receive_bytes=4_096)
         await backend.say(ok(b"x" * 300_000))
         await rig.settled(idle_upstreams=1, descriptors=1)
         await client.broken()
@@ -213,9 +207,7 @@ async def test_a_slow_download_that_makes_progress_is_not_cut(tmp_path, unhurrie
     body = b"x" * 1_500_000
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
         for fields in ((), (b"Connection: close",)):
-            client = await rig.client(receive_bytes=65_536)
-            await client.say(get(b"/", *fields))
-            backend = await rig.accept_request()
+            client, backend = await rig.asked(get(b"/", *fields), receive_bytes=65_536)
             rig.nursery.start_soon(backend.say_in_vain, ok(body, b"Connection: close"))
             await client.head()
             left = len(body)
@@ -230,9 +222,7 @@ async def test_a_reader_is_not_cut_for_taking_less_than_the_kernel_asks_for_at_a
     tmp_path, unhurried
 ):
     async with scripted(tmp_path, listener=SHORT_IDLE) as rig:
-        client = await rig.client(receive_bytes=65_536)
-        await client.say(get())
-        backend = await rig.accept_request()
+        client, backend = await rig.asked(receive_bytes=65_536)
         rig.nursery.start_soon(backend.say_in_vain, ok(b"x" * 10_000_000))
         await client.head()
         for _ in range(10):
@@ -255,7 +245,7 @@ async def test_a_backend_is_not_cut_for_taking_an_upload_as_slowly(tmp_path, unh
 async def test_a_backend_gets_the_whole_response_time_after_a_slow_decision(tmp_path, unhurried):
     async with scripted(tmp_path, sticky=BY_HEADER, pool='response_timeout = "400ms"') as rig:
         rig.table.answers = trio.Event()
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         await trio.sleep(0.35)
         rig.table.answers.set()
         backend = await rig.accept_request()
@@ -265,7 +255,7 @@ async def test_a_backend_gets_the_whole_response_time_after_a_slow_decision(tmp_
 
 async def test_a_response_that_takes_longer_than_its_ttl_keeps_its_pin_alive(tmp_path, unhurried):
     async with scripted(tmp_path, sticky=BY_HEADER + '\nttl = "1s"') as rig:
-        client, backend = await rig.asked(get(b"/", b"X-Key: k"))
+        client, backend = await rig.asked(get(b"/", KEYED))
         await backend.say(head(b"HTTP/1.1 200 OK"))
         for _ in range(5):
             await trio.sleep(0.3)
@@ -281,8 +271,7 @@ async def test_a_backend_gets_the_whole_response_time_after_a_slow_upload(tmp_pa
         client = await rig.exchange(message[:-1])
         backend = await rig.accept()
         await trio.sleep(0.35)
-        await client.say(message[-1:])
-        await backend.message()
+        await client.ask(backend, message[-1:])
         await trio.sleep(0.25)
         await backend.answer(client, b"in time")
 
@@ -307,9 +296,7 @@ async def test_a_silent_tunnel_is_closed(tmp_path, unhurried):
     async with scripted(
         tmp_path, protocol="tcp", listener='timeouts = { tunnel_idle = "1s" }'
     ) as rig:
-        await rig.origins["s1"].skip_probes()
-        client = await rig.client()
-        backend = await rig.accept(talks=False)
+        client, backend = await silent_tcp_tunnel(rig)
         await eventually(lambda: len(rig.plane.tunnels) == 1)
         await client.ended()
         await backend.ended()
@@ -320,9 +307,7 @@ async def test_a_tunnel_that_is_used_now_and_then_stays(tmp_path, unhurried):
     async with scripted(
         tmp_path, protocol="tcp", listener='timeouts = { tunnel_idle = "1s" }'
     ) as rig:
-        await rig.origins["s1"].skip_probes()
-        client = await rig.client()
-        backend = await rig.accept(talks=False)
+        client, backend = await silent_tcp_tunnel(rig)
         for _ in range(4):
             await trio.sleep(0.4)
             await client.pass_to(backend, b"ping")

@@ -20,7 +20,7 @@ from tests.runtime.proxy.known import Known, known
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.routing.rigs import API_POOL
+from tests.runtime.proxy.routing.rigs import HEALTH_AND_API_POOL
 from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Origin, Wire
 from tests.tasks import running_tasks
@@ -675,7 +675,7 @@ pool = "api"
 @pytest.mark.parametrize("name", ["", ', name = "another"'])
 async def test_sessions_are_followed_on_each_route_by_the_cookies_of_all_pools(tmp_path, name):
     api = Origin()
-    settings = {"listener": ROUTES, "health": API_POOL.format(port=api.port, name=name)}
+    settings = {"listener": ROUTES, "health": HEALTH_AND_API_POOL.format(port=api.port, name=name)}
     async with known(tmp_path, **settings) as session:
         session.rig.origins["a1"] = api
         backends, cookies = {"s1": session.backend}, [session.cookie]

@@ -269,7 +269,7 @@ async def test_a_mix_of_requests_cut_at_any_byte_gets_the_right_responses(browse
         while True:
             nursery.start_soon(echo, await browser.rig.accept())
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nursery.start_soon(serve, nursery)
         for _ in range(10):
             for _ in range(draw.randint(1, 8)):
@@ -296,7 +296,6 @@ async def test_a_mix_of_requests_cut_at_any_byte_gets_the_right_responses(browse
                 assert (await client.answer(stream)).body == body
         assert browser.known.followed > 5
         await eventually(lambda: browser.session.is_idle)
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("window_bytes", [1_000, 1 << 20])

@@ -35,7 +35,7 @@ from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
 from tests.runtime.proxy.sticky import BY_COOKIE
-from tests.runtime.proxy.tls import TlsSite as TlsSite
+from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.upstream.tls_backends import backend_context, farm
 from tests.runtime.proxy.upstream.tls_backends import pool as tls_pool
 from tests.runtime.proxy.wire import Wire

@@ -7,7 +7,7 @@ import pytest
 
 from meshlb.core.protocols.tls.client_identity import identity_of
 from meshlb.native import is_compiled
-from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, structs, switching
+from tests.runtime.proxy.fast_path.traffic import WEBSOCKET, clients_in_c, switching
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.listeners.client_certificates import tls_of
 from tests.runtime.proxy.messages import get, ok, post
@@ -28,18 +28,17 @@ async def damage(client: Wire) -> None:
 @pytest.mark.parametrize("is_websocket", [False, True])
 async def test_a_damaged_record_frees_the_backend(tmp_path, pki, has_certificate, is_websocket):
     async with scripted(tmp_path, listener=pki.optional) as rig:
-        while not structs(rig):
+        while not clients_in_c(rig):
             client = await pki.client(
                 rig, context=pki.showing(pki.ann if has_certificate else None)
             )
             await exchange(rig, client)
-        (struct,) = structs(rig)
+        (struct,) = clients_in_c(rig)
         await client.say(get(b"/", *WEBSOCKET) if is_websocket else post(b"a")[:-1])
         backend = await rig.accept()
         await backend.until(b"\r\n\r\n")
         if is_websocket:
-            await backend.say(switching())
-            await client.head()
+            await backend.accept_upgrade(client, switching())
         await damage(client)
         await backend.gone()
         if not is_websocket:
@@ -73,7 +72,7 @@ async def test_the_next_client_inherits_no_request_of_one_whose_tls_has_failed(t
 )
 async def test_a_stricter_rule_disconnects_a_struct(tmp_path, pki, rule, moment):
     async with scripted(tmp_path, listener=pki.optional + "# rules") as rig:
-        while not structs(rig):
+        while not clients_in_c(rig):
             await exchange(rig, client := await pki.client(rig))
         arrived, written = ssl.MemoryBIO(), ssl.MemoryBIO()
         if moment == "handshake":
@@ -89,8 +88,7 @@ async def test_a_stricter_rule_disconnects_a_struct(tmp_path, pki, rule, moment)
             await client.say(get(b"/", *WEBSOCKET))
             backend = await rig.accept_request()
         if moment == "websocket":
-            await backend.say(switching())
-            await client.head()
+            await backend.accept_upgrade(client, switching())
         if rule == "certificate":
             await rig.reload((pki.optional, pki.tls()))
         else:

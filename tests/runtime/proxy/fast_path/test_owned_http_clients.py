@@ -21,8 +21,8 @@ from tests.fakes.client_hellos import hello, hello_of, vector
 from tests.native.building import hook
 from tests.runtime.proxy.fast_path.traffic import (
     WEBSOCKET,
+    clients_in_c,
     keep_slow_clients_in_c,
-    structs,
     switching,
     talk,
 )
@@ -43,7 +43,8 @@ async def connected(tmp_path, has_tls: bool, more: str = "") -> AsyncIterator[tu
     site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener * has_tls + "\n" + more) as rig:
         keep_slow_clients_in_c(rig)
-        while not structs(rig):  # Python gets a slow handshake, and a backend's first response.
+        # Python gets a slow handshake, and a backend's first response.
+        while not clients_in_c(rig):
             client = await (site.client(rig) if has_tls else rig.client())
             await exchange(rig, client)
         yield rig, client
@@ -53,19 +54,18 @@ async def connected(tmp_path, has_tls: bool, more: str = "") -> AsyncIterator[tu
 @pytest.mark.parametrize("end", ["fin", "reset", "last", "last-with-body", "websocket"])
 async def test_an_ordinary_client_never_gets_an_object(tmp_path, has_tls, end):
     async with connected(tmp_path, has_tls) as (rig, client):
-        (struct,) = structs(rig)
+        (struct,) = clients_in_c(rig)
         if end == "websocket":
             await client.say(get(b"/", *WEBSOCKET))
             backend = await rig.accept_request()
-            await backend.say(switching())
-            await client.head()
+            await backend.accept_upgrade(client, switching())
             await talk(client, backend)
         elif end.startswith("last"):
             await client.say(get(b"/", CLOSE) if end == "last" else post(b"body", CLOSE))
             await (await rig.accept_request()).answer(client, b"done")
             await client.ended()
         client.reset() if end == "reset" else client.close_now()
-        await eventually(lambda: not structs(rig))
+        await eventually(lambda: not clients_in_c(rig))
         assert struct.to_python() is None
         assert rig.tally.handshakes == rig.tally.accepted * has_tls
 
@@ -73,7 +73,7 @@ async def test_an_ordinary_client_never_gets_an_object(tmp_path, has_tls, end):
 async def test_a_client_behind_a_proxy_header_keeps_its_address_in_c_and_in_python(tmp_path):
     async with scripted(tmp_path, listener="proxy_protocol = true") as rig:
         client = await rig.exchange(b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n")
-        await eventually(lambda: structs(rig))
+        await eventually(lambda: clients_in_c(rig))
         for _ in range(2):
             await client.say(get())
             backend = await rig.accept()
@@ -88,7 +88,7 @@ async def test_python_can_take_over_at_each_moment_of_an_exchange(tmp_path, has_
     async with connected(tmp_path, has_tls) as (rig, client):
 
         def reach(now: int) -> None:
-            assert now != moment or structs(rig)[0].to_python() in rig.downstreams
+            assert now != moment or clients_in_c(rig)[0].to_python() in rig.downstreams
 
         reach(0)
         await client.say(post(b"ab")[:-1])
@@ -129,7 +129,7 @@ async def test_clients_that_wait_keep_their_places_when_python_takes_over(tmp_pa
             for client in clients:
                 client.say_now(hello_of(NAME))
             await eventually(lambda: rig.tally.waiting == 3)
-            assert len(structs(rig)) == 3
+            assert len(clients_in_c(rig)) == 3
             min(rig.downstreams, key=lambda each: each.fd).cut()
             await cut.gone()
             await leaving.close()
@@ -153,8 +153,8 @@ async def test_a_handshake_that_trickles_gains_no_time(tmp_path):
 async def test_c_closes_an_idle_connection(tmp_path):
     async with scripted(tmp_path, listener='timeouts = { idle = "500ms" }') as rig:
         client = await rig.client()
-        await eventually(lambda: structs(rig))
-        (struct,) = structs(rig)
+        await eventually(lambda: clients_in_c(rig))
+        (struct,) = clients_in_c(rig)
         await client.ended()
         assert struct.to_python() is None
 
@@ -163,9 +163,9 @@ async def test_c_closes_an_idle_connection(tmp_path):
 async def test_a_reload_makes_objects_only_if_it_changes_the_plan(tmp_path, has_tls):
     async with connected(tmp_path, has_tls, 'timeouts = { idle = "1h" }') as (rig, client):
         await rig.reload(("[pool.app]\n", '[pool.app]\nconnect_timeout = "9s"\n'))
-        assert len(structs(rig)) == 1
+        assert len(clients_in_c(rig)) == 1
         await rig.reload(('"1h"', '"2h"'))
-        assert not structs(rig)
+        assert not clients_in_c(rig)
         await exchange(rig, client)
 
 
@@ -182,22 +182,21 @@ async def test_a_request_behind_the_last_one_reaches_no_backend(tmp_path):
         backend = await rig.accept_request()
         await backend.answer(client)
         await client.say(get())
-        await eventually(lambda: not structs(rig))
+        await eventually(lambda: not clients_in_c(rig))
         await backend.silent()
 
 
 @pytest.mark.parametrize("is_looked_for", [False, True])
 async def test_a_websocket_waits_for_a_backend_that_accepts_late(tmp_path, is_looked_for):
     async with connected(tmp_path, has_tls=False) as (rig, client):
-        (struct,), connects = structs(rig), rig.plane.counters.connects
+        (struct,), connects = clients_in_c(rig), rig.plane.counters.connects
         with rig.swallowing():
             await client.say(get(b"/", *WEBSOCKET))
             await eventually(lambda: rig.backend().connections == 1)
             assert not is_looked_for or rig.downstreams
         rig.origins["s1"].open()
         backend = await rig.accept_request()
-        await backend.say(switching())
-        await client.head()
+        await backend.accept_upgrade(client, switching())
         await talk(client, backend)
         assert rig.plane.counters.connects == connects + 1
         assert (struct.to_python() is not None) == is_looked_for
@@ -228,8 +227,7 @@ async def test_a_websocket_has_the_same_terms_whoever_has_opened_it(tmp_path, ha
             await client.say(get(b"/", *WEBSOCKET))
             backend = await rig.accept_request()
             assert not is_looked_for or rig.downstreams
-            await backend.say(switching())
-            await client.head()
+            await backend.accept_upgrade(client, switching())
             (tunnel,) = rig.plane.tunnels
             opened.append((tunnel.admission, tunnel.key, tunnel.terms.place, tunnel.terms.idle_s))
     assert opened[0] == opened[1]
@@ -246,9 +244,9 @@ async def test_a_crowd_is_accepted_only_up_to_the_limit(tmp_path):
 async def test_a_drain_makes_the_objects_of_many_clients_in_turns(tmp_path):
     async with scripted(tmp_path) as rig:
         clients = [rig.connect_now() for _ in range(3 * ENDS_MAX)]
-        await eventually(lambda: len(structs(rig)) == len(clients))
+        await eventually(lambda: len(clients_in_c(rig)) == len(clients))
         rig.plane.stream_listeners[0].drain()
-        assert len(structs(rig)) == 2 * ENDS_MAX
+        assert len(clients_in_c(rig)) == 2 * ENDS_MAX
         for client in clients:
             await client.ended()
 
@@ -256,11 +254,11 @@ async def test_a_drain_makes_the_objects_of_many_clients_in_turns(tmp_path):
 async def test_a_reload_makes_the_objects_of_idle_clients_in_turns(tmp_path):
     async with scripted(tmp_path, listener='timeouts = { idle = "1h" }') as rig:
         clients = [rig.connect_now() for _ in range(3 * ENDS_MAX)]
-        await eventually(lambda: len(structs(rig)) == len(clients))
+        await eventually(lambda: len(clients_in_c(rig)) == len(clients))
         path = tmp_path / "rig.toml"
         path.write_text(path.read_text().replace('"1h"', '"200ms"'))
         rig.plane.commit(await rig.plane.prepare(load(path)))
-        assert len(structs(rig)) == 2 * ENDS_MAX
+        assert len(clients_in_c(rig)) == 2 * ENDS_MAX
         for client in clients:
             await client.ended()
 
@@ -268,17 +266,17 @@ async def test_a_reload_makes_the_objects_of_idle_clients_in_turns(tmp_path):
 @pytest.mark.parametrize("is_down", [False, True])
 async def test_closing_the_connections_to_a_backend_leaves_idle_clients_in_c(tmp_path, is_down):
     async with connected(tmp_path, has_tls=False) as (rig, _):
-        idle = structs(rig)
+        idle = clients_in_c(rig)
         client, backend = await rig.asked(get())
         await backend.say(EVENT_STREAM + b"9\r\ndata: 1\n\n\r\n")
         await client.until(b"data: 1")
-        assert len(structs(rig)) == 2
+        assert len(clients_in_c(rig)) == 2
         if is_down:
             rig.plane.cut_off(rig.backend(), ALL_ADDRESSES)
         else:
             rig.plane.backend_closing.close(rig.backend(), POSITIONS)
         await backend.gone()
-        assert structs(rig) == idle
+        assert clients_in_c(rig) == idle
 
 
 @given(

@@ -4,21 +4,19 @@ import random
 import socket
 import sys
 import time
-from contextlib import asynccontextmanager
 
 import pytest
 import trio
 from structlog.testing import capture_logs
-from trio.testing import wait_all_tasks_blocked
 
 from meshlb.native import is_compiled
 from meshlb.net.owned_clients import take_from_c
 from meshlb.proxy.listeners.acceptor import CREDIT_MAX
 from meshlb.proxy.listeners.tcp_plan import TcpTunnelPlan
 from meshlb.tunnel.owned_tunnels import SPLICED_FROM_BYTES, UNLOGGED_MAX
-from meshlb.upstream.backend import set_addresses
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, running, tcp
 from tests.runtime.proxy.tunnels.opening import tcp_tunnel
+from tests.runtime.proxy.upstream.two_addresses import two_healthy_addresses
 from tests.runtime.proxy.wire import Origin, Wire
 
 pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was not compiled")
@@ -92,8 +90,7 @@ async def test_a_review_knows_the_address_that_a_proxy_header_gave(tmp_path):
 
 async def test_a_reset_does_not_overtake_bytes_that_the_kernel_has_taken(tmp_path):
     async with tcp(tmp_path) as rig:
-        client = await rig.client(receive_bytes=1_024)
-        await client.say(b"hi")
+        client = await rig.exchange(b"hi", receive_bytes=1_024)
         backend = await rig.accept()
         await backend.say(bytes(10_000))
         await eventually(lambda: rig.plane.counters.relayed_down_bytes == 10_000)
@@ -196,23 +193,8 @@ async def test_a_short_timeout_is_not_divided_between_two_attempts(tmp_path):
             await client.broken()
 
 
-@asynccontextmanager
-async def with_two_addresses(folder, pool):
-    first = Origin()
-    async with running(folder, {"s1": f"localhost:{first.port}"}, protocol="tcp", pool=pool) as rig:
-        rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
-        rig.plane.backend_watch.stop()
-        await wait_all_tasks_blocked()  # A look-up may just have finished.
-        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
-        for endpoint in rig.backend().endpoints:
-            endpoint.reason = ""
-            endpoint.set_healthy(True)
-        yield rig
-        await rig.leave()
-
-
 async def test_a_silent_address_of_a_name_is_left_long_before_the_timeout(tmp_path):
-    async with with_two_addresses(tmp_path, 'connect_timeout = "1m"') as rig:
+    async with two_healthy_addresses(tmp_path, 'connect_timeout = "1m"') as rig:
         with rig.swallowing():
             for _ in range(2):
                 await rig.exchange(b"x")

@@ -285,5 +285,4 @@ async def test_a_chunked_body_stays_in_c_until_it_exceeds_its_limit(tmp_path):
         request = post_chunked(b"x" * 900, b"y" * 900)
         await client.say(request[:1_000])
         await backend.head()
-        await client.say(request[1_000:])
-        assert (await client.message()).status == 413
+        assert (await client.response_to(request[1_000:])).status == 413

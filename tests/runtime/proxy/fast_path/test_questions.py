@@ -22,12 +22,12 @@ def routes(*tables: str) -> str:
 
 
 async def status_of(rig: Rig, request: bytes) -> int:
-    return (await (await rig.exchange(request)).message()).status
+    return (await rig.response_to(request)).status
 
 
 async def begin_session(rig: Rig, path: bytes, *fields: bytes, header: bytes = b"") -> bytes:
     """Return the Cookie field of a session that has been used for `path`."""
-    first = await (await rig.exchange(header + get(path, *fields))).message()
+    first = await rig.response_to(header + get(path, *fields))
     cookie = b"Cookie: " + first.cookie
     for _ in range(2):
         assert await status_of(rig, header + get(path, cookie, *fields)) == 200

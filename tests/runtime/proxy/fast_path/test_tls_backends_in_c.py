@@ -104,8 +104,7 @@ async def test_a_connection_that_c_has_used_leaves_a_session_to_resume(tmp_path)
     async with known_over_tls(tmp_path) as (session, backends):
         await session.ask()
         other = await session.rig.exchange(session.asks())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         await backend.answer(other)
         await session.answered()
         assert backends.resumed[-1]

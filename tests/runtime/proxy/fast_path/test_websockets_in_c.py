@@ -65,8 +65,7 @@ async def test_a_websocket_is_logged_with_its_101(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
         await warmed_up(rig, get(), ok())
         client, backend, _ = await asked(rig)
-        await backend.say(switching())
-        await client.head()
+        await backend.accept_upgrade(client, switching())
         assert by_python(rig) == {}
         await eventually(lambda: len(log_lines(tmp_path)) == 2)
         line = log_lines(tmp_path)[1]

@@ -22,6 +22,7 @@ WEBSOCKET = (
     b"Sec-WebSocket-Version: 13",
     b"Sec-WebSocket-Key: AAECAwQFBgcICQoLDA0ODw==",
 )
+"""The fields of a handshake with a Connection list and mixed case, which C must accept too."""
 BY_PYTHON = b"Proxy: a"
 """A field that C does not read, and that is not forwarded."""
 
@@ -32,6 +33,9 @@ def route(options: str) -> dict[str, str]:
 
 def sticky(by: str, name: str = "") -> dict[str, str]:
     return {"sticky": f'[[pool.app.sticky]]\nby = "{by}"\n' + (name and f'name = "{name}"')}
+
+
+BY_KEY = sticky("header", "X-Key")
 
 
 def by_python(rig: Rig) -> Counter[str]:
@@ -60,7 +64,7 @@ async def exchange(
     return forwarded, await client.message()
 
 
-def structs(rig: Rig) -> list:
+def clients_in_c(rig: Rig) -> list:
     return list(rig.plane.stream_listeners[0].clients.owned)
 
 
@@ -88,9 +92,6 @@ def questions_asked() -> Iterator[list[str]]:
         yield names
     finally:
         sys.setprofile(None)
-
-
-BY_KEY = sticky("header", "X-Key")
 
 
 def switching(*fields: bytes) -> bytes:

@@ -88,8 +88,7 @@ async def test_only_the_preflight_of_an_allowed_origin_needs_no_login(rig):
     assert answer["access-control-allow-methods"] == b"PUT"
     assert answer["access-control-allow-credentials"] == b"true"
     assert answer["access-control-max-age"] == b"3600"
-    await client.say(get(b"/", b"Origin: " + ALLOWED))
-    answer = await client.message()
+    answer = await client.response_to(get(b"/", b"Origin: " + ALLOWED))
     assert (answer.status, answer[ALLOW_ORIGIN]) == (401, ALLOWED)
     client = await rig.exchange(head(b"OPTIONS / HTTP/1.1", b"Host: a", PUT, b"Origin: " + OTHER))
     answer = await client.message()
@@ -98,8 +97,7 @@ async def test_only_the_preflight_of_an_allowed_origin_needs_no_login(rig):
 
 async def test_each_response_has_the_fields_for_its_own_origin(rig):
     """The same connections serve all requests, so most take the fast path."""
-    client, backend = await rig.asked(get(b"/", ALI))
-    await backend.answer(client, b"")
+    client, backend = await rig.answered(get(b"/", ALI), b"")
     own = b"Access-Control-Allow-Origin: *"
     for origin, lines, expected in [
         (ALLOWED, (), [ALLOWED]),
@@ -148,8 +146,7 @@ async def test_a_route_with_a_method_leaves_preflights_that_it_would_fail_to_oth
     tried = [(b"DELETE", b"x-a", 410), (b"POST", b"x-a,x-b", 410), (b"POST", b"x-a", 204)]
     for method, names, status in tried:
         asked = PUT.replace(b"PUT", method), b"Access-Control-Request-Headers: " + names
-        await client.say(head(*start, b"Origin: " + ALLOWED, *asked))
-        answer = await client.message()
+        answer = await client.response_to(head(*start, b"Origin: " + ALLOWED, *asked))
         assert answer.status == status
     assert answer["access-control-allow-credentials"] == b"true", "from the header rule"
 
@@ -162,5 +159,4 @@ async def test_a_preflight_is_answered_by_a_route_that_gets_cors_during_its_uplo
         client = await rig.exchange(head(b"OPTIONS /up HTTP/1.1", *fields) + b"a")
         await eventually(lambda: rig.plane.counters.buffers.memory_bytes == 1)
         await rig.reload((route, route + '\ncors = { origins = ["*"] }'))
-        await client.say(b"b")
-        assert (await client.message()).status == 204
+        assert (await client.response_to(b"b")).status == 204

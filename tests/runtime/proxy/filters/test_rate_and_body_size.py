@@ -43,15 +43,11 @@ async def ask(client: Wire, backend: Wire, request: bytes) -> None:
 async def served(running: Rig, request: bytes) -> Message:
     """The answer to a request that is let in, by connections of its own."""
     client, backend = await running.asked(request)
-    await backend.say(ok(b"fine", b"Connection: close"))
-    answer = await client.message()
-    assert answer.body == b"fine"
-    return answer
+    return await backend.answer(client, b"fine", b"Connection: close")
 
 
 async def refused(running: Rig, request: bytes) -> Message:
-    client = await running.exchange(request)
-    return await client.message()
+    return await running.response_to(request)
 
 
 def cookie_in(answer: Message) -> bytes:
@@ -99,8 +95,7 @@ async def test_a_refused_or_redirected_client_keeps_its_connection(tmp_path, rou
             assert (answer.status, answer.all("connection")) == (status, [])
             await client.say(get(b"/a"))
         await client.message()
-        await client.say(post(b"not read", path=b"/a"))
-        assert (await client.message())["connection"] == b"close"
+        assert (await client.response_to(post(b"not read", path=b"/a")))["connection"] == b"close"
 
 
 async def test_refusals_that_the_fast_path_repeats_are_those_of_python(tmp_path):
@@ -110,8 +105,7 @@ async def test_refusals_that_the_fast_path_repeats_are_those_of_python(tmp_path)
         first = await client.message()
         assert (first.status, first["x-own"]) == (429, b"a")
         for fields in [(), (cookie,)] * 20:
-            await client.say(get(b"/a/b", *fields))
-            again = await client.message()
+            again = await client.response_to(get(b"/a/b", *fields))
             assert (again.line, again.body) == (first.line, first.body)
             assert [name for name, _ in again.fields] == [name for name, _ in first.fields]
         await client.say(head(b"HEAD /a HTTP/1.1", b"Host: shop"))
@@ -120,16 +114,14 @@ async def test_refusals_that_the_fast_path_repeats_are_those_of_python(tmp_path)
         assert running.tally.answered[4] == 42
         await served(running, get(b"/free"))
         assert "limit" not in running.tally.by_python
-        await client.say(get(b"/a"))
-        assert (await client.message()).status == 429
+        assert (await client.response_to(get(b"/a"))).status == 429
         assert running.tally.beyond_limits == {"rate /a": 43}
 
 
 async def test_a_client_that_sends_thousands_of_requests_at_once_is_refused_once(tmp_path):
     async with limited(tmp_path) as running:
         await used_up(running)
-        client = await running.exchange(get(b"/a") * 2_000)
-        answer = await client.message()
+        answer = await running.response_to(get(b"/a") * 2_000)
         assert (answer.status, answer["connection"]) == (429, b"close")
         assert running.tally.beyond_limits == {"rate /a": 1}
 
@@ -142,8 +134,7 @@ async def test_the_fast_path_counts_as_python_does(tmp_path):
         for _ in range(19):
             await ask(client, backend, get(b"/a", cookie))
         assert not is_compiled() or counted(running, Count.PINS_HIT) == 19
-        await client.say(get(b"/a", cookie))
-        assert (await client.message()).status == 429
+        assert (await client.response_to(get(b"/a", cookie))).status == 429
 
 
 async def test_requests_that_another_node_has_admitted_use_up_the_limit(tmp_path):
@@ -235,8 +226,7 @@ async def test_clients_are_limited_by_session_or_else_by_address(tmp_path):
             await backend.answer(client)
             for _ in range(2):
                 await ask(client, backend, get(b"/a", cookie))
-            await client.say(get(b"/a", cookie))
-            assert (await client.message()).status == 429
+            assert (await client.response_to(get(b"/a", cookie))).status == 429
             await backend.close()
 
 
@@ -276,8 +266,7 @@ async def test_requests_of_http2_count_and_the_connection_stays(tmp_path):
     async with limited(tmp_path, 'requests = 1, per = "1d"', listener="http2 = true") as running:
         client = await Http2Client.at(running)
         stream = await client.ask("GET", "/a")
-        backend = await running.accept()
-        await backend.message()
+        backend = await running.accept_request()
         await backend.say(ok(b"fine"))
         assert (await client.answer(stream)).body == b"fine"
         for _ in range(2):
@@ -298,8 +287,7 @@ async def test_a_body_that_is_too_large_is_refused_at_once(tmp_path):
         await backend.say(ok())
         cookie = cookie_in(await client.message())
         await ask(client, backend, post(b"x" * 64, cookie, path=b"/a"))
-        await client.say(post(b"x" * 65, cookie, path=b"/a"))
-        assert (await client.message()).status == 413
+        assert (await client.response_to(post(b"x" * 65, cookie, path=b"/a"))).status == 413
 
 
 async def test_where_chunks_run_over_the_backend_sees_a_request_that_breaks_off(tmp_path):
@@ -308,8 +296,7 @@ async def test_where_chunks_run_over_the_backend_sees_a_request_that_breaks_off(
         client = await running.exchange(begun + b"20\r\n" + b"x" * 32 + b"\r\n")
         backend = await running.accept()
         await backend.until(b"x" * 32)
-        await client.say(chunked(b"y" * 64))
-        assert (await client.message()).status == 413
+        assert (await client.response_to(chunked(b"y" * 64))).status == 413
         await backend.gone()
 
 
@@ -331,5 +318,4 @@ async def test_the_routes_of_a_group_count_requests_together(tmp_path):
     other = f'[[listener.routes]]\npath = "/b"\npool = "app"\nlimit = {{ {limit} }}'
     async with limited(tmp_path, limit, listener=other) as running:
         await served(running, get(b"/a"))
-        client = await running.exchange(get(b"/b"))
-        assert (await client.message()).status == 429
+        assert (await running.response_to(get(b"/b"))).status == 429

@@ -97,8 +97,7 @@ async def test_connection_close_of_the_client_ends_its_connection_and_not_the_ba
 
 
 async def test_a_client_that_has_said_all_is_let_go_with_its_last_byte(rig: Rig):
-    client, backend = await rig.asked(get(b"/", b"Connection: close"))
-    await backend.answer(client, b"bye")
+    client, _ = await rig.answered(get(b"/", b"Connection: close"), b"bye")
     await client.ended()
     assert not rig.downstreams
 
@@ -108,9 +107,7 @@ async def test_a_client_that_ends_its_side_late_gets_the_rest_of_its_last_respon
     rig: Rig, request_
 ):
     body = b"x" * 100_000
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(request_)
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(request_, receive_bytes=4_096)
     (downstream,) = rig.downstreams
     downstream.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
     rig.nursery.start_soon(backend.say, ok(body))
@@ -299,8 +296,7 @@ async def test_a_connection_is_not_used_within_a_second_of_the_end_that_its_back
 async def test_a_post_takes_no_old_connection_whose_backend_does_not_say_when_it_ends(
     rig: Rig, unhurried, idle_s, is_used
 ):
-    client, backend = await rig.asked()
-    await backend.answer(client, b"1")
+    client, backend = await rig.answered(get(), b"1")
     await trio.sleep(idle_s)
     await client.say(post(b"2"))
     if not is_used:
@@ -314,9 +310,7 @@ async def test_a_connection_is_not_kept_where_a_slow_client_has_hidden_since_whe
     rig: Rig, stated, idle
 ):
     body = b"x" * 3_000_000
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(get())
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(receive_bytes=4_096)
     rig.nursery.start_soon(backend.say, ok(body, *stated))
     await eventually(rig.is_stalled)
     assert (await client.message()).body == body
@@ -324,8 +318,7 @@ async def test_a_connection_is_not_kept_where_a_slow_client_has_hidden_since_whe
 
 
 async def test_a_post_that_meets_a_closed_connection_goes_by_another_one(rig: Rig):
-    client, backend = await rig.asked()
-    await backend.answer(client, b"1")
+    client, backend = await rig.answered(get(), b"1")
     client.say_now(post(b"2"))
     backend.reset()  # The proxy hears of both in one batch of events.
     backend = await rig.accept()

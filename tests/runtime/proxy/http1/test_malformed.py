@@ -135,8 +135,7 @@ async def test_a_malformed_chunk_ends_the_request_and_both_connections(rig: Rig,
     client = await rig.exchange(start(CHUNKED) + b"2\r\nok\r\n")
     backend = await rig.accept()
     await backend.until(b"ok\r\n")
-    await client.say(BAD_CHUNKS[name] + EVIL)
-    answer = await client.message()
+    answer = await client.response_to(BAD_CHUNKS[name] + EVIL)
     assert (answer.status, answer["connection"]) == (400, b"close")
     await client.ended()
     assert b"evil" not in await backend.remains()
@@ -210,8 +209,7 @@ async def test_a_refusal_has_a_body_also_after_a_head_request(rig: Rig):
     rig.record()
     client = await rig.exchange(head(b"HEAD / HTTP/1.1", HOST))
     await client.message(bodiless=True)
-    await client.say(b"nonsense\r\n\r\n")
-    assert (await client.message()).body == b"400 Bad Request\n"
+    assert (await client.response_to(b"nonsense\r\n\r\n")).body == b"400 Bad Request\n"
     await client.ended()
 
 

@@ -10,7 +10,7 @@ import trio
 from meshlb.net.stream import READ_BYTES
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, reused, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Wire
 
 EVIL = ok(b"evil")
@@ -44,7 +44,7 @@ async def test_bytes_that_came_during_a_claim_are_not_taken_for_the_response(tmp
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
         client, backend = await reused(rig)
         rig.table.answers = trio.Event()
-        await client.say(get(b"/next", b"X-Key: k"))
+        await client.say(get(b"/next", KEYED))
         await eventually(lambda: len(rig.table.claims) == 1)
         rig.table.answers.set()
         backend.say_now(EVIL)

@@ -8,13 +8,14 @@ from typing import Any
 
 import trio
 
-from meshlb.config.loader import load
 from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, scripted
 from tests.runtime.proxy.wire import Origin, Wire
 
 ESTABLISHED = b"HTTP/1.1 200 Connection established\r\n\r\n"
-ONE, TWO, LIKE_ONE = "127.0.0.2", "127.0.0.3", "127.1.0.2"
+ONE, TWO = "127.0.0.2", "127.0.0.3"
+SAME_CODE_AS_ONE = "127.1.0.2"
+"""An address whose short name in pins (`code_of`) collides with that of `ONE`."""
 ALLOW = '["*.test:PORT", "127.0.0.0/8:PORT"]'
 
 
@@ -87,8 +88,8 @@ def basic(credentials: bytes) -> bytes:
 class Service:
     """`a.test`, at which a client is pinned to `ONE`."""
 
-    def __init__(self, rig: Rig, names: Names, path) -> None:
-        self.rig, self.names, self.path = rig, names, path
+    def __init__(self, rig: Rig, names: Names) -> None:
+        self.rig, self.names = rig, names
 
     async def expect(self, ip: str, *, dns: list[str]) -> None:
         self.names.answers["a.test"] = [dns] if dns else []
@@ -96,10 +97,6 @@ class Service:
         await client.hear(ESTABLISHED)
         await (await self.rig.accept(ip, talks=False)).close()
         await client.close()
-
-    async def reload(self, old: str = "", new: str = "") -> None:
-        self.path.write_text(self.path.read_text().replace(old, new))
-        await self.rig.plane.apply(load(self.path))
 
     def skip(self, seconds: float) -> None:
         self.rig.table._ahead_s += seconds
@@ -109,8 +106,8 @@ class Service:
 async def pinned(folder):
     names = Names()
     async with forwarding(folder, names, ALLOW) as rig:
-        rig.origins |= {ip: Origin(ip, port_of(rig)) for ip in (ONE, TWO, LIKE_ONE)}
-        service = Service(rig, names, folder / "rig.toml")
+        rig.origins |= {ip: Origin(ip, port_of(rig)) for ip in (ONE, TWO, SAME_CODE_AS_ONE)}
+        service = Service(rig, names)
         await service.expect(ONE, dns=[ONE])
         yield service
 

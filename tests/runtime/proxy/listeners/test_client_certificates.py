@@ -52,8 +52,7 @@ async def heard(rig: Rig, client: Wire, asked: bytes = request(), at: str = "s1"
 
 
 async def status(client: Wire, asked: bytes) -> int:
-    await client.say(asked)
-    return (await client.message()).status
+    return (await client.response_to(asked)).status
 
 
 async def is_refused(client: Wire) -> bool:
@@ -163,8 +162,7 @@ cors = { origins = ["https://ui.test"] } },
     async with scripted(tmp_path, listener=pki.optional + routes) as rig:
         for _ in range(3):
             client = await connect(rig, pki.showing(None))
-            await client.say(request("/agents", NAME, "Origin: https://ui.test"))
-            answer = await client.message()
+            answer = await client.response_to(request("/agents", NAME, "Origin: https://ui.test"))
             assert (answer.status, answer.body) == (403, b"insert your card")
             assert answer["X-Route"] == b"agents"
             assert answer["Access-Control-Allow-Origin"] == b"https://ui.test"
@@ -225,8 +223,7 @@ async def test_a_reload_revokes_connections_tunnels_and_tickets(tmp_path, pki, v
             tunnel = await connect(rig, context, resuming=idle)
             await tunnel.say(OPENING.replace(b"Host: ", b"Host: %b\r\nX-Was: " % NAME.encode()))
             backend = await rig.accept_request()
-            await backend.say(ACCEPTING)
-            await tunnel.head()
+            await backend.accept_upgrade(tunnel, ACCEPTING)
             assert tls_of(tunnel).session_reused
             held.append((await connect(rig, context, resuming=tunnel), idle, tunnel, backend))
         lists.write_bytes(pki.one.revoking(pki.ann))

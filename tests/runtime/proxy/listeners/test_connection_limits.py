@@ -11,7 +11,7 @@ from meshlb.upstream.health.prober import probe
 from tests.descriptors import descriptors_left
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, eventually, running, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
 from tests.runtime.proxy.wire import Origin, Wire
 
@@ -101,13 +101,12 @@ async def test_out_of_descriptors_no_backend_is_blamed_and_no_session_moves(tmp_
         client = await rig.client()
         await rig.settled(clients=1, descriptors=1)
         with descriptors_left(left):
-            await client.say(get(b"/", b"X-Key: k"))
-            answer = await client.message()
+            answer = await client.response_to(get(b"/", KEYED))
         assert answer.status == 503
         assert "retry-after" in answer
         assert not any(claim.moved_from for claim in rig.table.claims)
         assert rig.plane.counters.connect_failures == 0
-        again = await rig.exchange(get(b"/", b"X-Key: k"))
+        again = await rig.exchange(get(b"/", KEYED))
         backend = await rig.accept_request("s1")
         await backend.answer(again)
 
@@ -171,9 +170,7 @@ async def test_drain_lets_a_response_end_that_promised_more(rig: Rig):
 
 async def test_drain_waits_for_a_client_that_is_still_reading(rig: Rig):
     body = b"x" * 3_000_000
-    client = await rig.client(receive_bytes=4_096)
-    await client.say(get())
-    backend = await rig.accept_request()
+    client, backend = await rig.asked(receive_bytes=4_096)
     rig.nursery.start_soon(backend.say, ok(body))
     await eventually(rig.is_stalled)
     async with trio.open_nursery() as nursery:
@@ -207,8 +204,7 @@ async def test_drain_leaves_tunnels_their_time(rig: Rig):
 
 
 async def test_drain_waits_for_an_upgrade_in_progress_and_its_tunnel(rig: Rig):
-    client = await rig.exchange(OPENING)
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(OPENING)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(drained, rig)
         await client.silent()

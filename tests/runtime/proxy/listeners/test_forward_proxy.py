@@ -7,7 +7,6 @@ from typing import Any
 import bcrypt
 import pytest
 
-from meshlb.config.loader import load
 from meshlb.core.protocols.http2.translation import PREFACE_HEAD
 from meshlb.errors import ConfigError
 from meshlb.upstream import destinations
@@ -267,19 +266,15 @@ async def test_a_reload_ends_tunnels_to_where_no_further_request_may_go(tmp_path
         asked = head(b"GET %b HTTP/1.1" % url, b"Host: a")
         waiting = await rig.exchange(asked)
         origin = await rig.accept_request("there")
-        path = tmp_path / "rig.toml"
-        path.write_text(path.read_text().replace('["127.0.0.1:', '["a.test:'))
         await client.pass_to(there, b"still")
-        await rig.plane.apply(load(path))
+        await rig.reload(('["127.0.0.1:', '["a.test:'))
         assert await client.broken() == b""
         assert await there.broken() == b""
         await origin.answer(waiting, b"late")
-        await waiting.say(asked)
-        assert (await waiting.message()).status == 403
+        assert (await waiting.response_to(asked)).status == 403
 
-        path.write_text(path.read_text().replace("allow =", 'users_file = "none"\nallow ='))
         with pytest.raises(ConfigError, match="none: No such file"):
-            await rig.plane.apply(load(path))
+            await rig.reload(("allow =", 'users_file = "none"\nallow ='))
 
 
 async def test_another_process_goes_on_with_clients_and_tunnels(tmp_path, names):

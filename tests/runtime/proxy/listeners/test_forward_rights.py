@@ -77,8 +77,7 @@ async def test_an_idle_connection_of_another_user_gives_no_right_to_its_address(
     async with forwarding(tmp_path, names, '["a.test:*"]', options=USERS + rules) as rig:
         client = await rig.exchange(get(rig, ANN))
         await (await rig.accept_request("there")).answer(client, b"private")
-        await client.say(get(rig, BOB))
-        assert (await client.message()).status == 403
+        assert (await client.response_to(get(rig, BOB))).status == 403
 
 
 async def test_a_denied_network_refuses_its_names_also_behind_a_parent(tmp_path, names):

@@ -19,11 +19,6 @@ BACKLOG_MAX = 200_000
 """Of one stream: what was read at a time, sealed."""
 
 
-@pytest.fixture
-def site(tmp_path) -> TlsSite:
-    return TlsSite(tmp_path)
-
-
 @asynccontextmanager
 async def both(tmp_path, site: TlsSite) -> AsyncIterator[tuple[Rig, Farm, Wire]]:
     """A rig with TLS on both sides, and a client that has shaken hands."""
@@ -34,8 +29,7 @@ async def both(tmp_path, site: TlsSite) -> AsyncIterator[tuple[Rig, Farm, Wire]]
 async def kept(client: Wire, backends: Farm) -> Wire:
     """The backend's end of a connection that has served a request and is kept."""
     await client.say(get())
-    backend = await backends.accept()
-    await backend.message()
+    backend = await backends.accept_request()
     await backend.answer(client, b"first")
     return backend
 
@@ -65,8 +59,7 @@ async def test_a_backend_hears_at_once_of_a_client_that_leaves(
 ):
     async with both(tmp_path, site) as (rig, backends, client):
         await client.say(get() + behind)
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         if says_goodbye:
             await client.stream.aclose()
         else:
@@ -89,8 +82,7 @@ async def test_a_post_is_not_repeated(tmp_path, site):
 async def test_a_response_that_is_cut_off_is_passed_on_as_far_as_it_came(tmp_path, site, response):
     async with both(tmp_path, site) as (_, backends, client):
         await client.say(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         start, end = response.index(b"\r\n\r\n") + 4, len(response) - 300
         await backend.say(response[:end])
         await client.head()
@@ -145,8 +137,7 @@ async def test_a_slow_client_gets_a_large_response_whole_and_within_bounds(tmp_p
     async with farm(tmp_path, site, listener=site.listener) as (rig, backends):
         client = await site.client(rig, receive_bytes=16_384)
         await client.say(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         (downstream,) = rig.downstreams
         downstream.sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 16_384)
         response = ok(LARGE) if frame == "length" else ok_chunked(LARGE[:99], LARGE[99:])
@@ -176,8 +167,7 @@ async def test_a_client_that_leaves_within_its_response_takes_the_backends_conne
 ):
     async with both(tmp_path, site) as (rig, backends, client):
         await client.say(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         await backend.say(ok(b"x" * 1_000)[:-300])
         await client.head()
         if resets:

@@ -11,7 +11,7 @@ from meshlb.proxy.admission.overload_queue import LEFT, NO_ROOM
 from meshlb.proxy.listeners.acceptor import ACCEPTS_PER_EVENT_MAX
 from meshlb.proxy.listeners.handshakes import BROKEN_OFF
 from tests.fakes.client_hellos import hello_of
-from tests.runtime.proxy.messages import get, ok
+from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tls import NAME, TlsSite
 
@@ -59,8 +59,7 @@ async def test_the_request_of_a_client_that_has_left_the_queue_reaches_no_backen
             await leaving.close()
             await eventually(lambda: rig.tally.shed == {LEFT: 1})
         backend = await rig.accept_request()
-        await backend.say(ok(b"served", b"Connection: close"))
-        assert (await staying.message()).body == b"served"
+        await backend.answer(staying, b"served", b"Connection: close")
         assert (rig.plane.counters.connects, rig.tally.accepted) == (1, 2)
 
 
@@ -110,8 +109,7 @@ async def test_a_drain_serves_the_clients_that_wait(tmp_path, busy):
         await eventually(lambda: rig.tally.waiting == 1)
         rig.plane.stream_listeners[0].drain()
         backend = await rig.accept_request()
-        await backend.say(ok(b"served", b"Connection: close"))
-        assert (await client.message()).body == b"served"
+        await backend.answer(client, b"served", b"Connection: close")
 
 
 async def test_at_the_limit_the_oldest_client_makes_room_only_once_others_give_up(tmp_path, busy):

@@ -25,7 +25,7 @@ from tests.runtime.proxy.listeners.proxy_headers import (
 )
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.sticky import BY_ADDRESS
+from tests.runtime.proxy.sticky import BY_ADDRESS, BY_COOKIE
 from tests.runtime.proxy.tls import NAME, TlsEnd, TlsSite
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
@@ -69,8 +69,7 @@ async def test_a_header_may_come_byte_by_byte(tmp_path, version):
 
 async def test_a_client_who_has_come_by_tls_comes_without_it_as_well(tmp_path):
     """Both are clients of one proxy in front, at one address, and with one cookie."""
-    by_cookie = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, listener=EXPECTED, sticky=by_cookie) as rig:
+    async with scripted(tmp_path, listener=EXPECTED, sticky=BY_COOKIE) as rig:
         fields: tuple[bytes, ...] = ()
         backend = None
         for header, proto in ((BY_TLS, b"https"), (write_header(V2, ENDS), b"http")):
@@ -102,8 +101,7 @@ async def test_a_header_may_carry_the_whole_certificate_of_the_client(tmp_path, 
 
 
 async def test_a_client_that_came_to_the_proxy_in_front_by_tls_counts_as_https(tmp_path):
-    by_cookie = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, listener=EXPECTED, sticky=by_cookie) as rig:
+    async with scripted(tmp_path, listener=EXPECTED, sticky=BY_COOKIE) as rig:
         for header, proto in ((BY_TLS, b"https"), (write_header(V2, ENDS), b"http")):
             client = await rig.exchange(header + get())
             backend = await rig.accept()

@@ -13,7 +13,7 @@ from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
-from tests.runtime.proxy.tunnels.opening import WEBSOCKET
+from tests.runtime.proxy.tunnels.opening import RFC_WEBSOCKET
 from tests.runtime.proxy.wire import Origin
 
 
@@ -49,12 +49,12 @@ async def test_a_new_backend_is_probed_before_it_serves_and_serves_at_once_if_it
 
 async def test_a_removed_backend_finishes_its_requests_and_gets_no_new_ones(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         old = await rig.accept_request("s1")
-        await rig.reload((rig.lines_of("s1"), ""))
+        await rig.reload((rig.backend_config("s1"), ""))
         await old.answer(client, b"from s1")
         await old.gone()
-        await client.say(get(b"/", b"X-Key: k"))
+        await client.say(get(b"/", KEYED))
         new = await rig.accept_request("s2")
         await new.answer(client, b"from s2")
 
@@ -68,7 +68,7 @@ async def test_idle_connections_to_a_removed_backend_are_closed_and_to_others_ar
             await kept[name].message()
             await kept[name].say(ok())
             await client.message()
-        await rig.reload((rig.lines_of("s1"), ""))
+        await rig.reload((rig.backend_config("s1"), ""))
         await kept["s1"].gone()
         await client.say(get())
         await kept["s2"].message()
@@ -94,7 +94,7 @@ async def test_a_backend_that_a_reload_keeps_also_keeps_its_state(tmp_path):
         rig.backend("s2").set_healthy(False)
         before = rig.backend("s1")
         await rig.reload(
-            (rig.lines_of("s1"), rig.lines_of("s1") + "\nweight = 7"),
+            (rig.backend_config("s1"), rig.backend_config("s1") + "\nweight = 7"),
             ('interval = "10m"', 'interval = "9m"\nfall = 9'),
         )
         assert rig.backend("s1") is before
@@ -106,7 +106,8 @@ async def test_a_backend_becomes_a_backup_and_the_first_again_without_losing_a_c
     async with scripted(tmp_path, "s1", "s2") as rig:
         client = await rig.exchange(get())
         old = await rig.accept_request("s1")
-        s1, s2, behind = rig.lines_of("s1"), rig.lines_of("s2"), '\nzone = "west"\nbackup = 2'
+        s1, s2 = rig.backend_config("s1"), rig.backend_config("s2")
+        behind = '\nzone = "west"\nbackup = 2'
         for change, first in (((s1, s1 + behind), "s2"), ((s2, s2 + "\nbackup = 3"), "s1")):
             await rig.reload(change)
             for _ in range(2):
@@ -190,7 +191,7 @@ async def test_an_address_in_use_is_a_fault_and_changes_nothing(rig: Rig):
 
 async def test_other_rules_hold_from_the_next_request_on(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         backend = await rig.accept_request("s1")
         await rig.reload(('name = "X-Key"', 'name = "X-Other"'))
         await backend.answer(client)
@@ -205,7 +206,7 @@ async def test_a_request_that_is_being_decided_stays_with_the_pool_it_began_with
 ):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
         rig.table.answers = trio.Event()
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         await eventually(lambda: bool(rig.table.claims))
         other = rig.origins["t1"] = Origin()
         pool = f'\n[pool.two]\nbackend = [{{ name = "t1", address = "127.0.0.1:{other.port}" }}]\n'
@@ -220,7 +221,7 @@ async def test_a_request_that_is_being_decided_stays_with_the_pool_it_began_with
 
 
 @pytest.mark.parametrize(
-    "asked", [post(b"body", KEYED), get(b"/", KEYED, *WEBSOCKET)], ids=["", "ws"]
+    "asked", [post(b"body", KEYED), get(b"/", KEYED, *RFC_WEBSOCKET)], ids=["", "ws"]
 )
 async def test_a_request_that_nobody_is_left_for_goes_to_the_backends_of_today(tmp_path, asked):
     async with scripted(tmp_path, sticky=BY_HEADER) as rig:
@@ -323,8 +324,7 @@ async def test_a_shorter_idle_timeout_reaches_clients_that_are_connected(tmp_pat
 
 async def test_a_shorter_idle_time_out_soon_applies_to_a_waiting_client(tmp_path, unhurried):
     async with scripted(tmp_path, listener='timeouts = { head = "5m", idle = "5m" }') as rig:
-        client, backend = await rig.asked()
-        await backend.answer(client, b"", b"Connection: close")
+        client, _ = await rig.answered(get(), b"", b"Connection: close")
         await rig.reload(('idle = "5m"', 'idle = "1s"'))
         with trio.fail_after(10):
             await client.ended()

@@ -10,7 +10,7 @@ from tests.runtime.proxy.messages import head
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, OTHER_NAME, TlsSite, client_hello, exchange, sni_routes
 from tests.runtime.proxy.tunnels.opening import goes_on
-from tests.runtime.proxy.wire import RESET_ON_CLOSE, Origin, Wire
+from tests.runtime.proxy.wire import Origin, Wire
 
 
 async def shake_hands(rig: Rig, site: TlsSite, name: str | None) -> tuple[Wire, trio.SSLStream]:
@@ -88,10 +88,9 @@ async def test_a_client_that_stalls_or_breaks_off_in_its_hello_is_let_go(tmp_pat
             await eventually(lambda: rig.tally.connections == 1)
             assert isinstance(rig.downstreams[0], SniHandshake)
             if resets:
-                leaving.stream.socket.setsockopt(
-                    trio.socket.SOL_SOCKET, trio.socket.SO_LINGER, RESET_ON_CLOSE
-                )
-            leaving.stream.socket.close()
+                leaving.reset()
+            else:
+                leaving.close_now()
             await rig.settled()
         looking = await rig.client()
         looking.stream.socket.close()
@@ -120,7 +119,7 @@ async def test_a_hello_that_began_before_a_reload_is_judged_by_the_new_guards(
 
 
 def mixed(origin: Origin, site: TlsSite, more: str = "") -> dict[str, str]:
-    """Like `routes`, for a listener of HTTP that ends TLS for all other names."""
+    """Return `sni_routes` for an HTTP listener that terminates TLS for all other names."""
     return {**sni_routes(origin, f"{site.listener}\n{more}"), "protocol": "http"}
 
 

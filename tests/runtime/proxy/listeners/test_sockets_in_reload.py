@@ -62,93 +62,93 @@ def at(host: str, port: int) -> str:
 async def test_a_listener_moves_from_one_address_of_its_port_to_all_and_back(
     rig: Rig, tmp_path, one, every, unhurried
 ):
-    scene = MovingListeners(rig, tmp_path)
-    await scene.move(at(one, 0))
-    port = scene.port = rig.address.port
+    listeners = MovingListeners(rig, tmp_path)
+    await listeners.move(at(one, 0))
+    port = listeners.port = rig.address.port
     for host in (every, one, every, one):
-        early = scene.connect(one)
-        await scene.move(at(host, port))
+        early = listeners.connect(one)
+        await listeners.move(at(host, port))
         assert rig.address.host == host
         assert await served(early)
-        assert await served(scene.connect(one))
+        assert await served(listeners.connect(one))
     if one == "127.0.0.1":
         with pytest.raises(ConnectionRefusedError):
-            scene.connect("127.0.0.2")
+            listeners.connect("127.0.0.2")
 
 
 @pytest.mark.parametrize("hosts", [("127.0.0.1", "0.0.0.0"), ("0.0.0.0", "127.0.0.1")])
 async def test_a_client_that_was_connecting_when_its_listener_moved_is_served(
     rig: Rig, tmp_path, hosts, unhurried
 ):
-    scene = MovingListeners(rig, tmp_path)
+    listeners = MovingListeners(rig, tmp_path)
     before, after = hosts
-    await scene.move(f"{before}:0")
-    port = scene.port = rig.address.port
+    await listeners.move(f"{before}:0")
+    port = listeners.port = rig.address.port
     # The kernel ends the handshake with the first bytes: as if the network were that slow.
     listening = rig.plane.sockets["web"]
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 30)
-    early = scene.connect("127.0.0.1")
-    await scene.move(f"{after}:{port}")
+    early = listeners.connect("127.0.0.1")
+    await listeners.move(f"{after}:{port}")
     assert await served(early)
 
 
 async def test_newcomers_use_the_old_socket_until_a_reload_is_applied(
     rig: Rig, tmp_path, unhurried
 ):
-    scene = MovingListeners(rig, tmp_path)
-    await scene.move("0.0.0.0:0")
-    port = scene.port = rig.address.port
-    scene.write(f"127.0.0.1:{port}")
-    change = await rig.plane.prepare(load(scene.path))
-    assert await served(scene.connect("127.0.0.1"))
+    listeners = MovingListeners(rig, tmp_path)
+    await listeners.move("0.0.0.0:0")
+    port = listeners.port = rig.address.port
+    listeners.write(f"127.0.0.1:{port}")
+    change = await rig.plane.prepare(load(listeners.path))
+    assert await served(listeners.connect("127.0.0.1"))
     change.close()
-    assert await served(scene.connect("127.0.0.1"))
-    rig.plane.commit(await rig.plane.prepare(load(scene.path)))
-    assert await served(scene.connect("127.0.0.1"))
+    assert await served(listeners.connect("127.0.0.1"))
+    rig.plane.commit(await rig.plane.prepare(load(listeners.path)))
+    assert await served(listeners.connect("127.0.0.1"))
 
 
 async def test_a_reload_with_a_fault_leaves_moved_listeners_where_they_were(rig: Rig, tmp_path):
-    scene = MovingListeners(rig, tmp_path)
+    listeners = MovingListeners(rig, tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = other.getsockname()[1]
-        await scene.move("0.0.0.0:0")
-        port = scene.port = rig.address.port
+        await listeners.move("0.0.0.0:0")
+        port = listeners.port = rig.address.port
         with pytest.raises(ConfigError) as caught:
-            await scene.move(f"127.0.0.1:{port}", f"127.0.0.2:{port}", f"127.0.0.1:{taken}")
+            await listeners.move(f"127.0.0.1:{port}", f"127.0.0.2:{port}", f"127.0.0.1:{taken}")
         (fault,) = caught.value.faults
         assert "listener.web3.bind" in fault
-        assert await served(scene.connect("127.0.0.3"))
+        assert await served(listeners.connect("127.0.0.3"))
 
 
 async def test_two_listeners_swap_their_ports_as_they_move(rig: Rig, tmp_path, unhurried):
-    scene = MovingListeners(rig, tmp_path)
-    await scene.move("127.0.0.1:0", "0.0.0.0:0")
+    listeners = MovingListeners(rig, tmp_path)
+    await listeners.move("127.0.0.1:0", "0.0.0.0:0")
     first, second = (place.port for place in rig.plane.addresses.values())
-    await scene.move(f"127.0.0.1:{second}", f"0.0.0.0:{first}")
-    assert await served(scene.connect("127.0.0.1", first))
-    assert await served(scene.connect("127.0.0.2", first))
-    assert await served(scene.connect("127.0.0.1", second))
+    await listeners.move(f"127.0.0.1:{second}", f"0.0.0.0:{first}")
+    assert await served(listeners.connect("127.0.0.1", first))
+    assert await served(listeners.connect("127.0.0.2", first))
+    assert await served(listeners.connect("127.0.0.1", second))
     with pytest.raises(ConnectionRefusedError):
-        scene.connect("127.0.0.2", second)
+        listeners.connect("127.0.0.2", second)
 
 
 async def test_a_port_changes_its_protocol_as_its_listener_moves(rig: Rig, tmp_path, unhurried):
-    scene = MovingListeners(rig, tmp_path)
-    await scene.move("127.0.0.1:0")
-    port = scene.port = rig.address.port
+    listeners = MovingListeners(rig, tmp_path)
+    await listeners.move("127.0.0.1:0")
+    port = listeners.port = rig.address.port
     for host, protocol in (("0.0.0.0", "tcp"), ("127.0.0.1", "http"), ("0.0.0.0", "tcp")):
-        await scene.move(f"{host}:{port}", protocol=protocol)
-        assert await served(scene.connect("127.0.0.1"))
+        await listeners.move(f"{host}:{port}", protocol=protocol)
+        assert await served(listeners.connect("127.0.0.1"))
 
 
 async def test_no_other_program_gets_the_port_of_a_listener_that_has_moved(
     rig: Rig, tmp_path, unhurried
 ):
-    scene = MovingListeners(rig, tmp_path)
-    await scene.move("127.0.0.1:0")
+    listeners = MovingListeners(rig, tmp_path)
+    await listeners.move("127.0.0.1:0")
     port = rig.address.port
     for host in ("0.0.0.0", "127.0.0.1"):
-        await scene.move(f"{host}:{port}")
+        await listeners.move(f"{host}:{port}")
         with socket.socket() as other:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -160,9 +160,9 @@ async def test_no_other_program_gets_the_port_of_a_listener_that_has_moved(
 async def test_a_listener_of_datagrams_moves_from_one_address_to_all_and_back(tmp_path, one, every):
     backend = Port()
     async with running(tmp_path, {"s1": backend.port}, health='protocol = "udp"') as rig:
-        scene = MovingListeners(rig, tmp_path)
+        listeners = MovingListeners(rig, tmp_path)
         with socket.socket(socket.AF_INET6 if ":" in one else socket.AF_INET, UDP) as client:
-            await scene.move(at(one, 0), protocol="udp")
+            await listeners.move(at(one, 0), protocol="udp")
             port = rig.address.port
             client.connect((one, port))
 
@@ -171,8 +171,8 @@ async def test_a_listener_of_datagrams_moves_from_one_address_to_all_and_back(tm
                     assert await backend.hear() == datagram
 
             for host in (every, one, every, one):
-                scene.write(at(host, port), protocol="udp")
-                change = await rig.plane.prepare(load(scene.path))
+                listeners.write(at(host, port), protocol="udp")
+                change = await rig.plane.prepare(load(listeners.path))
                 client.send(b"before")
                 await arrives(b"before")
                 client.send(b"unread")
@@ -189,11 +189,11 @@ async def test_a_listener_moves_before_clients_are_let_in(tmp_path, protocol):
     ports = {"s1": backend.port}
     health = f'protocol = "{"udp" if protocol == "udp" else "tcp"}"'
     async with running(tmp_path, ports, may_listen=False, health=health) as rig:
-        scene = MovingListeners(rig, tmp_path)
-        await scene.move("127.0.0.1:0", protocol=protocol)
+        listeners = MovingListeners(rig, tmp_path)
+        await listeners.move("127.0.0.1:0", protocol=protocol)
         port = rig.address.port
         for host in ("0.0.0.0", "127.0.0.1", "0.0.0.0", "127.0.0.1"):
-            await scene.move(f"{host}:{port}", protocol=protocol)
+            await listeners.move(f"{host}:{port}", protocol=protocol)
         rig.may_listen.set()
         await rig.plane.accepting.wait()
         if protocol == "udp":
@@ -201,5 +201,5 @@ async def test_a_listener_moves_before_clients_are_let_in(tmp_path, protocol):
                 client.sendto(b"asked", ("127.0.0.1", port))
                 assert await backend.hear() == b"asked"
         else:
-            scene.connect("127.0.0.1", port).close()
+            listeners.connect("127.0.0.1", port).close()
     backend.close()

@@ -1,6 +1,5 @@
 """Listeners that end TLS: real handshakes with Python's own client, friendly and hostile."""
 
-import contextlib
 import ssl
 import time
 
@@ -16,8 +15,9 @@ from tests.descriptors import descriptors_left
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tls import NAME, VERSIONS, TlsSite, exchange, pair
-from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
+from tests.runtime.proxy.sticky import BY_COOKIE
+from tests.runtime.proxy.tls import NAME, VERSIONS, TlsSite, client_hello, exchange, pair
+from tests.runtime.proxy.wire import Wire
 
 HELLO_HEADER = b"\x16\x03\x01\x02\x00"
 PAUSE_S = 0.1
@@ -36,8 +36,7 @@ def failures(rig: Rig) -> dict[str, int]:
 async def test_a_request_by_tls_says_so_to_the_backend_and_gets_a_secure_cookie(
     tmp_path, site, version
 ):
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, listener=site.listener, sticky=sticky) as rig:
+    async with scripted(tmp_path, listener=site.listener, sticky=BY_COOKIE) as rig:
         client = await site.client(rig, context=site.trust(version=version))
         await client.say(get())
         backend = await rig.accept()
@@ -179,8 +178,7 @@ async def test_a_response_that_is_cut_off_ends_without_close_notify(rig: Rig, si
     backend = await rig.accept_request()
     await backend.say(head(b"HTTP/1.1 200 OK"), b"a part")
     await client.until(b"a part")
-    backend.stream.socket.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_LINGER, RESET_ON_CLOSE)
-    backend.stream.socket.close()
+    backend.reset()
     await client.broken()
 
 
@@ -259,27 +257,17 @@ async def test_time_in_which_the_node_does_not_read_is_not_the_clients(rig: Rig,
 @pytest.mark.parametrize("resets", [True, False])
 async def test_a_client_may_go_at_any_point_of_the_handshake(rig: Rig, site, resets):
     """Cut after each of its flights, and in the midst of them."""
-    flights = await client_flights(rig, site)
+    flights = client_hello(site, NAME)
     cuts = [1, 5, 100, len(flights) - 40, len(flights) - 1]
     for cut in cuts:
         client = await rig.exchange(flights[:cut])
         if resets:
-            client.stream.socket.setsockopt(
-                trio.socket.SOL_SOCKET, trio.socket.SO_LINGER, RESET_ON_CLOSE
-            )
-        client.stream.socket.close()
+            client.reset()
+        else:
+            client.close_now()
     await rig.settled()
     await eventually(lambda: sum(failures(rig).values()) == len(cuts))
     await site.client(rig)
-
-
-async def client_flights(rig: Rig, site: TlsSite) -> bytes:
-    """The first flight of an honest client."""
-    outgoing = ssl.MemoryBIO()
-    tls = site.trust().wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=NAME)
-    with contextlib.suppress(ssl.SSLWantReadError):
-        tls.do_handshake()
-    return outgoing.read()
 
 
 async def test_a_handshake_in_single_bytes_succeeds(rig: Rig, site):

@@ -15,6 +15,7 @@ from tests.runtime.proxy.http2_end import accepted
 from tests.runtime.proxy.logins.login_service import ALI, ASKS, USERS, asked, asking, basic
 from tests.runtime.proxy.messages import get, head, ok, post, post_chunked
 from tests.runtime.proxy.rig import LOGGED, Rig, eventually, log_lines, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Message
 
@@ -41,8 +42,7 @@ CLOSED = "WWW-Authenticate"
 @asynccontextmanager
 async def guarded(folder) -> AsyncIterator[Rig]:
     (folder / "users").write_text(USERS)
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(folder, listener=GUARDED, sticky=sticky) as rig:
+    async with scripted(folder, listener=GUARDED, sticky=BY_COOKIE) as rig:
         yield rig
 
 
@@ -119,8 +119,7 @@ async def test_a_client_known_from_an_open_route_has_to_log_in_on_a_guarded_one(
             request = await backend.message()
             assert request.all("x-user") == ([] if user is None else [user])
             await backend.answer(client)
-        await client.say(get(b"/admin", cookie))
-        assert (await client.message()).status == 401
+        assert (await client.response_to(get(b"/admin", cookie))).status == 401
 
 
 async def test_a_changed_file_is_applied_by_the_next_reload(tmp_path):
@@ -225,8 +224,7 @@ async def test_any_other_answer_of_the_service_is_the_clients(rig: Rig, method):
     if method == b"POST":
         await client.ended()
     else:
-        await client.say(get(b"/app"))
-        await service.message()
+        await client.ask(service, get(b"/app"))
         await service.say(LETS_IN)
         await (await rig.accept()).message()
 
@@ -294,8 +292,7 @@ async def test_a_service_that_has_closed_an_idle_connection_is_asked_again(rig: 
     await service.say(LETS_IN)
     backend = await rig.accept_request()
     await backend.answer(client)
-    await client.say(get(b"/app"))
-    await service.message()
+    await client.ask(service, get(b"/app"))
     await service.close()
     service = await rig.accept_request("l1")
     await service.say(LETS_IN)

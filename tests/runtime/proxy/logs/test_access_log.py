@@ -7,14 +7,13 @@ import pytest
 from meshlb.errors import ConfigError
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 from tests.runtime.proxy.tunnels.opening import tunnel
 
 
 async def test_a_line_names_the_client_the_request_and_the_backend(tmp_path):
     async with scripted(tmp_path, listener=LOGGED, sticky=BY_HEADER) as rig:
-        client, backend = await rig.asked(get(b'/a?b="c"', b"X-Key: k"))
-        await backend.answer(client, b"one")
+        await rig.answered(get(b'/a?b="c"', KEYED), b"one")
         await eventually(lambda: bool(log_lines(tmp_path)))
         (line,) = log_lines(tmp_path)
         (key,) = rig.table.pins
@@ -71,7 +70,7 @@ async def test_a_request_beyond_the_limit_names_no_user_whose_password_is_known(
     async with scripted(tmp_path, listener=f"{LOGGED}\nroutes = [{{ {route} }}]") as rig:
         rig.record()
         for _ in range(4):
-            await (await rig.exchange(request)).message()
+            await rig.response_to(request)
     found = [(line["status"], line.get("user")) for line in log_lines(tmp_path)]
     assert found == [(200, "ann"), (200, "ann"), (429, None), (429, None)]
 

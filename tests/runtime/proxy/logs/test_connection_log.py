@@ -127,8 +127,7 @@ async def test_the_end_of_a_websocket_refers_to_its_request(tmp_path, unusual):
 async def test_a_tunnel_keeps_only_the_start_of_a_long_target(tmp_path):
     async with scripted(tmp_path, listener=LOGGED) as rig:
         client, backend, _ = await asked(rig, target=b"/" + b"a" * TARGET_BYTES_MAX)
-        await backend.say(switching())
-        await client.head()
+        await backend.accept_upgrade(client, switching())
     assert len(log_lines(tmp_path)[-1]["request"]["target"]) == TARGET_BYTES_MAX
 
 
@@ -157,8 +156,7 @@ async def test_connect_counts_the_bytes_that_came_with_both_heads(tmp_path):
 async def test_a_log_that_a_reload_adds_gets_the_tunnels_that_are_open(tmp_path):
     async with scripted(tmp_path, listener='trusted_proxies = ["127.0.0.1"]\n# no log') as rig:
         client, backend, _ = await asked(rig, b"X-Forwarded-For: 192.0.2.7")
-        await backend.say(switching())
-        await client.head()
+        await backend.accept_upgrade(client, switching())
         await rig.reload(("# no log", LOGGED))
         await talk(client, backend)
     assert_last(tmp_path, protocol="WebSocket", bytes=4, partial=True, client="192.0.2.7")

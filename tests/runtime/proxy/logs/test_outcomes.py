@@ -10,8 +10,8 @@ from meshlb.outcomes import SILENT_S, Blame, ClientSample, Reason
 from meshlb.proxy.logs.reasons import cause_of
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.rigs import asks, routed, served
-from tests.runtime.proxy.tunnels.opening import OPENING, tunnel
+from tests.runtime.proxy.routing.rigs import asks, routed, routed_to
+from tests.runtime.proxy.tunnels.opening import OPENING, silent_tcp_tunnel, tunnel
 
 
 async def counted(rig: Rig, **expected: int) -> None:
@@ -26,8 +26,8 @@ async def counted(rig: Rig, **expected: int) -> None:
 async def test_outcomes_name_their_route_pool_and_backend(tmp_path):
     async with routed(tmp_path) as rig:
         for _ in range(3):
-            await served(rig, "a1", b"/api/users")
-            await (await rig.exchange(asks(b"/closed", b"any.example"))).message()
+            await routed_to(rig, "a1", b"/api/users")
+            await rig.response_to(asks(b"/closed", b"any.example"))
         assert set(rig.tally.outcome_rows()) == {
             ("/api", "api", "a1", "served", 3),
             ("/closed", "", "", "denied", 3),
@@ -90,9 +90,7 @@ async def test_a_tcp_backend_that_closes_first(tmp_path, question, answer, reaso
 
 async def test_a_port_scan_is_not_the_fault_of_the_backend(tmp_path):
     async with scripted(tmp_path, protocol="tcp") as rig:
-        await rig.origins["s1"].skip_probes()
-        client = await rig.client()
-        backend = await rig.accept(talks=False)
+        client, backend = await silent_tcp_tunnel(rig)
         await client.close()
         await backend.ended()
         await backend.close()
@@ -220,8 +218,7 @@ async def test_failures_are_sampled_and_a_slow_body_is_not_the_backends_time(rig
     for _ in range(2):
         await client.say(head(b"POST / HTTP/1.1", b"Host: a", b"Content-Length: 2") + b"x")
         await trio.sleep(2)
-        await client.say(b"y")
-        await backend.message()
+        await client.ask(backend, b"y")
         await backend.say(head(b"HTTP/1.1 500 Oops", b"Content-Length: 0"))
         await client.message()
     await counted(rig, served=1, status_500=2)

@@ -9,7 +9,7 @@ from meshlb.proxy.logs.request_counts import ENDED_MAX, RequestCounts
 from tests.runtime.proxy.listeners.forward_proxy import Names, forwarding, port_of
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.routing.rigs import asks, routed, served
+from tests.runtime.proxy.routing.rigs import asks, routed, routed_to
 from tests.runtime.proxy.tunnels.opening import tunnel
 
 
@@ -27,9 +27,9 @@ def at_s1(rig: Rig) -> RequestCounters:
 
 async def test_requests_count_for_the_backend_that_has_answered(tmp_path):
     async with routed(tmp_path) as rig:
-        await served(rig, "s1")
-        await served(rig, "a1", b"/api/users")
-        await served(rig, "a1", b"/api/users")
+        await routed_to(rig, "s1")
+        await routed_to(rig, "a1", b"/api/users")
+        await routed_to(rig, "a1", b"/api/users")
         assert (await rig.response_to(asks(b"/", b"old.example"))).status == 308
         assert (await rig.response_to(asks(b"/closed", b"any.example"))).status == 403
         assert statuses(rig) == {"app/s1": {2: 1}, "api/a1": {2: 2}, "/": {3: 1, 4: 1}}
@@ -97,9 +97,9 @@ async def test_a_websocket_counts_for_its_backend(tmp_path):
 async def test_a_backend_that_is_gone_counts_no_more_and_its_listener_keeps_the_sum(tmp_path):
     async with scripted(tmp_path, "s1", "s2") as rig:
         for name in ("s1", "s2"):
-            await served(rig, name)
+            await routed_to(rig, name)
         assert statuses(rig) == {"app/s1": {2: 1}, "app/s2": {2: 1}}
-        await rig.reload((rig.lines_of("s1"), ""))
+        await rig.reload((rig.backend_config("s1"), ""))
         assert statuses(rig) == {"app/s2": {2: 1}}
         assert rig.tally.answered[2] == 2
 

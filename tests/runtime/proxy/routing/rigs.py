@@ -11,6 +11,7 @@ from meshlb.config.schema.sites import Site, Sites
 from meshlb.core.affinity.split import SplitOverride
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, running, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.wire import Message, Origin, Wire
 
 ROUTES = """
@@ -46,7 +47,7 @@ Authorization = "Basic YQ=="
 """
 COOKIE, HEADER = '{ by = "cookie" }', '{ by = "header", name = "X-Key" }'
 ANN = get(b"/", b"X-Key: ann")
-API_POOL = """interval = "10m"
+HEALTH_AND_API_POOL = """interval = "10m"
 timeout = "1m"
 [pool.api]
 sticky = [{{ by = "cookie"{name} }}]
@@ -57,14 +58,14 @@ timeout = "1m"
 name = "a1"
 address = "127.0.0.1:{port}"
 """
+"""A rig's `health` option: the usual health check, followed by a second pool, `api`."""
 
 
 @asynccontextmanager
 async def routed(folder) -> AsyncIterator[Rig]:
     api = Origin()
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    health = API_POOL.format(name="", port=api.port)
-    async with scripted(folder, listener=ROUTES, sticky=sticky, health=health) as running:
+    health = HEALTH_AND_API_POOL.format(name="", port=api.port)
+    async with scripted(folder, listener=ROUTES, sticky=BY_COOKIE, health=health) as running:
         running.origins["a1"] = api
         yield running
 
@@ -73,10 +74,10 @@ def asks(target: bytes, host: bytes, *fields: bytes) -> bytes:
     return head(b"GET %b HTTP/1.1" % target, b"Host: " + host, *fields)
 
 
-async def served(
+async def routed_to(
     rig: Rig, backend: str, target: bytes = b"/", *fields: bytes, host: bytes = b"a", says=()
 ) -> tuple[Message, Message]:
-    """What `backend` has heard, and what the client has got."""
+    """Send a request that must reach `backend`; return it as forwarded, and the response."""
     client = await rig.exchange(asks(target, host, *fields))
     origin = await rig.accept(backend)
     request = await origin.message()
@@ -152,5 +153,4 @@ def weigh(rig: Rig, *, moves_sessions: bool = False, **weights: int) -> None:
 
 
 async def status(client: Wire, request: bytes) -> int:
-    await client.say(request)
-    return (await client.message()).status
+    return (await client.response_to(request)).status

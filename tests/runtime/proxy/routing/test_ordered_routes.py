@@ -2,6 +2,7 @@
 
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 ORDERED = """
 first_route_wins = true
@@ -21,8 +22,7 @@ strip_prefix = "/shop"
 
 
 async def test_the_first_route_decides_for_each_request_of_a_known_session(tmp_path):
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, listener=ORDERED, sticky=sticky) as rig:
+    async with scripted(tmp_path, listener=ORDERED, sticky=BY_COOKIE) as rig:
         client = await rig.client()
         cookie = b"a=b"
         for target, fields, line in (

@@ -7,8 +7,8 @@ import pytest
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import head, ok, post, post_chunked
 from tests.runtime.proxy.rig import LOGGED, Rig, log_lines, scripted
-from tests.runtime.proxy.routing.rigs import asks, routed, served
-from tests.runtime.proxy.tunnels.opening import ACCEPTING, WEBSOCKET
+from tests.runtime.proxy.routing.rigs import asks, routed, routed_to
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, RFC_WEBSOCKET
 
 
 @pytest.fixture
@@ -18,9 +18,9 @@ async def rig(tmp_path) -> AsyncIterator[Rig]:
 
 
 async def test_hosts_and_paths_lead_to_their_pools(rig: Rig):
-    await served(rig, "s1", b"/apiary")
-    await served(rig, "a1", b"/x", host=b"API.example:80")
-    request, _ = await served(rig, "a1", b"/api/users?a=1")
+    await routed_to(rig, "s1", b"/apiary")
+    await routed_to(rig, "a1", b"/x", host=b"API.example:80")
+    request, _ = await routed_to(rig, "a1", b"/api/users?a=1")
     assert request.line == b"GET /users?a=1 HTTP/1.1"
     assert request["x-forwarded-prefix"] == b"/api"
 
@@ -28,13 +28,13 @@ async def test_hosts_and_paths_lead_to_their_pools(rig: Rig):
 async def test_each_pool_of_a_listener_keeps_its_clients_by_a_cookie_of_its_own(rig: Rig):
     jar = b"own=1"
     for backend, target in (("s1", b"/"), ("a1", b"/api/")):
-        _, response = await served(rig, backend, target, b"Cookie: " + jar)
+        _, response = await routed_to(rig, backend, target, b"Cookie: " + jar)
         for cookie in response.all("set-cookie"):
             jar += b"; " + cookie.partition(b";")[0]
     names = [pair.partition(b"=")[0] for pair in jar.split(b"; ")]
     assert names == [b"own", b"MESHLB", b"MESHLB+app+http", b"MESHLB+api+http"]
     for backend, target in (("s1", b"/"), ("a1", b"/api/")):
-        request, response = await served(rig, backend, target, b"Cookie: " + jar)
+        request, response = await routed_to(rig, backend, target, b"Cookie: " + jar)
         assert request["cookie"] == b"own=1"
         assert "set-cookie" not in response
     assert len(rig.table.planted) == 2
@@ -42,11 +42,9 @@ async def test_each_pool_of_a_listener_keeps_its_clients_by_a_cookie_of_its_own(
 
 async def test_requests_that_no_route_takes_are_counted(tmp_path):
     async with scripted(tmp_path) as rig:
-        text = (tmp_path / "rig.toml").read_text()
         routes = 'http"\nroutes = [{ host = "shop.example", pool = "app" }]\n'
-        (tmp_path / "rig.toml").write_text(text.replace('http"\npool = "app"\n', routes))
-        await rig.reload()
-        await served(rig, "s1", host=b"shop.example")
+        await rig.reload(('http"\npool = "app"\n', routes))
+        await routed_to(rig, "s1", host=b"shop.example")
         client = await rig.exchange(asks(b"/", b"other.example") + asks(b"*", b"a"))
         assert (await client.message()).status == 404
         assert rig.tally.unrouted == 1
@@ -70,7 +68,7 @@ async def test_a_cookie_is_for_the_prefix_of_its_application_alone(tmp_path, mor
     async with scripted(tmp_path, listener=SHOPS.format(more=more)) as rig:
         for fields, answer in (
             ((), ok(b"", b"Connection: close", b"Set-Cookie: a=1; Path=/")),
-            (WEBSOCKET, ACCEPTING.replace(b"\r\n\r\n", b"\r\nSet-Cookie: a=1; Path=/\r\n\r\n")),
+            (RFC_WEBSOCKET, ACCEPTING.replace(b"\r\n\r\n", b"\r\nSet-Cookie: a=1; Path=/\r\n\r\n")),
         ):
             client = await rig.exchange(asks(b"/wiki/a", b"shop", b"Cookie: a=1; a=2", *fields))
             backend = await rig.accept()
@@ -81,7 +79,7 @@ async def test_a_cookie_is_for_the_prefix_of_its_application_alone(tmp_path, mor
 
 
 async def test_header_fields_are_set_and_removed_on_the_way(rig: Rig):
-    request, response = await served(
+    request, response = await routed_to(
         rig,
         "a1",
         b"/api/",
@@ -95,9 +93,9 @@ async def test_header_fields_are_set_and_removed_on_the_way(rig: Rig):
     assert response["x-request-id"] == request["x-request-id"]
     assert "server" not in response
     assert response.all("strict-transport-security") == [b"max-age=31536000"]
-    again, _ = await served(rig, "a1", b"/api/")
+    again, _ = await routed_to(rig, "a1", b"/api/")
     assert again["x-request-id"] != request["x-request-id"]
-    told, _ = await served(rig, "a1", b"/api/", b"X-Request-ID: of-the-proxy-in-front")
+    told, _ = await routed_to(rig, "a1", b"/api/", b"X-Request-ID: of-the-proxy-in-front")
     assert told["x-request-id"] == b"of-the-proxy-in-front"
 
 
@@ -143,7 +141,7 @@ async def test_a_closed_path_is_refused_whatever_is_asked_there(rig: Rig, method
     assert response.line == b"HTTP/1.1 403 Forbidden"
     assert response["content-length"] == b"14"
     assert response.body == (b"" if method == b"HEAD" else b"403 Forbidden\n")
-    await served(rig, "s1", b"/closed-not")
+    await routed_to(rig, "s1", b"/closed-not")
 
 
 async def test_a_closed_path_takes_no_websocket_and_a_closed_site_no_path(rig: Rig):
@@ -244,6 +242,6 @@ async def test_an_application_below_a_prefix_leads_to_its_own_pages(rig: Rig):
     ],
 )
 async def test_answers_of_the_node_have_the_fields_of_the_listener(rig: Rig, request_, status):
-    answer = await (await rig.exchange(request_)).message()
+    answer = await rig.response_to(request_)
     assert answer.status == status
     assert answer["strict-transport-security"] == b"max-age=31536000"

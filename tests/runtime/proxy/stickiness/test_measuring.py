@@ -1,6 +1,5 @@
 """A data plane counts how clients find their backends, and samples their exchanges."""
 
-from meshlb.config import load
 from meshlb.upstream.session_meter import QUICK_RUNS, RUN_SAMPLES
 from meshlb.workers import control
 from meshlb.workers.messages import SampleMore, SampleReport, decode, encode
@@ -41,7 +40,7 @@ async def test_a_reload_or_a_suspicion_ends_the_long_pause_of_sampling(tmp_path)
         plane = rig.plane
 
         async def is_sampled() -> bool:
-            await (await rig.exchange(get())).message()
+            await rig.response_to(get())
             return bool(plane.samples.take())
 
         for reason in ("reload", "suspicion"):
@@ -49,7 +48,7 @@ async def test_a_reload_or_a_suspicion_ends_the_long_pause_of_sampling(tmp_path)
                 plane.samples.charge(plane.pools["app"].connector.meter, plane._reactor.now)
             assert not await is_sampled()
             if reason == "reload":
-                await plane.apply(load(tmp_path / "rig.toml"))
+                await rig.reload()
             else:
                 control.apply(plane, *decode(encode(SampleMore(("removed", "app")))))
             assert await is_sampled(), reason

@@ -8,11 +8,11 @@ from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope, reply_to
 from tests.runtime.proxy.http2_client import Http2Client
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_HEADER
 from tests.runtime.proxy.wire import Wire
 
 BY_CLIENT = f'[[pool.app.sticky]]\nby = "soap"\nname = "{CLIENT_ID}"\n'
 BY_SERVICE = f'[[pool.app.sticky]]\nby = "soap"\nname = "{GROUP_ID}"\n'
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\n'
 XML = b"Content-Type: text/xml; charset=utf-8"
 ASKED = envelope(element(CLIENT_ID, "k-1")).encode()
 PLAIN = envelope().encode()
@@ -99,7 +99,7 @@ async def test_a_client_that_waits_to_be_asked_for_its_body_is_asked_by_the_prox
 
 
 async def test_a_rule_before_it_decides_without_the_body(tmp_path):
-    async with scripted(tmp_path, "s1", sticky=BY_HEADER + BY_CLIENT) as rig:
+    async with scripted(tmp_path, "s1", sticky=f"{BY_HEADER}\n{BY_CLIENT}") as rig:
         message = post(ASKED, XML, b"X-Key: 7", b"Expect: 100-continue")
         client = await rig.exchange(message[: -len(ASKED)])
         backend = await rig.accept()
@@ -132,8 +132,7 @@ async def test_a_rule_behind_it_decides_where_the_header_says_nothing(tmp_path):
 )
 async def test_a_body_that_can_have_no_header_is_not_waited_for(tmp_path, fields):
     async with scripted(tmp_path, sticky=BY_CLIENT) as rig:
-        client = await rig.exchange(post(ASKED, *fields)[: -len(ASKED)])
-        backend = await rig.accept_head()
+        client, backend = await rig.head_forwarded(post(ASKED, *fields)[: -len(ASKED)])
         await client.pass_to(backend, ASKED)
         await backend.answer(client)
         assert rig.table.claims == []

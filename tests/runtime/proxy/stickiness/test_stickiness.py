@@ -14,6 +14,7 @@ from tests.runtime.proxy.sticky import (
     BY_COOKIE_20M,
     BY_HEADER,
     KEY,
+    KEYED,
     sealed,
     served,
     with_cookie,
@@ -270,12 +271,12 @@ async def test_a_draining_backend_keeps_its_sessions_and_gets_no_new_ones(tmp_pa
 
 async def test_maintenance_moves_a_session_once(tmp_path):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        await served(rig, "s1", b"X-Key: k")
+        await served(rig, "s1", KEYED)
         rig.backend("s1").set_admin_state(BackendState.MAINTENANCE)
         for _ in range(3):
-            await served(rig, "s2", b"X-Key: k")
+            await served(rig, "s2", KEYED)
         rig.backend("s1").set_admin_state(BackendState.UP)
-        await served(rig, "s2", b"X-Key: k")
+        await served(rig, "s2", KEYED)
         assert [(c.backend, c.moved_from) for c in rig.table.claims] == [("s1", ""), ("s2", "s1")]
 
 

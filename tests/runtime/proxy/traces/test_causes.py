@@ -9,12 +9,12 @@ import trio
 from tests.peers.harness.collector import Collector
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import LOGGED, eventually, log_lines, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED
 
 pytestmark = pytest.mark.usefixtures("either_way")
 
 RECORDED = f"{LOGGED}\ntracing = {{}}"
-KEYED = get(b"/", b"X-Key: k")
+KEYED_GET = get(b"/", KEYED)
 WAITS = ("pin_ms", "queue_ms", "connect_ms")
 WORDS = ("backend", "error", "tried", "pin", "moved_from")
 
@@ -48,7 +48,7 @@ async def test_a_slow_connect_is_told(tmp_path, collector, unhurried):
 async def test_a_backend_that_never_accepts_is_told(tmp_path, collector, unhurried):
     async with scripted(tmp_path, listener=RECORDED, pool='connect_timeout = "1500ms"') as rig:
         with rig.swallowing():
-            assert (await (await rig.exchange(get())).message()).status == 504
+            assert (await rig.response_to(get())).status == 504
     failed = {"error": "connect_timeout", "tried": ["s1"], "waits": ["connect_ms"]}
     assert told(tmp_path, collector) == [failed]
     assert collector.spans[0].attributes["error.type"] == "connect_timeout"
@@ -77,7 +77,7 @@ async def test_a_full_queue_is_told(tmp_path, collector, unhurried, timeout, exp
     pool = f'max_connections = 1\nqueue_timeout = "{timeout}"'
     async with scripted(tmp_path, listener=RECORDED, pool=pool) as rig:
         client, backend = await rig.asked()
-        assert (await (await rig.exchange(get())).message()).status == 503
+        assert (await rig.response_to(get())).status == 503
         await backend.answer(client)
     assert told(tmp_path, collector) == [expected, {"backend": "s1"}]
 
@@ -85,20 +85,20 @@ async def test_a_full_queue_is_told(tmp_path, collector, unhurried, timeout, exp
 async def test_a_slow_claim_a_dead_backend_and_a_moved_pin_are_told(tmp_path, collector, unhurried):
     async with scripted(tmp_path, "s1", "s2", listener=RECORDED, sticky=BY_HEADER) as rig:
         rig.table.answers = trio.Event()
-        client = await rig.exchange(KEYED)
+        client = await rig.exchange(KEYED_GET)
         await trio.sleep(2)
         rig.table.answers.set()
         backend = await rig.accept_request()
         await backend.answer(client)
-        await client.ask(backend, KEYED)
+        await client.ask(backend, KEYED_GET)
         await backend.answer(client)
         rig.origins["s1"].close()
         await backend.close()
         await eventually(lambda: not rig.backend().idle)
-        await client.say(KEYED)
+        await client.say(KEYED_GET)
         backend = await rig.accept_request("s2")
         await backend.answer(client)
-        await client.ask(backend, KEYED)
+        await client.ask(backend, KEYED_GET)
         await backend.answer(client)
     first, second, moved, last = told(tmp_path, collector)
     assert first == {"backend": "s1", "pin": "new", "waits": ["pin_ms"]}

@@ -5,23 +5,16 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 import trio
-import trio.testing
 
 from meshlb.config.schema import BackendSettings
 from meshlb.counters import ProxyCounters
 from meshlb.net.reactor import Reactor
-from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd, TunnelTerms
 from meshlb.upstream.backend import Backend
 from tests.runtime.proxy.patience import NEVER_S
 from tests.tasks import running_tasks
 
 TEST_S_MAX = 300
-
-
-def before_its_tunnel(reactor: Reactor, sock: SocketChannel) -> ReactorStream:
-    """Any stream that nothing is watched of yet will do; this one is native where others are."""
-    return TunnelEnd(reactor, sock)
 
 
 class TunnelRig:
@@ -53,7 +46,8 @@ class TunnelRig:
     def tunnel(self, *, idle_s: float = NEVER_S, renew_every_s: float = 60.0):
         client, inner_client = tcp_pair()
         backend, inner_backend = tcp_pair()
-        streams = [before_its_tunnel(self.reactor, s) for s in (inner_client, inner_backend)]
+        # Any unwatched stream would do. `TunnelEnd` is compiled whenever a node's streams are.
+        streams = [TunnelEnd(self.reactor, sock) for sock in (inner_client, inner_backend)]
         for stream in streams:
             stream.open(0)
 

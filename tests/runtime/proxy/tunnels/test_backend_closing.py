@@ -80,8 +80,7 @@ async def test_a_crowd_of_tunnels_is_closed_over_several_sweeps(nursery, autojum
 async def test_an_order_ends_only_event_streams_that_clients_reopen(rig, asked, said, is_ended):
     client, backend = await rig.asked()
     await backend.answer(client)  # The fast path carries the next request.
-    await client.say(asked)
-    await backend.message()
+    await client.ask(backend, asked)
     await backend.say(said)
     await client.until(b"data: 1")
     (drained,) = rig.plane.pools["app"].backends.values()

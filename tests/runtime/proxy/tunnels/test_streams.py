@@ -6,7 +6,6 @@ ends first and how. MESHLB_TUNNELS and MESHLB_SEED make the suite larger, or ano
 
 import os
 import random
-import socket
 import time
 from dataclasses import dataclass, field
 
@@ -14,6 +13,7 @@ import trio
 
 from meshlb.net.reactor import Reactor
 from tests.runtime.proxy.tunnels.rig import TunnelRig, running
+from tests.runtime.proxy.wire import reset
 
 TUNNELS = int(os.environ.get("MESHLB_TUNNELS", "120"))
 SEED = int(os.environ.get("MESHLB_SEED", "1"))
@@ -67,11 +67,6 @@ class End:
             self.saw_reset = True
         except trio.ClosedResourceError:
             pass  # It has reset its own connection.
-
-
-def reset(sock: "trio.socket.SocketType") -> None:
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
-    sock.close()
 
 
 def drawn(stream: trio.SocketStream, seed: str, *, resets: bool) -> End:

@@ -7,6 +7,7 @@ from meshlb.model import BackendState
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.opening import COME_BACK, chat, tunnel
+from tests.tasks import running_tasks
 
 
 async def keep_ordering(rig) -> None:
@@ -33,7 +34,7 @@ async def test_the_oldest_is_asked_to_come_back_and_the_others_go_on(tmp_path, u
 
 
 async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, unhurried):
-    async with scripted(tmp_path) as rig, trio.open_nursery() as nursery:
+    async with scripted(tmp_path) as rig, running_tasks() as nursery:
         client, backend = await tunnel(rig)
         await chat(client, backend)
         await trio.sleep(2 * websocket_closing.QUIET_S)
@@ -44,7 +45,6 @@ async def test_a_backend_is_not_interrupted_within_a_frame(tmp_path, unhurried):
             if not byte:
                 nursery.start_soon(keep_ordering, rig)
         await client.hear(message + COME_BACK)
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_websocket_stays_if_its_client_would_lose_its_backend(tmp_path, unhurried):

@@ -2,7 +2,6 @@
 
 import hashlib
 import random
-import socket
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
@@ -11,16 +10,26 @@ import trio
 import trio.testing
 
 from meshlb.net.pipe import Pipe
-from meshlb.net.sockets.tcp import RESET_ON_CLOSE, unacked_bytes
+from meshlb.net.sockets.tcp import unacked_bytes
 from meshlb.tunnel.tunnel import RECHECK_S_MAX, STALL_S_MAX
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.tunnels.rig import TunnelRig, running
+from tests.runtime.proxy.wire import reset
 
 
 @pytest.fixture
 async def rig() -> AsyncIterator[TunnelRig]:
     async with running() as made:
         yield made
+
+
+async def used_tunnel(rig: TunnelRig) -> tuple[trio.SocketStream, trio.SocketStream]:
+    """Return both ends of a tunnel that has already carried several small messages."""
+    client, backend = rig.tunnel()
+    for number in range(16):
+        await client.send_all(b"message %d" % number)
+        await backend.receive_some()
+    return client, backend
 
 
 async def read_into(received: bytearray, stream: trio.SocketStream) -> None:
@@ -153,10 +162,7 @@ async def test_both_directions_at_once_stay_in_order(rig: TunnelRig):
 
 async def test_a_reset_at_one_end_is_a_reset_at_the_other(rig: TunnelRig):
     client, backend = rig.tunnel()
-    client.socket.setsockopt(
-        socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\x00\x00\x00\x00\x00\x00\x00"
-    )
-    client.socket.close()
+    reset(client.socket)
     with pytest.raises(trio.BrokenResourceError):
         await backend.receive_some()
     assert rig.released == 1
@@ -164,13 +170,9 @@ async def test_a_reset_at_one_end_is_a_reset_at_the_other(rig: TunnelRig):
 
 async def test_bytes_sent_before_a_reset_arrive_before_it(rig: TunnelRig):
     for _ in range(50):
-        client, backend = rig.tunnel()
-        for number in range(16):
-            await client.send_all(b"message %d" % number)
-            await backend.receive_some()
+        client, backend = await used_tunnel(rig)
         await client.send_all(bytes(30_000))
-        client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-        client.socket.close()
+        reset(client.socket)
         received = bytearray()
         with pytest.raises(trio.BrokenResourceError):
             await read_into(received, backend)
@@ -179,10 +181,7 @@ async def test_bytes_sent_before_a_reset_arrive_before_it(rig: TunnelRig):
 
 async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended(rig: TunnelRig):
     payload = random.Random(8).randbytes(6 << 20)
-    client, backend = rig.tunnel()
-    for number in range(16):
-        await client.send_all(b"message %d" % number)
-        await backend.receive_some()
+    client, backend = await used_tunnel(rig)
     left = memoryview(payload)
     with trio.move_on_after(0.3):
         while left:
@@ -198,14 +197,10 @@ async def test_the_backlog_of_a_slow_reader_arrives_though_both_sides_have_ended
 
 async def gone_behind(payload: bytes, rig: TunnelRig) -> trio.SocketStream:
     """The client of a tunnel whose backend has said `payload` and then reset."""
-    client, backend = rig.tunnel()
-    for number in range(16):
-        await client.send_all(b"message %d" % number)
-        await backend.receive_some()
+    client, backend = await used_tunnel(rig)
     await backend.send_all(payload)
     await eventually(lambda: not unacked_bytes(backend.socket))
-    backend.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET_ON_CLOSE)
-    backend.socket.close()
+    reset(backend.socket)
     return client
 
 
@@ -231,10 +226,7 @@ async def test_an_end_that_reads_nothing_before_a_reset_is_reset_all_the_same(ri
 
 
 async def test_a_sender_learns_that_the_other_end_has_closed(rig: TunnelRig):
-    client, backend = rig.tunnel()
-    for number in range(16):
-        await client.send_all(b"message %d" % number)
-        await backend.receive_some()
+    client, backend = await used_tunnel(rig)
     await backend.aclose()
     with suppress(trio.BrokenResourceError):
         while True:  # Until the test takes too long.
@@ -246,10 +238,7 @@ async def test_a_sender_learns_that_the_other_end_has_closed(rig: TunnelRig):
 async def test_an_answer_arrives_though_its_sender_is_gone_and_still_spoken_to(rig: TunnelRig):
     """The client reads late, and says something while the answer is on its way."""
     payload = random.Random(8).randbytes(1 << 20)
-    client, backend = rig.tunnel()
-    for number in range(16):
-        await client.send_all(b"message %d" % number)
-        await backend.receive_some()
+    client, backend = await used_tunnel(rig)
     await backend.send_all(payload)
     await eventually(lambda: not unacked_bytes(backend.socket))
     await backend.aclose()

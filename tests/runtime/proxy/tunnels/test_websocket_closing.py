@@ -8,7 +8,7 @@ import trio
 
 from meshlb.tunnel import websocket_closing
 from tests.runtime.proxy.rig import Rig, eventually, scripted
-from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, tunnel
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, chat, tunnel
 
 PATIENCE_S = 120.0
 
@@ -25,9 +25,7 @@ async def draining(rig: Rig, *, timeout_s: float = PATIENCE_S) -> AsyncIterator[
 async def test_a_client_is_told_and_its_answer_goes_to_the_backend(tmp_path, unhurried):
     async with scripted(tmp_path) as rig:
         client, backend = await tunnel(rig)
-        for number in range(20):
-            await backend.pass_to(client, b"fro %d" % number)
-            await client.pass_to(backend, b"to %d" % number)
+        await chat(client, backend)
         async with draining(rig):
             await client.hear(GOING_AWAY)
             await client.pass_to(backend, b"the last words" + CLOSE_REPLY)

@@ -10,7 +10,7 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.messages import get, head, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.sticky import BY_ADDRESS, BY_COOKIE_20M
-from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, silent_tcp_tunnel, tunnel
 
 
 async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path):
@@ -34,8 +34,7 @@ async def test_an_accepted_upgrade_becomes_a_tunnel_both_ways(tmp_path):
 
 async def test_frames_that_come_with_the_handshake_reach_the_other_end_in_order(tmp_path):
     async with scripted(tmp_path) as rig:
-        client = await rig.exchange(OPENING + b"early ")
-        backend = await rig.accept_head()
+        client, backend = await rig.head_forwarded(OPENING + b"early ")
         await client.say(b"bird")
         await backend.silent(0.02)
         await backend.say(ACCEPTING + b"worm")
@@ -48,8 +47,7 @@ async def test_frames_that_come_with_the_handshake_reach_the_other_end_in_order(
 async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path):
     frame = bytes(range(256)) * 12_000
     async with scripted(tmp_path) as rig:
-        client = await rig.client(receive_bytes=4_096)
-        await client.say(OPENING)
+        client = await rig.exchange(OPENING, receive_bytes=4_096)
         backend = await rig.accept_head()
         rig.nursery.start_soon(backend.say, ACCEPTING + frame)
         assert (await client.head()).status == 101
@@ -58,8 +56,7 @@ async def test_a_large_early_frame_goes_through_a_slow_client(tmp_path):
 
 @pytest.mark.parametrize("early", [b"", get(b"/evil")])
 async def test_a_refused_upgrade_is_passed_on_and_nothing_behind_it_is_a_request(rig: Rig, early):
-    client = await rig.exchange(OPENING + early)
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(OPENING + early)
     await backend.say(head(b"HTTP/1.1 403 Forbidden", b"Content-Length: 3") + b"no!")
     response = await client.message()
     assert (response.status, response.body) == (403, b"no!")
@@ -89,8 +86,7 @@ async def test_a_switch_that_nobody_asked_for_becomes_502(rig: Rig, answer):
 
 async def test_a_switch_to_another_protocol_than_asked_for_becomes_502(tmp_path):
     async with scripted(tmp_path) as rig:
-        client = await rig.exchange(OPENING)
-        backend = await rig.accept_head()
+        client, backend = await rig.head_forwarded(OPENING)
         await backend.say(ACCEPTING.replace(b"websocket", b"chat"))
         assert (await client.message()).status == 502
         await backend.gone()
@@ -199,8 +195,7 @@ async def test_the_switch_carries_the_cookie(tmp_path):
 async def test_the_switch_keeps_a_backends_cookie_that_has_the_name_of_ours(tmp_path, early):
     two_cookies = '[[pool.app.sticky]]\nby = "cookie"\nname = "ID"\nsame_site = "none"'
     async with scripted(tmp_path, sticky=two_cookies) as rig:
-        client = await rig.exchange(OPENING + early)
-        backend = await rig.accept_head()
+        client, backend = await rig.head_forwarded(OPENING + early)
         await backend.say(ACCEPTING[:-2] + b"Set-Cookie: ID=theirs\r\n\r\n")
         theirs, *ours = (await client.head()).all("set-cookie")
         assert theirs == b"ID=theirs"
@@ -247,8 +242,7 @@ async def test_a_reset_goes_through_a_tunnel_in_either_direction(tmp_path):
 
 async def test_a_client_that_leaves_before_the_switch_leaves_nothing_behind(tmp_path):
     async with scripted(tmp_path) as rig:
-        client = await rig.exchange(OPENING)
-        backend = await rig.accept_head()
+        client, backend = await rig.head_forwarded(OPENING)
         backend.say_now(ACCEPTING)
         client.reset()
         await backend.gone()
@@ -283,9 +277,7 @@ async def test_a_tcp_listener_passes_bytes_of_any_kind(tmp_path):
 
 async def test_a_backend_may_speak_first_on_a_tcp_listener(tmp_path):
     async with scripted(tmp_path, protocol="tcp") as rig:
-        await rig.origins["s1"].skip_probes()
-        client = await rig.client()
-        backend = await rig.accept(talks=False)
+        client, backend = await silent_tcp_tunnel(rig)
         await backend.pass_to(client, b"220 welcome\r\n")
 
 

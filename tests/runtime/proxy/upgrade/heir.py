@@ -6,8 +6,9 @@ from contextlib import asynccontextmanager
 from meshlb.config.loader import load
 from meshlb.proxy.upgrade import handover
 from tests.runtime.proxy.rig import Rig, started
+from tests.runtime.proxy.sticky import BY_HEADER
 
-BY_HEADER = '[[pool.app.sticky]]\nby = "header"\nname = "X-Key"\nttl = "4s"'
+BY_HEADER_4S = BY_HEADER + '\nttl = "4s"'
 
 
 @asynccontextmanager

@@ -15,9 +15,10 @@ from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTED
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import DictTable, Rig, eventually, scripted
+from tests.runtime.proxy.sticky import KEYED
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
-from tests.runtime.proxy.upgrade.heir import BY_HEADER, heir_of, move
+from tests.runtime.proxy.upgrade.heir import BY_HEADER_4S, heir_of, move
 from tests.runtime.proxy.wire import Wire
 
 
@@ -52,8 +53,7 @@ async def test_a_head_that_is_split_by_the_move_at_any_byte_is_one_head(rig: Rig
         assert move(rig, heir) == len(clients)
         recorder = heir.record()
         for at, client in enumerate(clients, start=1):
-            await client.say(request[at:])
-            assert (await client.message()).status == 200
+            assert (await client.response_to(request[at:])).status == 200
         assert len(recorder.requests) == len(clients)
 
 
@@ -146,8 +146,8 @@ async def test_messages_of_a_quiet_tunnel_go_on_in_both_directions(tmp_path):
 
 
 async def test_a_tunnel_keeps_its_pin_alive_in_the_other_plane(tmp_path, unhurried):
-    async with scripted(tmp_path, sticky=BY_HEADER) as rig:
-        client, backend = await tunnel(rig, b"X-Key: k")
+    async with scripted(tmp_path, sticky=BY_HEADER_4S) as rig:
+        client, backend = await tunnel(rig, KEYED)
         async with heir_of(rig) as heir:
             assert move(rig, heir) == 1
             rig.table.touched.clear()
@@ -191,9 +191,9 @@ async def test_connections_of_removed_listeners_and_backends_are_closed_or_only_
 
 
 async def test_a_claim_that_is_open_at_the_pause_is_made_again_if_the_upgrade_fails(tmp_path):
-    async with scripted(tmp_path, sticky=BY_HEADER) as rig:
+    async with scripted(tmp_path, sticky=BY_HEADER_4S) as rig:
         rig.table.answers = closed = trio.Event()
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         await eventually(lambda: bool(rig.table.claims))
         handover.pause(rig.plane)
         reopened = DictTable()
@@ -243,8 +243,7 @@ async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path
         client = await site.client(rig)
         await client.say(OPENING)
         backend = await rig.accept_request()
-        await backend.say(ACCEPTING)
-        await client.head()
+        await backend.accept_upgrade(client, ACCEPTING)
         async with heir_of(rig) as heir:
             assert move(rig, heir) == 0
             await client.pass_to(backend, b"last")

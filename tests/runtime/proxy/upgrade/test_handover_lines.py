@@ -37,8 +37,7 @@ async def connected(tmp_path: Path, idle: int) -> AsyncIterator[tuple[Rig, Rig, 
 async def all_answered(heir: Rig, clients: list[Wire]) -> None:
     for client in clients:
         await client.say(get())
-        backend = await heir.accept()
-        await backend.message()
+        backend = await heir.accept_request()
         await backend.answer(client, b"heir")
         await backend.close()
 

@@ -10,12 +10,12 @@ from meshlb.model import BackendState
 from meshlb.upstream.connections.connector import ATTEMPTS_MAX, ENDPOINT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, reused, running, scripted
-from tests.runtime.proxy.sticky import BY_HEADER
+from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER, KEYED
 from tests.runtime.proxy.wire import Message, Origin, Wire
 from tests.unit.upstream.discovery.resolvers import FakeResolver
 
 
-async def answered(rig: Rig, request: bytes, *responses: bytes) -> tuple[Wire, Wire]:
+async def backend_has_sent(rig: Rig, request: bytes, *responses: bytes) -> tuple[Wire, Wire]:
     """A new client whose `request` is at the backend, which has said `responses`."""
     client, backend = await rig.asked(request)
     await backend.say(*responses)
@@ -41,7 +41,7 @@ def is_own_answer(answer: Message, status: int) -> bool:
 )
 @pytest.mark.parametrize("how", ["closes", "resets"])
 async def test_a_truncated_response_is_passed_on_as_truncated(rig: Rig, response, how):
-    client, backend = await answered(rig, get(), response)
+    client, backend = await backend_has_sent(rig, get(), response)
     await client.hear(response)
     if how == "closes":
         await backend.close()
@@ -55,7 +55,7 @@ async def test_a_reset_within_a_body_without_a_stated_end_is_a_reset_for_the_cli
     rig: Rig, version
 ):
     start = head(b"HTTP/1.1 200 OK")
-    client, backend = await answered(rig, get(version=version), start + b"part")
+    client, backend = await backend_has_sent(rig, get(version=version), start + b"part")
     await client.until(b"part" if version == b"1.0" else b"part\r\n")
     backend.reset()
     assert await client.broken() == b""
@@ -63,7 +63,7 @@ async def test_a_reset_within_a_body_without_a_stated_end_is_a_reset_for_the_cli
 
 async def test_a_truncated_chunked_body_is_a_reset_for_an_http10_client(rig: Rig):
     truncated = ok_chunked(b"part").removesuffix(chunked())
-    client, backend = await answered(rig, get(version=b"1.0"), truncated)
+    client, backend = await backend_has_sent(rig, get(version=b"1.0"), truncated)
     await client.until(b"part")
     await backend.close()
     assert await client.broken() == b""
@@ -71,7 +71,7 @@ async def test_a_truncated_chunked_body_is_a_reset_for_an_http10_client(rig: Rig
 
 async def test_nonsense_within_a_chunked_body_ends_the_response(rig: Rig):
     start = head(b"HTTP/1.1 200 OK", b"Transfer-Encoding: chunked") + b"4\r\npart\r\n"
-    client, backend = await answered(rig, get(), start)
+    client, backend = await backend_has_sent(rig, get(), start)
     await client.hear(start)
     await backend.say(b"zz\r\n" + ok(b"evil"))
     await client.ended()
@@ -81,7 +81,7 @@ async def test_nonsense_within_a_chunked_body_ends_the_response(rig: Rig):
 @pytest.mark.parametrize("version", [b"1.0", b"1.1"])
 async def test_nonsense_that_comes_with_the_head_of_a_chunked_body_becomes_502(rig: Rig, version):
     response = ok_chunked(b"good").replace(b"4\r\n", b"x\r\n")
-    client, _ = await answered(rig, get(version=version), response)
+    client, _ = await backend_has_sent(rig, get(version=version), response)
     assert is_own_answer(await client.message(), 502)
     assert rig.tally.answered[2] == 0
 
@@ -105,7 +105,7 @@ async def test_nonsense_that_comes_with_the_head_of_a_chunked_body_becomes_502(r
 )
 @pytest.mark.parametrize("how", ["closes", "resets"])
 async def test_a_malformed_response_becomes_502(rig: Rig, response, how):
-    client, backend = await answered(rig, post(b"body"), response)
+    client, backend = await backend_has_sent(rig, post(b"body"), response)
     if how == "closes":
         await backend.fin()
     else:
@@ -116,7 +116,7 @@ async def test_a_malformed_response_becomes_502(rig: Rig, response, how):
 
 
 async def test_an_endless_response_head_becomes_502(rig: Rig):
-    client, backend = await answered(rig, get())
+    client, backend = await backend_has_sent(rig, get())
     with pytest.raises(trio.BrokenResourceError):
         await backend.say(b"HTTP/1.1 200 OK\r\nX: ", b"y" * 20_000_000)
     assert is_own_answer(await client.message(), 502)
@@ -124,7 +124,7 @@ async def test_an_endless_response_head_becomes_502(rig: Rig):
 
 async def test_a_silent_backend_becomes_504(tmp_path):
     async with scripted(tmp_path, pool='response_timeout = "100ms"') as rig:
-        client, backend = await answered(rig, get())
+        client, backend = await backend_has_sent(rig, get())
         assert is_own_answer(await client.message(), 504)
         await backend.gone()
 
@@ -132,7 +132,7 @@ async def test_a_silent_backend_becomes_504(tmp_path):
 async def test_a_backend_that_answers_in_time_may_take_longer_for_the_body(tmp_path, unhurried):
     async with scripted(tmp_path, pool='response_timeout = "100ms"') as rig:
         response = ok(b"slowly")
-        client, backend = await answered(rig, get(), response[:-5])
+        client, backend = await backend_has_sent(rig, get(), response[:-5])
         await client.exactly(len(response) - 5)
         await client.silent(0.3)
         await backend.say(response[-5:])
@@ -175,13 +175,13 @@ async def test_a_backend_that_accepts_late_gets_the_request_whole(tmp_path, unhu
 
 async def test_a_pinned_key_moves_by_a_claim_when_its_backend_refuses(tmp_path, unhurried):
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         first = await rig.accept_request("s1")
         await first.answer(client)
         rig.origins["s1"].close()
         await rig.settled(clients=1, descriptors=1)
         for _ in range(2):
-            await client.say(get(b"/", b"X-Key: k", b"Connection: keep-alive"))
+            await client.say(get(b"/", KEYED, b"Connection: keep-alive"))
             backend = rig.origins["s2"].wires[-1] if rig.origins["s2"].wires else None
             backend = backend or await rig.accept("s2")
             await backend.message()
@@ -202,25 +202,25 @@ async def test_when_all_refuse_the_client_gets_502_once_and_later_service_again(
         await client.ended()
 
 
-@pytest.mark.parametrize("sticky", ["", BY_HEADER, '[[pool.app.sticky]]\nby = "cookie"'])
+@pytest.mark.parametrize("sticky", ["", BY_HEADER, BY_COOKIE])
 async def test_no_backend_at_all_becomes_503_with_retry_after(tmp_path, sticky):
     async with scripted(tmp_path, sticky=sticky) as rig:
         rig.backend().set_admin_state(BackendState.MAINTENANCE)
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         answer = await client.message()
         assert is_own_answer(answer, 503)
         assert int(answer["retry-after"]) > 0
         await client.ended()
 
 
-@pytest.mark.parametrize("sticky", [BY_HEADER, '[[pool.app.sticky]]\nby = "cookie"'])
+@pytest.mark.parametrize("sticky", [BY_HEADER, BY_COOKIE])
 async def test_a_new_session_that_a_minority_may_not_begin_gets_503_with_retry_after(
     tmp_path, sticky
 ):
     async with scripted(tmp_path, sticky=sticky) as rig:
         rig.table.refuses = True
         with capture_logs() as logs:
-            client = await rig.exchange(get(b"/", b"X-Key: k"))
+            client = await rig.exchange(get(b"/", KEYED))
             answer = await client.message()
         assert is_own_answer(answer, 503)
         assert int(answer["retry-after"]) > 0
@@ -229,17 +229,17 @@ async def test_a_new_session_that_a_minority_may_not_begin_gets_503_with_retry_a
         assert not rig.origins["s1"].wires
 
 
-@pytest.mark.parametrize("sticky", [BY_HEADER, '[[pool.app.sticky]]\nby = "cookie"'])
+@pytest.mark.parametrize("sticky", [BY_HEADER, BY_COOKIE])
 async def test_an_existing_session_goes_on_where_no_new_one_may_begin(tmp_path, sticky):
     async with scripted(tmp_path, sticky=sticky) as rig:
-        client, backend = await answered(rig, get(b"/", b"X-Key: k"), ok())
+        client, backend = await backend_has_sent(rig, get(b"/", KEYED), ok())
         fields = dict((await client.message()).fields)
         cookie = fields.get(b"set-cookie", b"").split(b";")[0]
         rig.table.refuses = True
         for forget in (False, True):
             if forget and cookie:  # the client brings back what the table has lost
                 rig.table.pins.clear()
-            await client.ask(backend, get(b"/", b"X-Key: k", b"Cookie: " + cookie))
+            await client.ask(backend, get(b"/", KEYED, b"Cookie: " + cookie))
             await backend.answer(client)
 
 
@@ -248,8 +248,7 @@ async def test_a_repeatable_request_survives_that_the_backend_closed_a_reused_co
     rig: Rig, method
 ):
     client, first = await reused(rig)
-    await client.say(head(method + b" /again HTTP/1.1", b"Host: shop"))
-    await first.message()
+    await client.ask(first, head(method + b" /again HTTP/1.1", b"Host: shop"))
     await first.close()
     second = await rig.accept()
     assert (await second.message()).line == method + b" /again HTTP/1.1"
@@ -271,8 +270,7 @@ async def test_a_retry_after_a_failed_write_keeps_the_clients_connection(rig: Ri
 
 async def test_a_request_is_not_repeated_twice(rig: Rig):
     client, first = await reused(rig)
-    await client.say(get(b"/again"))
-    await first.message()
+    await client.ask(first, get(b"/again"))
     await first.close()
     second = await rig.accept_request()
     await second.close()
@@ -283,8 +281,7 @@ async def test_a_request_is_not_repeated_twice(rig: Rig):
 @pytest.mark.parametrize("response", [b"HTTP/1.1 200 O", b"nonsense\r\n\r\n"])
 async def test_a_request_that_got_a_part_of_an_answer_is_not_repeated(rig: Rig, response):
     client, first = await reused(rig)
-    await client.say(get(b"/again"))
-    await first.message()
+    await client.ask(first, get(b"/again"))
     await first.say(response)
     await first.close()
     assert is_own_answer(await client.message(), 502)
@@ -293,8 +290,7 @@ async def test_a_request_that_got_a_part_of_an_answer_is_not_repeated(rig: Rig, 
 
 async def test_a_post_whose_reused_connection_breaks_is_not_repeated(rig: Rig):
     client, first = await reused(rig)
-    await client.say(post(b"order"))
-    await first.message()
+    await client.ask(first, post(b"order"))
     await first.close()
     assert is_own_answer(await client.message(), 502)
     await rig.origins["s1"].nobody()
@@ -331,7 +327,7 @@ async def test_a_backend_that_closes_while_it_is_sent_to_may_still_answer(rig: R
 
 
 async def test_a_failure_of_one_exchange_leaves_the_others_alone(rig: Rig):
-    pairs = [await answered(rig, get(b"/%d" % n)) for n in range(6)]
+    pairs = [await backend_has_sent(rig, get(b"/%d" % n)) for n in range(6)]
     for client, backend in pairs[::2]:
         backend.reset()
         assert is_own_answer(await client.message(), 502)
@@ -344,7 +340,7 @@ async def test_a_failure_of_one_exchange_leaves_the_others_alone(rig: Rig):
 async def test_the_log_says_why_a_request_came_to_nothing_and_repeats_it_a_minute_later(rig: Rig):
     with capture_logs() as logged:
         for _ in range(2):
-            client, _ = await answered(rig, get(), b"HTTP/1.1 200 OK\r\nX y: 1\r\n\r\n")
+            client, _ = await backend_has_sent(rig, get(), b"HTTP/1.1 200 OK\r\nX y: 1\r\n\r\n")
             assert (await client.message()).status == 502
         client = await rig.exchange(get().replace(b"Host: shop", b"Host : shop"))
         assert (await client.message()).status == 400

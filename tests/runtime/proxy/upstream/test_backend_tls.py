@@ -5,7 +5,6 @@ import ssl
 import pytest
 import trio
 
-from meshlb.config.loader import load
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.net.tls.to_backends import ClientTls
 from tests.runtime.proxy.http2_end import Http2End
@@ -13,14 +12,13 @@ from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.tls import NAME, VERSIONS, TlsSite
 from tests.runtime.proxy.upstream.tls_backends import Farm, backend_context, farm, pool
-from tests.runtime.proxy.wire import RESET_ON_CLOSE, Wire
+from tests.runtime.proxy.wire import Wire
 from tests.tasks import running_tasks
 
 
 async def exchange(rig: Rig, backends: Farm, *fields: bytes) -> None:
     client = await rig.exchange(get())
-    backend = await backends.accept()
-    await backend.message()
+    backend = await backends.accept_request()
     await backend.answer(client, b"hello", *fields)
     client.stream.socket.close()
 
@@ -46,8 +44,7 @@ async def test_a_connection_to_a_backend_is_secured_and_kept(tmp_path, site, ver
 async def test_a_backend_is_not_trusted_by_an_authority_that_has_left_its_file(tmp_path, site):
     async with farm(tmp_path, site) as (rig, backends):
         client = await rig.exchange(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         await backend.answer(client)
         await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
         await rig.reload()
@@ -56,8 +53,7 @@ async def test_a_backend_is_not_trusted_by_an_authority_that_has_left_its_file(t
         site.authority.ca.write_bytes(TlsSite(tmp_path / "other").authority.ca.read_bytes())
         await rig.reload()
         await rig.settled(clients=1, descriptors=1)
-        await client.say(get())
-        assert (await client.message()).status == 503
+        assert (await client.response_to(get())).status == 503
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -67,8 +63,7 @@ async def test_the_next_connection_resumes_the_session(tmp_path, site, version):
         backends,
     ):
         first = await rig.exchange(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         await backend.say(ok(b"one")[:-1])
         await first.head()
         before = len(backends.resumed)
@@ -174,8 +169,7 @@ async def test_probes_ask_by_tls(tmp_path, site):
 async def test_a_truncated_response_without_a_length_does_not_look_complete(tmp_path, site):
     async with farm(tmp_path, site) as (rig, backends):
         client = await rig.exchange(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         await backend.say(head(b"HTTP/1.1 200 OK"), b"a part")
         backend.stream.socket.close()
         await client.broken()
@@ -184,8 +178,7 @@ async def test_a_truncated_response_without_a_length_does_not_look_complete(tmp_
 async def test_a_response_that_ends_with_close_notify_is_complete(tmp_path, site):
     async with farm(tmp_path, site) as (rig, backends):
         client = await rig.exchange(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         await backend.say(head(b"HTTP/1.1 200 OK"), b"all of it")
         await backend.stream.aclose()
         assert (await client.message()).body == b"all of it"
@@ -197,10 +190,9 @@ async def test_a_backend_that_goes_in_the_handshake_costs_a_502(tmp_path, site, 
 
         async def go(raw: Wire) -> None:
             if resets:
-                raw.stream.socket.setsockopt(
-                    trio.socket.SOL_SOCKET, trio.socket.SO_LINGER, RESET_ON_CLOSE
-                )
-            raw.stream.socket.close()
+                raw.reset()
+            else:
+                raw.close_now()
 
         backends.greet = go
         assert (await rig.response_to(get())).status == 502
@@ -240,14 +232,11 @@ async def test_a_tunnel_of_tls_on_both_sides_half_closes(tmp_path, site):
 
 
 async def test_connections_opened_in_plain_text_are_not_used_by_tls(rig: Rig, tmp_path, site):
-    client, backend = await rig.asked()
-    await backend.answer(client, b"plain")
+    _, backend = await rig.answered(get(), b"plain")
     await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
-    path = tmp_path / "rig.toml"
-    path.write_text(path.read_text().replace("[pool.app]", f"[pool.app]\n{pool(site)}"))
     backends = Farm(rig, backend_context(site.files))
     async with running_tasks(backends.run):
-        await rig.plane.apply(load(path))
+        await rig.reload(("[pool.app]", f"[pool.app]\n{pool(site)}"))
         await backend.ended()
         await exchange(rig, backends)
 

@@ -5,8 +5,7 @@ import pytest
 from meshlb.core.pins.pin import Pin
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import scripted
-
-STICKY = '[[pool.app.sticky]]\nby = "cookie"'
+from tests.runtime.proxy.sticky import BY_COOKIE
 
 
 @pytest.mark.parametrize("is_known", [True, False])
@@ -14,7 +13,7 @@ async def test_a_client_leaves_the_backup_as_soon_as_its_backend_is_back(
     tmp_path, is_known, unhurried
 ):
     own = {"s2": "backup = true\nsticky = false"}
-    async with scripted(tmp_path, "s1", "s2", sticky=STICKY, own=own) as rig:
+    async with scripted(tmp_path, "s1", "s2", sticky=BY_COOKIE, own=own) as rig:
         client = await rig.exchange(get())
         backend = await rig.accept_request("s1")
         await backend.say(ok(b"s1", b"Connection: close"))

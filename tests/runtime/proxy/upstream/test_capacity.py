@@ -7,6 +7,7 @@ from meshlb.model import BackendState
 from tests.runtime.proxy.http2_end import accepted, before_http2, client_of
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tunnels.opening import tunnel
 
 ONE = "max_connections = 1\nqueue_timeout = "
@@ -37,8 +38,7 @@ async def test_a_request_that_waits_too_long_behind_a_tunnel_gets_503(tmp_path):
 
 
 async def test_a_known_session_waits_at_its_backend(tmp_path):
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, pool=f'{ONE}"1m"', sticky=sticky) as rig:
+    async with scripted(tmp_path, pool=f'{ONE}"1m"', sticky=BY_COOKIE) as rig:
         client, backend = await rig.asked(get())
         await backend.say(ok())
         cookie = (await client.message())["Set-Cookie"].partition(b";")[0]
@@ -62,14 +62,12 @@ async def test_a_new_session_goes_to_a_backend_with_room(tmp_path):
 
 @pytest.mark.parametrize("state", ["down", "maintenance"])
 async def test_nobody_waits_for_a_backend_that_takes_nothing_any_more(tmp_path, state):
-    sticky = '[[pool.app.sticky]]\nby = "cookie"'
-    async with scripted(tmp_path, "s1", "s2", pool=f'{ONE}"1m"', sticky=sticky) as rig:
+    async with scripted(tmp_path, "s1", "s2", pool=f'{ONE}"1m"', sticky=BY_COOKIE) as rig:
         client, backend = await rig.asked(get())
         await backend.say(ok())
         cookie = (await client.message())["Set-Cookie"].partition(b";")[0]
         asked = get(b"/", b"Cookie: " + cookie)
-        await client.say(asked)
-        await backend.message()
+        await client.ask(backend, asked)
         others = [await rig.exchange(asked) for _ in range(2)]
         await eventually(lambda: len(rig.backend().capacity.waiting) == 2)
         if state == "down":
@@ -82,7 +80,7 @@ async def test_nobody_waits_for_a_backend_that_takes_nothing_any_more(tmp_path, 
         await backend.answer(client, b"s1")
 
 
-@pytest.mark.parametrize("sticky", ["", '[[pool.app.sticky]]\nby = "cookie"'])
+@pytest.mark.parametrize("sticky", ["", BY_COOKIE])
 async def test_a_client_without_a_session_goes_to_the_first_backend_with_room(tmp_path, sticky):
     async with scripted(tmp_path, "s1", "s2", pool=f'{ONE}"1m"', sticky=sticky) as rig:
         first = [await rig.exchange(get()) for _ in range(2)]

@@ -5,6 +5,7 @@ import trio
 
 from tests.runtime.proxy.messages import get, head, ok, post
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.sticky import BY_COOKIE
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING
 from tests.runtime.proxy.wire import Wire
 
@@ -59,8 +60,7 @@ async def test_so_is_one_by_which_a_client_has_logged_in_without_a_challenge(rig
 
 async def test_a_login_that_is_said_again_on_another_connection_counts_there_too(rig: Rig):
     login = get(b"/", b"Authorization: Negotiate YIIG")
-    client, backend = await rig.asked(login)
-    await backend.answer(client, b"", b"Connection: close")
+    client, _ = await rig.answered(login, b"", b"Connection: close")
     await client.say(login)
     backend = await rig.accept_request()
     await backend.answer(client)
@@ -73,7 +73,7 @@ async def test_clients_that_log_in_with_each_request_share_connections(rig: Rig,
     await rig.settled(clients=1, idle_upstreams=1, descriptors=2)
 
 
-@pytest.mark.parametrize("sticky", ["", '[[pool.app.sticky]]\nby = "cookie"'])
+@pytest.mark.parametrize("sticky", ["", BY_COOKIE])
 async def test_a_client_that_is_logging_in_stays_at_its_backend_without_a_cookie(tmp_path, sticky):
     async with scripted(tmp_path, "s1", "s2", "s3", sticky=sticky) as rig:
         client, backend = await rig.asked()
@@ -84,8 +84,7 @@ async def test_a_client_that_is_logging_in_stays_at_its_backend_without_a_cookie
 
 
 async def test_a_websocket_is_opened_by_the_connection_that_is_logged_in(rig: Rig):
-    client = await rig.exchange(OPENING)
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(OPENING)
     await backend.say(asks(b"NTLM"))
     assert "connection" not in await client.message()
     await exchange(client, backend, OPENING, asks(b"NTLM TlRM"))
@@ -124,8 +123,7 @@ async def test_a_login_goes_on_though_each_step_is_answered_before_the_end_of_it
 
 async def test_a_login_whose_backend_breaks_off_within_an_answered_upload_ends(rig: Rig):
     upload = post(bytes(9_000_000), b"Authorization: NTLM TlRM")
-    client = await rig.exchange(upload[:-8_999_000])
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(upload[:-8_999_000])
     await backend.say(asks(b"NTLM TlRM"))
     assert (await client.message()).status == 401
     backend.reset()
@@ -139,8 +137,7 @@ async def test_a_backend_that_breaks_off_before_the_last_piece_of_an_answered_up
     rig: Rig,
 ):
     upload = post(b"body", b"Authorization: NTLM TlRM")
-    client = await rig.exchange(upload[:-1])
-    backend = await rig.accept_head()
+    client, backend = await rig.head_forwarded(upload[:-1])
     await backend.say(asks(b"NTLM TlRM"))
     assert (await client.message()).status == 401
     backend.reset()

@@ -12,6 +12,7 @@ from meshlb.upstream.backend import EndpointState, endpoint_states, set_addresse
 from meshlb.upstream.health.panic import kept_by_panic
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.rig import eventually, scripted
+from tests.tasks import running_tasks
 from tests.unit.upstream.discovery.resolvers import pool_of
 
 CHECK = {"interval": "50ms", "timeout": "1m", "path": "/", "drain_status": "404", "expect": "200"}
@@ -26,7 +27,7 @@ async def test_a_backend_drains_for_as_long_as_it_asks_for_it(host: str) -> None
             await stream.receive_some()
             await stream.send_all(b"HTTP/1.1 %d -\r\n\r\n%d" % (status, status))
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         (server,) = await nursery.start(partial(trio.serve_tcp, respond, 0, host="127.0.0.1"))
         address = f"{host}:{server.socket.getsockname()[1]}"
         pool, upgraded, added = pools = [pool_of([address], **CHECK) for _ in range(3)]
@@ -45,7 +46,6 @@ async def test_a_backend_drains_for_as_long_as_it_asks_for_it(host: str) -> None
             status = answer
             await eventually(lambda state=state: backend.state == state)
             assert backend.takes_new == (state == "up")
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_backend_that_drains_itself_starts_no_panic() -> None:

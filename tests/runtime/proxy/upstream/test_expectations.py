@@ -57,11 +57,10 @@ async def test_a_response_is_compared_with_the_check(
                 await stream.send_all(piece)
                 await trio.sleep(0.01)
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, respond, 0, host="127.0.0.1"))
         address = Address(*listeners[0].socket.getsockname())
         assert await fault_of(address, path="/", **options) == fault
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
@@ -74,7 +73,7 @@ async def test_redis_passes_once_it_is_promoted(tmp_path: Path) -> None:
     leave = {"send": "INFO replication\r\nQUIT\r\n", "expect": "role:master"}
     promote = {"send": "REPLICAOF NO ONE\r\n", "expect_hex": "2b 4f4b"}
     typo = {"send": "AUHT sesame\r\nQUIT\r\n", "expect": "welcome"}
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         nursery.start_soon(
             partial(trio.run_process, command, cwd=tmp_path, stdout=subprocess.DEVNULL)
         )
@@ -89,7 +88,6 @@ async def test_redis_passes_once_it_is_promoted(tmp_path: Path) -> None:
         assert await probe(address, check_for_standbys(HealthSettings.model_validate(check))) == ""
         assert "sesame" not in await fault_of(address, step=[login, typo])
         assert await fault_of(address, step=[login, promote, role]) == ""
-        nursery.cancel_scope.cancel()
 
 
 async def test_a_check_by_udp_needs_a_response() -> None:
@@ -133,7 +131,7 @@ async def test_a_standby_is_told_from_a_server_that_has_stopped(option: dict[str
             status = 200 if role in await stream.receive_some() else 503
             await stream.send_all(b"HTTP/1.1 %d -\r\n\r\n%s" % (status, role))
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         (server,) = await nursery.start(partial(trio.serve_tcp, respond, 0, host="127.0.0.1"))
         address = f"127.0.0.1:{server.socket.getsockname()[1]}"
         pool = pool_of([address], interval="50ms", path="/primary", **option)
@@ -144,7 +142,6 @@ async def test_a_standby_is_told_from_a_server_that_has_stopped(option: dict[str
         await eventually(lambda: not backend.is_standby)
         role = b"primary"
         await eventually(lambda: backend.takes_new)
-        nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("count", [3, 300])

@@ -9,14 +9,16 @@ from contextlib import suppress
 import pytest
 import trio
 from structlog.testing import capture_logs
-from trio.testing import wait_all_tasks_blocked
 
 from meshlb.model import BackendState
-from meshlb.upstream.backend import set_addresses
 from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import eventually, running, scripted
 from tests.runtime.proxy.tunnels.opening import chat, tunnel
+from tests.runtime.proxy.upstream.two_addresses import (
+    resolve_to_two_addresses,
+    two_healthy_addresses,
+)
 from tests.runtime.proxy.wire import Origin
 from tests.tasks import running_tasks
 
@@ -136,17 +138,7 @@ async def test_a_client_whose_connection_is_being_opened_goes_elsewhere(tmp_path
 
 
 async def test_only_the_failing_address_of_a_name_loses_its_connections(tmp_path):
-    first = Origin()
-    async with running(
-        tmp_path, {"s1": f"localhost:{first.port}"}, protocol="tcp", pool=DOWN
-    ) as rig:
-        rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
-        rig.plane.backend_watch.stop()
-        await wait_all_tasks_blocked()  # A look-up may just have finished.
-        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
-        for endpoint in rig.backend().endpoints:
-            endpoint.reason = ""
-            endpoint.set_healthy(True)
+    async with two_healthy_addresses(tmp_path, DOWN) as rig:
         for _ in range(2):
             await rig.exchange(b"x")
         staying, failing = await rig.accept("s1"), await rig.accept("s2")
@@ -154,7 +146,6 @@ async def test_only_the_failing_address_of_a_name_loses_its_connections(tmp_path
         await failing.broken()
         await staying.hear(b"x")
         assert len(rig.plane.tunnels) == 1
-        await rig.leave()
 
 
 async def test_a_backup_loses_connections_and_sessions_when_the_primary_is_back(tmp_path):
@@ -213,9 +204,7 @@ async def test_an_address_is_reported_down_only_after_all_processes_have_left_it
     backends, health = {"s1": f"localhost:{first.port}"}, 'interval = "50ms"'
     async with running(tmp_path, backends, protocol="tcp", pool=DOWN, health=health) as rig:
         rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
-        rig.plane.backend_watch.stop()
-        await wait_all_tasks_blocked()  # A look-up may just have finished.
-        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+        await resolve_to_two_addresses(rig)
         failing = rig.backend().endpoints[1]
         prober, have_left = Prober(rig.plane.pools.values()), trio.Event()
         prober.await_processes = have_left.wait
@@ -261,9 +250,7 @@ async def test_an_address_that_is_cut_off_is_no_last_resort(tmp_path, unhurried)
     backends = {"s1": f"localhost:{first.port}", "s2": spare.port}
     async with running(tmp_path, backends, **BACKUPS | {"pool": DOWN}) as rig:
         rig.origins = {"s1": first, "s2": spare}
-        rig.plane.backend_watch.stop()
-        await wait_all_tasks_blocked()  # A look-up may just have finished.
-        set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+        await resolve_to_two_addresses(rig)
         demoted = rig.backend().endpoints[1]
         demoted.reason = "status 503"
         demoted.set_healthy(False)
@@ -280,9 +267,7 @@ async def test_a_udp_flow_does_not_move_to_an_address_that_is_cut_off(tmp_path):
             server.bind(("127.0.0.1", 0))
         backends = {"s1": f"localhost:{old.getsockname()[1]}", "s2": spare.getsockname()[1]}
         async with running(tmp_path, backends, **options) as rig:
-            rig.plane.backend_watch.stop()
-            await wait_all_tasks_blocked()  # A look-up may just have finished.
-            set_addresses(rig.backend(), [("127.0.0.1", 0), ("127.0.0.2", 0)])
+            await resolve_to_two_addresses(rig)
             demoted, closed = rig.backend().endpoints
             closed.set_healthy(True)
             demoted.set_healthy(False)

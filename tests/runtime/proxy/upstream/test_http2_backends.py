@@ -22,7 +22,7 @@ from meshlb.upstream.connections.http2 import (
 from tests.runtime.proxy.http2_end import Http2End, accepted, before_http2, client_of, status_of
 from tests.runtime.proxy.messages import get, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.opening import ACCEPTING, WEBSOCKET
+from tests.runtime.proxy.tunnels.opening import ACCEPTING, RFC_WEBSOCKET
 from tests.runtime.proxy.wire import SILENCE_S, losing_packets
 
 LARGE = bytes(range(256)) * 80_000
@@ -559,7 +559,7 @@ async def test_a_websocket_has_a_connection_of_its_own_by_http1(rig: Rig):
     await shared.say((await shared.request())[0])
     await client.message()
 
-    await client.say(get(b"/chat", *WEBSOCKET))
+    await client.say(get(b"/chat", *RFC_WEBSOCKET))
     backend = await rig.accept()
     request = await backend.message()
     assert (request.line, request["upgrade"]) == (b"GET /chat HTTP/1.1", b"websocket")
@@ -576,8 +576,7 @@ async def test_a_websocket_has_a_connection_of_its_own_by_http1(rig: Rig):
 
 
 async def test_a_refused_upgrade_leaves_no_connection_by_http1_behind(rig: Rig):
-    client, backend = await rig.asked(get(b"/chat", *WEBSOCKET))
-    await backend.answer(client, b"no")
+    _, backend = await rig.answered(get(b"/chat", *RFC_WEBSOCKET), b"no")
     await backend.ended()
     other = await rig.exchange(get(b"/2"))
     shared = await accepted(rig)

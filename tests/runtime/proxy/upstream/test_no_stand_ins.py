@@ -26,8 +26,7 @@ def keep_pins(rig: Rig) -> None:
 async def test_no_other_backend_stands_in(tmp_path, other):
     pool = f"sticky = [{ROOM}]"
     async with scripted(tmp_path, "s1", "s2", pool=pool, own={"s2": other}) as rig:
-        client, backend = await rig.asked(ANN)
-        await backend.answer(client, b"s1", b"Connection: close")
+        client, _ = await rig.answered(ANN, b"s1", b"Connection: close")
         keep_pins(rig)
         rig.backend("s1").set_healthy(False)
         assert await status(client, ANN) == 503

@@ -22,6 +22,7 @@ from tests.fakes.certificates import Authority
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.wire import Origin
+from tests.tasks import running_tasks
 from tests.unit.upstream.discovery.resolvers import DiscoveredPool
 
 HTTP = HealthSettings.model_validate({"path": "/healthz", "timeout": "1m"})
@@ -195,7 +196,7 @@ async def test_another_port_can_say_how_a_backend_is_by_tls_or_without(tmp_path,
             hosts.append(request.partition(b"Host: ")[2].partition(b"\r\n")[0].decode())
             await wire.send_all(b"HTTP/1.1 %d Said\r\nContent-Length: 0\r\n\r\n" % status)
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         (there,) = await nursery.start(partial(trio.serve_tcp, answer, 0, host="127.0.0.1"))
         port = there.socket.getsockname()[1]
         health = f'path = "/healthz"\nscheme = "{scheme}"\nport = {port}\ninterval = "50ms"'
@@ -204,7 +205,6 @@ async def test_another_port_can_say_how_a_backend_is_by_tls_or_without(tmp_path,
             expected = BackendState.UP if status == 200 else BackendState.DOWN
             assert rig.backend().state is expected
             assert hosts[0] == f"127.0.0.1:{port}"
-        nursery.cancel_scope.cancel()
 
 
 async def test_of_several_addresses_of_a_name_each_is_asked_at_the_other_port_by_itself(tmp_path):
@@ -239,7 +239,7 @@ async def test_one_backend_may_be_asked_by_tls_at_a_port_of_its_own(tmp_path):
             asked.append((await wire.receive_some()).partition(b"\r\n")[0])
             await wire.send_all(ok())
 
-    async with trio.open_nursery() as nursery:
+    async with running_tasks() as nursery:
         (there,) = await nursery.start(partial(trio.serve_tcp, answer, 0, host="127.0.0.1"))
         port = there.socket.getsockname()[1]
         own = {"s2": f'health = {{ scheme = "https", port = {port} }}'}
@@ -253,7 +253,6 @@ async def test_one_backend_may_be_asked_by_tls_at_a_port_of_its_own(tmp_path):
             await rig.plane.accepting.wait()
             assert asked == [b"GET /healthz HTTP/1.1"]
             assert {rig.backend(name).state for name in ("s1", "s2")} == {BackendState.UP}
-        nursery.cancel_scope.cancel()
 
 
 async def test_however_many_backends_hang_another_one_is_probed(tmp_path):
@@ -321,7 +320,7 @@ async def test_probes_begin_in_groups_and_silent_backends_delay_the_next_group_b
             BackendSettings.model_construct(name=f"s{n}", address=address)
             for n in range(BEGINNING_MAX + 1)
         ]
-        async with trio.open_nursery() as nursery:
+        async with running_tasks() as nursery:
             nursery.start_soon(Prober([scene.make(backends=backends, health=HTTP)]).run)
             mock_clock.autojump_threshold = 0.02
             for _ in range(BEGINNING_MAX):
@@ -329,7 +328,6 @@ async def test_probes_begin_in_groups_and_silent_backends_delay_the_next_group_b
             await origin.nobody(BEGINNING_S_MAX / 2)
             with trio.fail_after(5 * BEGINNING_S_MAX):
                 await origin.accept()
-            nursery.cancel_scope.cancel()
 
 
 async def test_refused_clients_take_a_backend_down_long_before_its_rare_probes_would(
@@ -340,5 +338,5 @@ async def test_refused_clients_take_a_backend_down_long_before_its_rare_probes_w
         unhurried.autojump_threshold = 0.002
         with trio.fail_after(5 * RESTART_S_MAX):
             while rig.backend().healthy:
-                await (await rig.exchange(get())).message()
+                await rig.response_to(get())
                 await trio.sleep(1)

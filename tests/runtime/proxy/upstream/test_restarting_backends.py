@@ -11,14 +11,14 @@ from meshlb.model import PoolName
 from tests.runtime.proxy.http2_end import accepted, before_http2
 from tests.runtime.proxy.messages import get, ok, post
 from tests.runtime.proxy.rig import eventually, running, scripted
-from tests.runtime.proxy.sticky import BY_ADDRESS, BY_HEADER, request_waits, stranded_client
-from tests.runtime.proxy.tunnels.opening import WEBSOCKET
+from tests.runtime.proxy.sticky import BY_ADDRESS, BY_HEADER, KEYED, request_waits, stranded_client
+from tests.runtime.proxy.tunnels.opening import RFC_WEBSOCKET
 from tests.runtime.proxy.wire import Origin, Wire
 
 
 @pytest.mark.parametrize(
     "request_",
-    [get(b"/", b"X-Key: k"), post(b"order", b"X-Key: k"), get(b"/", b"X-Key: k", *WEBSOCKET)],
+    [get(b"/", KEYED), post(b"order", KEYED), get(b"/", KEYED, *RFC_WEBSOCKET)],
     ids=["get", "post", "websocket"],
 )
 async def test_a_session_stays_at_a_backend_that_restarts(tmp_path: Path, request_: bytes):
@@ -39,7 +39,7 @@ async def test_all_that_wait_go_on_once_one_of_them_has_got_through(tmp_path: Pa
         clients = [await stranded_client(rig)]
         clients += [await rig.client() for _ in range(30)]
         for client in clients:
-            await client.say(get(b"/", b"X-Key: k"))
+            await client.say(get(b"/", KEYED))
         await request_waits(rig)
         rig.origins["s1"].open()
         for _ in clients:
@@ -97,7 +97,7 @@ async def test_a_request_waits_for_a_backend_with_a_host_name(tmp_path: Path):
     async with running(tmp_path, {"s1": f"localhost:{origin.port}"}, sticky=BY_HEADER) as rig:
         await eventually(lambda: bool(rig.backend().endpoints))
         origin.close()
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         await eventually(lambda: rig.plane.counters.connect_failures > 3)
         origin.open()
         backend = await origin.accept()
@@ -137,7 +137,7 @@ async def test_sessions_leave_a_backend_that_stays_away_and_only_the_first_one_w
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
         client, counters = await stranded_client(rig), rig.plane.counters
         (at_s1,) = rig.table.pins.values()
-        await client.say(get(b"/", b"X-Key: k"))
+        await client.say(get(b"/", KEYED))
         await (await rig.accept_request("s2")).answer(client, b"", b"Connection: close")
         tries = counters.connect_failures
         assert tries > 10
@@ -152,9 +152,9 @@ async def test_sessions_leave_a_backend_that_stays_away_and_only_the_first_one_w
 async def test_sessions_leave_a_backend_that_health_checks_have_found_down(tmp_path: Path):
     health = 'interval = "50ms"\ntimeout = "1s"\nfall = 2'
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER, health=health) as rig:
-        client = await rig.exchange(get(b"/", b"X-Key: k"))
+        client = await rig.exchange(get(b"/", KEYED))
         await (await rig.accept_request("s1")).answer(client)
         rig.origins["s1"].close()
-        await client.say(get(b"/", b"X-Key: k"))
+        await client.say(get(b"/", KEYED))
         await (await rig.accept_request("s2")).answer(client)
         assert not rig.backend("s1").healthy

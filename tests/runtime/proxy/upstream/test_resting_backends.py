@@ -1,7 +1,6 @@
 """Tunnels at rest: what they keep, what wakes them, and that nobody notices."""
 
 import gc
-import socket
 
 import pytest
 import trio
@@ -11,6 +10,7 @@ from structlog.testing import capture_logs
 from meshlb.tunnel.tunnel import Tunnel, TunnelEnd
 from tests.runtime.proxy.rig import eventually
 from tests.runtime.proxy.tunnels.rig import TunnelRig, running
+from tests.runtime.proxy.wire import reset
 
 
 def is_at_rest(tunnel: Tunnel) -> bool:
@@ -115,10 +115,7 @@ async def test_a_resting_tunnel_ends_with_either_side_and_leaves_nothing(ending)
         gc.disable()
         try:
             if ending == "reset":
-                client.socket.setsockopt(
-                    socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\x00\x00\x00\x00\x00\x00\x00"
-                )
-                client.socket.close()
+                reset(client.socket)
                 with pytest.raises(trio.BrokenResourceError):
                     await backend.receive_some()
             else:

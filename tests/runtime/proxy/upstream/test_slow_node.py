@@ -9,7 +9,7 @@ from trio.testing import MockClock
 from tests.runtime.proxy.http2_end import accepted, before_http2
 from tests.runtime.proxy.messages import get, ok
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.sticky import BY_HEADER, request_waits, stranded_client
+from tests.runtime.proxy.sticky import BY_HEADER, KEYED, request_waits, stranded_client
 
 
 async def test_sessions_stay_at_a_backend_that_came_back_while_the_node_stood_still(
@@ -18,7 +18,7 @@ async def test_sessions_stay_at_a_backend_that_came_back_while_the_node_stood_st
     async with scripted(tmp_path, "s1", "s2", sticky=BY_HEADER) as rig:
         clients = [await stranded_client(rig), *[await rig.client() for _ in range(10)]]
         for client in clients:
-            await client.say(get(b"/", b"X-Key: k"))
+            await client.say(get(b"/", KEYED))
         await request_waits(rig)
         rig.origins["s1"].open()
         unhurried.jump(20.0)

@@ -60,6 +60,12 @@ class Farm:
     async def accept(self) -> Wire:
         return await self.asked.receive()
 
+    async def accept_request(self) -> Wire:
+        """Return the next connection, after reading a request from it."""
+        backend = await self.accept()
+        await backend.message()
+        return backend
+
 
 @asynccontextmanager
 async def farm(
@@ -84,10 +90,8 @@ async def known_over_tls(
     settings = {"sticky": BY_COOKIE, "pool": f"{pool(site)}\n{more}"}
     async with farm(directory, site, context=context, **settings) as (rig, backends):
         client = await rig.exchange(get())
-        backend = await backends.accept()
-        await backend.message()
+        backend = await backends.accept_request()
         session = Known(rig, client, backend, (await backend.answer(client)).cookie)
-        await client.say(session.asks())
-        await backend.message()
+        await client.ask(backend, session.asks())
         await session.answered()
         yield session, backends

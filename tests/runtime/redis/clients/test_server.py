@@ -291,13 +291,11 @@ async def most_publications_in_a_turn(turns: Turns, count: int) -> int:
     async with (
         serving(Hub(turns.post)) as address,
         connected(address) as client,
-        trio.open_nursery() as nursery,
+        running_tasks(turns.count),
     ):
-        nursery.start_soon(turns.count)
         await client.ask("PING")
         await client.stream.send_all(request("PUBLISH", "a", "") * count)
         await client.ask("PING")
-        nursery.cancel_scope.cancel()
     assert turns.publications.total() == count
     return max(turns.publications.values())
 
@@ -326,9 +324,8 @@ async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() ->
     async with (
         serving(hub) as address,
         connected(address) as client,
-        trio.open_nursery() as nursery,
+        running_tasks(turns.count),
     ):
-        nursery.start_soon(turns.count)
         for command in ("SUBSCRIBE", "UNSUBSCRIBE", "SUBSCRIBE"):
             answer = await client.ask(command, *channels)
             assert answer.count(command.lower().encode()) == len(channels)
@@ -336,7 +333,6 @@ async def test_a_client_with_many_subscriptions_lets_others_have_their_turn() ->
         await until(lambda: turns.names.total() == 4 * len(channels))
         await trio.aclose_forcefully(client.stream)
         await until(lambda: turns.names.total() == 5 * len(channels))
-        nursery.cancel_scope.cancel()
     # Several tasks may each have done a part between two turns of the counting one.
     assert max(turns.names.values()) <= len(channels) / 2
 

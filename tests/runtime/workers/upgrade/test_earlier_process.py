@@ -20,7 +20,7 @@ from tests.runtime.proxy.messages import get, head
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, scripted
 from tests.runtime.proxy.tls import TlsSite
 from tests.runtime.proxy.tunnels.opening import ACCEPTING, GOING_AWAY, OPENING
-from tests.runtime.proxy.upgrade.heir import BY_HEADER
+from tests.runtime.proxy.upgrade.heir import BY_HEADER_4S
 from tests.runtime.proxy.wire import Wire
 
 BY_APP_COOKIE = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "SID"\nttl = "4s"'
@@ -50,12 +50,11 @@ async def during_pause(rig: Rig) -> AsyncIterator[ParcelService]:
 async def with_websocket(directory: Path) -> AsyncIterator[tuple[ParcelService, Wire, Wire]]:
     """The node's end of the line, the client and its backend; waits for the process to end."""
     site = TlsSite(directory)
-    async with scripted(directory, listener=site.listener, sticky=BY_HEADER) as rig:
+    async with scripted(directory, listener=site.listener, sticky=BY_HEADER_4S) as rig:
         client = await site.client(rig)
         await client.say(OPENING.replace(b"\r\n\r\n", b"\r\nX-Key: one\r\n\r\n"))
         backend = await rig.accept_request()
-        await backend.say(ACCEPTING)
-        await client.head()
+        await backend.accept_upgrade(client, ACCEPTING)
         node, there = ParcelService.pair()
         with trio.fail_after(PATIENCE_S):
             async with trio.open_nursery() as nursery:
@@ -147,7 +146,7 @@ async def test_a_login_is_delivered_without_a_pin_if_the_next_process_is_too_old
 
 async def test_a_request_during_the_pause_follows_the_pin_that_the_next_process_has(tmp_path):
     site = TlsSite(tmp_path)
-    async with scripted(tmp_path, "s1", "s2", listener=site.listener, sticky=BY_HEADER) as rig:
+    async with scripted(tmp_path, "s1", "s2", listener=site.listener, sticky=BY_HEADER_4S) as rig:
         client = await site.client(rig)
         async with during_pause(rig) as node:
             await client.say(get(b"/", b"X-Key: one"))
