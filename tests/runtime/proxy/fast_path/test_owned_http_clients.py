@@ -1,4 +1,9 @@
-"""C owns a client from `accept` to its end, and Python can take it over at any point between."""
+"""C owns a client from `accept` to its end, and Python can take it over at any point between.
+
+In C a client is a *struct*, and in Python an *object*. A struct's `to_python()` hands the client
+over and returns its object, or None if the client has ended in C. Reading `rig.downstreams` hands
+all clients over.
+"""
 
 import ssl
 from collections.abc import AsyncIterator
@@ -35,6 +40,8 @@ pytestmark = pytest.mark.skipif(not is_compiled(), reason="the native part was n
 
 WITH_AND_WITHOUT_TLS = pytest.mark.parametrize("has_tls", [False, True])
 CLOSE = b"Connection: close"
+EXTENSION_TYPES = [0, 35, 41, 35 << 8]
+"""server_name, session_ticket, pre_shared_key, and session_ticket with its bytes swapped."""
 
 
 @asynccontextmanager
@@ -88,7 +95,8 @@ async def test_python_can_take_over_at_each_moment_of_an_exchange(tmp_path, has_
     async with connected(tmp_path, has_tls) as (rig, client):
 
         def reach(now: int) -> None:
-            assert now != moment or clients_in_c(rig)[0].to_python() in rig.downstreams
+            if now == moment:
+                assert clients_in_c(rig)[0].to_python() in rig.downstreams
 
         reach(0)
         await client.say(post(b"ab")[:-1])
@@ -193,7 +201,8 @@ async def test_a_websocket_waits_for_a_backend_that_accepts_late(tmp_path, is_lo
         with rig.swallowing():
             await client.say(get(b"/", *WEBSOCKET))
             await eventually(lambda: rig.backend().connections == 1)
-            assert not is_looked_for or rig.downstreams
+            if is_looked_for:
+                assert rig.downstreams, "Python has found no client to take over"
         rig.origins["s1"].open()
         backend = await rig.accept_request()
         await backend.accept_upgrade(client, switching())
@@ -226,7 +235,8 @@ async def test_a_websocket_has_the_same_terms_whoever_has_opened_it(tmp_path, ha
         async with connected(tmp_path, has_tls) as (rig, client):
             await client.say(get(b"/", *WEBSOCKET))
             backend = await rig.accept_request()
-            assert not is_looked_for or rig.downstreams
+            if is_looked_for:
+                assert rig.downstreams, "Python has found no client to take over"
             await backend.accept_upgrade(client, switching())
             (tunnel,) = rig.plane.tunnels
             opened.append((tunnel.admission, tunnel.key, tunnel.terms.place, tunnel.terms.idle_s))
@@ -281,7 +291,7 @@ async def test_closing_the_connections_to_a_backend_leaves_idle_clients_in_c(tmp
 
 @given(
     st.sampled_from([0, EXTENSIONS_MAX - 1]),
-    st.lists(st.tuples(st.sampled_from([0, 35, 41, 35 << 8]), st.binary(max_size=3)), max_size=4),
+    st.lists(st.tuples(st.sampled_from(EXTENSION_TYPES), st.binary(max_size=3)), max_size=4),
     st.lists(st.tuples(st.integers(40, 100), st.integers(0, 255)), max_size=2),
     st.integers(0, 400),
 )
