@@ -73,6 +73,7 @@ def network(tmp_path: Path) -> Iterator[NamedNetwork]:
     hashed = bcrypt.hashpw(b"open sesame", bcrypt.gensalt(4)).decode()
     (tmp_path / "users").write_text(f"ali:{hashed}\n")
     with named_network(tmp_path) as network:
+        network.places = MACHINES.copy()
         chats = [Chat(network, ip) for ip in MACHINES]
         yield network
         for chat in chats:
@@ -294,7 +295,6 @@ health = {{ interval = "200ms", fall = 1 }}
 JAVA = """
 import java.net.*;
 import java.net.http.*;
-from tests.peers.harness.named_network import named_network
 
 class Fetch {
     public static void main(String[] words) throws Exception {
