@@ -227,7 +227,7 @@ class TcpClient(ReactorStream):
             except UpstreamError as error:
                 if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
                     raise
-                if decision.has_left_pool and self._is_outdated(pool):
+                if decision.is_shared and self._is_outdated(pool):
                     raise
                 failed.append(pool)
                 if not (decision.has_left_pool or target.open_pools(failed)):
@@ -235,11 +235,11 @@ class TcpClient(ReactorStream):
                 continue
             if not decision.is_shared:
                 return decision, upstream
-            has_moved = decision.has_moved(context.table, context.table_now)
-            if not (has_moved or self._is_rerouted(pool)):
+            is_gone = upstream.backend.is_retired or self._is_rerouted(pool)
+            if not (is_gone or decision.has_moved(context.table, context.table_now)):
                 return decision, upstream
             release(upstream, UNUSED, reusable=False)
-            if upstream.backend.is_retired or self._is_outdated(pool):
+            if is_gone or self._is_outdated(pool):
                 raise SharedKeyError("the room has moved while its client was connecting")
 
     def _is_outdated(self, pool: Pool) -> bool:
