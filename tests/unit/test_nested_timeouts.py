@@ -14,8 +14,11 @@ from meshlb.core.consensus import electorate, leases, proposer, upkeep
 from meshlb.core.membership import majority
 from meshlb.core.membership.timings import PROFILES
 from meshlb.core.pins import backup, claimer, local_pins, primary, replica, slots, unconfirmed
+from meshlb.net.sockets import tcp
 from meshlb.node.config import pushing
 from meshlb.node.upgrade import obstacles, on_request, upgrading
+from meshlb.redis.clients import liveness
+from meshlb.redis.clients import server as redis_server
 from meshlb.redis.transactions import multi_key_commit
 from meshlb.store import disk_queue
 from meshlb.workers import supervisor
@@ -79,6 +82,10 @@ NESTED = {
         primary.MAKING_TIMEOUT_S + replication.ACK_S + TRAVEL_S,
     ),
     "a stream outlasts two keep-alives": (link.SILENCE_S, 2 * link.KEEPALIVE_S),
+    "an idle Redis client outlasts eight lost probes": (
+        redis_server.GONE_S,
+        liveness.KEEPALIVE_S + 8 * tcp.KEEPALIVE_EVERY_S,
+    ),
     "a join outlasts a connect": (initial_sync.DISCOVERY_S_MAX, links.CONNECT_S),
     "a join outlasts a handshake": (initial_sync.LINKS_S_MAX, DIAL_S),
     "a change outlasts a lease and a lost request": (

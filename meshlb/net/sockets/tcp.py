@@ -26,11 +26,12 @@ BACKLOG_CONNECTIONS = 4096
 """The length of the accept queue; the kernel caps it at net.core.somaxconn."""
 
 KEEPALIVE_IDLE_S = 120
-KEEPALIVE_EVERY_S = 15
-KEEPALIVE_PROBES = 4
+KEEPALIVE_EVERY_S = 5
+KEEPALIVE_PROBES = 12
 """After `KEEPALIVE_IDLE_S` of silence the kernel sends a probe every `KEEPALIVE_EVERY_S`, and gives
 up after `KEEPALIVE_PROBES` of them. So the loss of a machine's power is noticed after three
-minutes, and a firewall in between does not drop the connection from its table."""
+minutes, and a firewall in between does not drop the connection from its table. A lost probe is not
+retransmitted, so there are many: a few short outages must not end an idle connection."""
 
 OUT_OF_RESOURCES = frozenset(
     (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL)
