@@ -17,6 +17,8 @@ LEASE_S = 6.0
 
 LINE_SHOWN_CHARACTERS = 2_000
 
+STALLED_CLIENTS_CUT = "upgrade: disconnected stalled Redis clients"
+
 
 class LogReader:
     """Follows the log of one node."""
@@ -50,8 +52,19 @@ class LogReader:
             self._judge.undecided.append(Incident(Harm.WORKER_ENDED, at, at, self._node, text))
         elif level != "info":
             self._judge.events.append((at, f"{self._node} logs: {text[:200]}"))
+        if event == STALLED_CLIENTS_CUT:
+            self._allow_redis_cuts(at)
         self._follow_membership(at, event, fields)
         self._follow_sickness(at, event, fields)
+
+    def _allow_redis_cuts(self, at: float) -> None:
+        """Excuse the streams that an upgrade has cut because they were behind with reading."""
+
+        def allows(incident: Incident) -> bool:
+            return (incident.node, incident.protocol, incident.harm) == cut
+
+        cut = self._node, "Redis", Harm.CUT
+        self._judge.causes.append(Cause("an upgrade cut stalled Redis clients", allows, at - 1, at))
 
     def _follow_sickness(self, at: float, event: str, fields: dict[str, Any]) -> None:
         """Note while the node closes idle Redis connections, as it does if its disk is busy."""
