@@ -162,8 +162,10 @@ def steering(folder: Path) -> str:
 
 def options(folder: Path, commands: set[str]) -> dict[str, set[str]]:
     """What the help of each command names: its options, and those of the commands below it."""
+    # They share a process, in which `run` would keep the later ones from importing rich.
+    ordered = sorted(commands, key=lambda command: (command == "run", command))
     said = subprocess.run(
-        [PYTHON, "-c", HELP, *commands], cwd=folder, capture_output=True, text=True, check=True
+        [PYTHON, "-c", HELP, *ordered], cwd=folder, capture_output=True, text=True, check=True
     ).stdout
     return {
         command: set(re.findall(r"--[a-z][a-z-]+", text))
