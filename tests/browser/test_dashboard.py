@@ -191,7 +191,8 @@ def test_the_dashboard_says_as_of_when_it_is_once_the_node_is_silent(
     node.start()
     wait_until(lambda: accepts(port), "the admin API accepts")
     with Browser(tmp_path) as browser, browser.open(f"http://127.0.0.1:{port}/") as page:
-        page.wait_for(f"{VISIBLE}.includes('Members')")
+        # The link "Members" can show while the page loads, before the node has answered.
+        page.wait_for(f"{VISIBLE}.includes('lb-1 (this node)')")
         node.signal(number)
         page.wait_for(f"{VISIBLE}.includes('This node does not answer')")
         page.wait_for(f"{VISIBLE}.includes('What you see is from')")
