@@ -14,6 +14,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from tests.fakes.certificates import Authority
+from tests.fakes.threaded_tls import threaded_client_context
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Node, replace_in_file
@@ -60,7 +61,7 @@ def test_websockets_follow_their_pin_in_every_process(tmp_path, start_mesh, join
     """An upgrade hands a plain WebSocket over, and leaves one with TLS in the earlier process."""
     authority = Authority(tmp_path)
     files = authority.sign("localhost")
-    trust = ssl.create_default_context(cafile=authority.ca) if has_tls else None
+    trust = threaded_client_context(authority.ca) if has_tls else None
     listener = has_tls * f'tls = {{ cert = "{files.cert}", key = "{files.key}" }}'
     one, two = start_mesh(echo=2, size=2, sticky=[SHARED], workers=workers, listener=listener).nodes
     clients = [join(node, "moves", trust) for node in (one, one, two)]

@@ -5,7 +5,6 @@ import os
 import signal
 import socket
 import ssl
-import struct
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -19,6 +18,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
 
 from tests.fakes.certificates import Authority, Files
+from tests.fakes.threaded_tls import threaded_client_context
 from tests.peers.conftest import StartNode
 from tests.peers.harness.child import PATIENCE_S, wait_until
 from tests.peers.harness.commands import meshlb
@@ -45,13 +45,10 @@ def left(node: Node) -> int:
 def chat(
     site: LastingSite, node: Node, *, source: str = "127.0.0.1", certificate: Files | None = None
 ) -> Iterator[ClientConnection]:
-    context = ssl.create_default_context(cafile=site.ca)
+    context = threaded_client_context(site.ca)
     if certificate is not None:
         context.load_cert_chain(certificate.cert, certificate.key)
     sock = socket.create_connection(node.door, source_address=(source, 0))
-    # The client's thread blocks in a read after the tickets of TLS 1.3, and a close does not wake
-    # it. Without this, a handshake that times out would hang the test instead of failing it.
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 1, 0))
     with connect(
         f"wss://localhost:{node.port}/chat",
         sock=sock,
