@@ -344,7 +344,7 @@ class Pool:
         self._watch_backends()
         if before is not None:
             before.chooser.take_back_turns()
-            before.chooser.is_notified = False
+            before.chooser.is_notified, before.chooser.is_replaced = False, True
             self._dismiss(before.backends.values())
             self._policy.keep_only(self.backends)
 

@@ -77,7 +77,7 @@ class BackendSearch:
             return
         if self._exchange.closed:
             return
-        if pool.has_rooms and self._state.is_rerouted(self._request):
+        if (pool.has_rooms or pool.chooser.is_replaced) and self._state.is_rerouted(self._request):
             self._exchange.start_over(self._request)
         else:
             self._use_version(pool)

@@ -191,6 +191,8 @@ class Exchange(ResponseReceiver):
             state.connector, state.decision = known.connector, known.decision
             state.pinned_to = known.backend.whole.name
             find_connection(self, known.decision, request)
+        elif route.pools[0].chooser.is_replaced and state.is_rerouted(request):
+            self.start_over(request)  # To the old pool, a backend with a new address is gone.
         elif route.split is not None:
             BackendSearch(self, request, client).choose_pool(route.split)
         else:
@@ -198,7 +200,7 @@ class Exchange(ResponseReceiver):
             search.choose_backend(route.pools[0], has_inquired=has_inquired)
 
     def start_over(self, request: RequestHead) -> None:
-        """Admit and route a request again, because its room may have moved while it waited."""
+        """Admit and route a request again, after a reload or a move of its room."""
         RequestAdmission(self, receiver=self).change_route(self.state.find_route(request), request)
 
     def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:

@@ -18,7 +18,7 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import admission_of
+from meshlb.proxy.admission.client_guards import Admission, admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
@@ -61,7 +61,7 @@ class ProtocolChoice:
             settings.proxy_protocol or settings.sni or tls or self._context.gate.checks_address
         )
         context = self._context
-        self._tcp_plan = plan = TcpPlan(context, self._retry)
+        self._tcp_plan = plan = TcpPlan(context, self._retry, self._find_target)
         suits_tcp_plan = (
             self._reactor.fast_path is not None
             and settings.protocol == "tcp"
@@ -236,6 +236,14 @@ class ProtocolChoice:
 
     def _retry(self, sock: SocketChannel, client: str, failed: FailedAttempt) -> None:
         self._start_tunnel(sock, client, None, failed.pool, NO_HELLO, failed)
+
+    def _find_target(self, admission: Admission) -> Pool | Split[Pool] | None:
+        """Return where the current settings send the tunnel of a client; None if they refuse it."""
+        if not self._context.gate.guards.admit_connection(admission):
+            return None
+        if admission.target and (passed := self._pools.passed_through(admission.target)):
+            return passed
+        return None if self._context.settings.speaks_http else self._pools.target
 
     def _refuse(
         self, sock: socket.socket, client: str, ends: AddressPair | None, error: DownstreamError

@@ -7,6 +7,7 @@ If compiled, the C code makes the first attempt to connect (`tcp_plan`); all oth
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
+from typing import Final
 
 import trio
 
@@ -31,6 +32,14 @@ from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
 from meshlb.upstream.outcome import UNUSED
 from meshlb.upstream.pool import Pool
+
+RELOADS_MAX: Final = 3
+"""How often a connecting client starts over after a reload; then it is disconnected.
+
+Frequent reloads would otherwise keep a client waiting for ever at a backend that does not answer.
+"""
+
+_OUTDATED: Final = "the settings changed while the client was connecting"
 
 
 class TcpClient(ReactorStream):
@@ -165,7 +174,7 @@ class TcpClient(ReactorStream):
     async def _connect(self) -> None:
         context = self._context
         try:
-            decision, upstream = await self._reach_target()
+            decision, upstream = await self._reach_current_target()
         except UpstreamError as error:
             context.listener_counters.unserved += 1
             self._failure = error.outcome
@@ -210,16 +219,37 @@ class TcpClient(ReactorStream):
             tried=tuple(name for name, _ in groupby(tried)) if self._failed else (),
         )
 
+    async def _reach_current_target(self) -> tuple[Decision[Backend], Upstream]:
+        """Connect to a backend; if that fails after a reload, start over with the new settings."""
+        for _ in range(RELOADS_MAX):
+            try:
+                return await self._reach_target()
+            except UpstreamError as error:
+                target = self._plan.find_target(self._admission)
+                if (
+                    target is None
+                    or target is self._target
+                    or error.outcome is Reason.QUEUE_TIMEOUT
+                ):
+                    raise
+                self._target = target
+        return await self._reach_target()
+
     async def _reach_target(self) -> tuple[Decision[Backend], Upstream]:
         """Connect to a backend; try again if a pool of a split fails, or if the room has moved.
 
-        After a reload, `_target` may lack the room's new place, and choosing with it would move the
-        room again. So a room's client is disconnected then, and follows when it reconnects.
+        After a reload, `_target` may lack the right place for a session, and choosing with it would
+        move the session. So this raises instead, and the caller starts over.
         """
         context, target, failed = self._context, self._target, list[Pool]()
         while True:
             if (pool := self._pool) is None or self._decision is None:
                 pool = self._pool = await agreed_pool(context, target, self._client, failed)
+                if (
+                    pool.chooser.is_replaced
+                    and self._plan.find_target(self._admission) is not target
+                ):
+                    raise UpstreamError(503, _OUTDATED, outcome=Reason.NO_BACKEND)
             self._failed.clear()
             decision, self._decision = self._decision or await self._route(pool), None
             try:
@@ -227,30 +257,27 @@ class TcpClient(ReactorStream):
             except UpstreamError as error:
                 if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
                     raise
-                if decision.is_shared and self._is_outdated(pool):
-                    raise
                 failed.append(pool)
-                if not (decision.has_left_pool or target.open_pools(failed)):
+                if self._is_outdated(pool) or not (
+                    decision.has_left_pool or target.open_pools(failed)
+                ):
                     raise
                 continue
             if not decision.is_shared:
                 return decision, upstream
-            is_gone = upstream.backend.is_retired or self._is_rerouted(pool)
-            if not (is_gone or decision.has_moved(context.table, context.table_now)):
+            is_outdated = self._is_outdated(pool)
+            has_moved = decision.has_moved(context.table, context.table_now)
+            if not (is_outdated or has_moved or upstream.backend.is_retired):
                 return decision, upstream
             release(upstream, UNUSED, reusable=False)
-            if is_gone or self._is_outdated(pool):
-                raise SharedKeyError("the room has moved while its client was connecting")
+            if is_outdated:
+                raise SharedKeyError(_OUTDATED)
 
     def _is_outdated(self, pool: Pool) -> bool:
-        """Return whether a reload has changed the listener or `pool` since the client arrived."""
-        return self._asked_at <= self._context.gate.judged_at or not pool.chooser.is_notified
-
-    def _is_rerouted(self, pool: Pool) -> bool:
-        """Return whether such a reload sends the client to other pools."""
-        guards = self._context.gate.guards
-        pools = guards.pools_for(self._admission) if self._is_outdated(pool) else ()
-        return bool(pools) and pool.name not in pools
+        """Return whether a reload has replaced `pool` or `_target`."""
+        return (
+            pool.chooser.is_replaced or self._plan.find_target(self._admission) is not self._target
+        )
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
         table = self._context.table

@@ -15,6 +15,7 @@ import trio
 
 from meshlb.bounded import cache
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine
 from meshlb.model import KeySource, SessionKey
 from meshlb.native import c_struct
@@ -146,17 +147,31 @@ class TcpPlan:
         choose: called with the address of a client without such a session. It returns the plan, the
             session key and the decision; or None, and Python gets the client.
         retry: continues with a client that began in the C code, after a failure.
+        find_target: returns where the listener's current settings send a client; None: nowhere.
     """
 
     context: ListenerContext
     pinned_plans: dict[Backend, TcpTunnelPlan]
     choose: Callable[[bytes], tuple[TcpTunnelPlan, SessionKey | None, Decision[Backend]] | None]
 
-    __slots__ = ("_is_sticky", "_plans", "_pool", "choose", "context", "pinned_plans", "retry")
+    __slots__ = (
+        "_is_sticky",
+        "_plans",
+        "_pool",
+        "choose",
+        "context",
+        "find_target",
+        "pinned_plans",
+        "retry",
+    )
 
     def __init__(
-        self, context: ListenerContext, retry: Callable[[SocketChannel, str, FailedAttempt], None]
+        self,
+        context: ListenerContext,
+        retry: Callable[[SocketChannel, str, FailedAttempt], None],
+        find_target: Callable[[Admission], Pool | Split[Pool] | None],
     ) -> None:
+        self.find_target = find_target
         self.context, self.retry, self.pinned_plans, self.choose = context, retry, {}, self._choose
         self._plans = lru_cache(PLANS_MAX)(TcpTunnelPlan)
         self._is_sticky = False

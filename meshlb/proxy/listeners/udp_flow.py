@@ -361,7 +361,7 @@ class UdpFlow:
             with trio.CancelScope() as self._scope:
                 pool = await agreed_pool(context, target, self._client, self._failed_pools)
                 if not self.closed:
-                    self._route(pool)
+                    self._route(self._listener.pools.every.get(pool.name, pool))
         except UpstreamError as error:
             self._give_up(error.outcome)
 
@@ -384,7 +384,10 @@ class UdpFlow:
         """Continue with the backend on which the cluster has agreed."""
         if self.closed:
             return
-        self._follow_decision()
+        if self._decision.backend is None and self._pool is not self._current_pool:
+            self._route(self._current_pool)  # A reload may have given the backend a new address.
+        else:
+            self._follow_decision()
         listener, reactor, pool = self._listener, self._listener.reactor, self._current_pool
         if self._backend is not None and reactor.fast_path is not None:
             if pool is listener.pools.target:

@@ -583,7 +583,7 @@ class Connector:
             except UpstreamError as error:
                 if error.status == 503:
                     raise  # This node is out of descriptors or memory, whichever backend it tries.
-                if backend.is_retired and not self._chooser.is_notified:
+                if backend.is_retired and self._chooser.is_replaced:
                     raise  # A reload has happened meanwhile, which may have changed its address.
                 failed[backend.name] = error
                 timeout_s = self._connect_timeout_s

@@ -17,7 +17,7 @@ from meshlb.tunnel.room_register import REROUTED
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
-from tests.runtime.proxy.wire import Origin, Wire
+from tests.runtime.proxy.wire import Origin
 
 ROOMS = 'sticky = [{ by = "url-path", shared = true, save_time = "30s" }]'
 SPLIT = 'routes = [{ split = { app = 1, green = "backup" } }]'
@@ -86,7 +86,7 @@ async def test_a_waiting_request_needs_the_login_that_a_reload_adds(
         await reload_with_green(rig, tmp_path, SPLIT if is_split else 'routes = [{ pool = "app" }]')
         await (await rig.asked())[1].answer(rig.clients[0])
         move_rooms(rig, version_name("green") if is_split else "s1")
-        client = await held_request(rig)
+        client = await rig.held_request()
         (tmp_path / "users").write_text(f"ann:{{SHA}}{'A' * 27}=\n")
         path, login = tmp_path / "rig.toml", 'routes = [{ users_file = "users",'
         path.write_text(path.read_text().replace("routes = [{", login))
@@ -96,14 +96,6 @@ async def test_a_waiting_request_needs_the_login_that_a_reload_adds(
             rig.table.create_unclaimed(green.proposal)
         rig.table.answers.set()
         await client.hear(b"HTTP/1.1 401 ")
-
-
-async def held_request(rig) -> Wire:
-    """Return a client whose claim waits for `rig.table.answers`."""
-    rig.table.answers, rig.table.claims = trio.Event(), []
-    client = await rig.exchange(get())
-    await eventually(lambda: bool(rig.table.claims))
-    return client
 
 
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
@@ -116,7 +108,7 @@ async def test_a_waiting_client_follows_its_room_to_another_pool(tmp_path, proto
         await reload_with_green(rig, tmp_path, listener, sticky)
         await (await rig.asked())[1].answer(rig.clients[0])
         move_rooms(rig, "s2")
-        client = await held_request(rig)
+        client = await rig.held_request()
         move_rooms(rig, version_name("green"))
         rig.table.answers.set()
         await (await rig.accept_request("g1")).answer(client)
@@ -150,7 +142,7 @@ async def test_a_request_follows_a_room_that_moves_while_it_connects(tmp_path, c
 @pytest.mark.parametrize("is_denied", [False, True])
 async def test_a_waiting_request_obeys_a_reload(tmp_path, is_denied):
     async with scripted(tmp_path, sticky=ROOMS) as rig:
-        client = await held_request(rig)
+        client = await rig.held_request()
         denying = 'pool = "app"\nroutes = [{ path = "/", refuse = 403 }]'
         await reload_with_green(rig, tmp_path, denying if is_denied else 'pool = "green"')
         rig.table.answers.set()
@@ -191,11 +183,11 @@ async def test_a_reload_keeps_only_a_rooms_connecting_client_from_its_old_pool(t
     sticky = TCP_ROOMS if is_room else 'sticky = [{ by = "source-ip" }]'
     async with scripted(tmp_path, sticky=sticky, protocol="tcp") as rig:
         rig.origins["s1"].close()
-        client = await rig.exchange(b"edit")
+        await rig.exchange(b"edit")
         await eventually(lambda: rig.plane.counters.connect_failures > 0)
         await reload_with_green(rig, tmp_path, 'pool = "green"', sticky)
         rig.origins["s1"].open()
-        await (client.broken() if is_room else (await rig.accept()).hear(b"edit"))
+        await (await rig.accept("g1" if is_room else "s1")).hear(b"edit")
 
 
 @pytest.mark.parametrize(
@@ -229,7 +221,7 @@ async def test_a_client_from_before_a_reload_leaves_a_moved_room_where_it_is(
         moved = dict(rig.table.pins)
         if comes_back:
             rig.origins["s1"].open()
-        await (client.broken() if protocol == "tcp" else rig.accept_request(heir))
+        await (await rig.accept_request(heir)).answer(client)
         assert {key: rig.table.pins[key] for key in moved} == moved
 
 
@@ -238,11 +230,11 @@ async def test_a_claim_from_before_a_reload_leaves_a_moved_room_where_it_is(tmp_
     async with scripted(tmp_path, "s1", "s2", sticky=TCP_ROOMS, protocol=protocol) as rig:
         await rig.answered()
         move_rooms(rig, "s2")
-        client = await held_request(rig)
+        client = await rig.held_request()
         split = SPLIT if protocol == "http" else "split = { app = 1, green = 1 }"
         await reload_with_green(rig, tmp_path, split, TCP_ROOMS)
         move_rooms(rig, version_name("green"))
         moved = dict(rig.table.pins)
         rig.table.answers.set()
-        await (client.broken() if protocol == "tcp" else rig.accept_request("g1"))
+        await (await rig.accept_request("g1")).answer(client)
         assert {key: rig.table.pins[key] for key in moved} == moved

@@ -216,6 +216,13 @@ class Rig:
         client = await self.exchange(request, receive_bytes=receive_bytes)
         return client, await self.accept_request()
 
+    async def held_request(self) -> Wire:
+        """Return a new client whose claim waits for `table.answers`."""
+        self.table.answers, self.table.claims = trio.Event(), []
+        client = await self.exchange(ASKED)
+        await eventually(lambda: bool(self.table.claims))
+        return client
+
     async def head_forwarded(self, request: bytes) -> tuple[Wire, Wire]:
         """Return a new client that has sent `request`, and the backend that has read its head."""
         return await self.exchange(request), await self.accept_head()
