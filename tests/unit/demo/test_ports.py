@@ -1,17 +1,10 @@
 import socket
-from collections.abc import Iterator
 
 import pytest
 
 from meshlb.demo.ports import PORTS_TRIED_MAX, Ports, is_free
 from meshlb.errors import ListenError
 from tests.peers.harness.ports import free_port
-
-
-@pytest.fixture
-def ports() -> Iterator[Ports]:
-    with Ports() as ports:
-        yield ports
 
 
 def test_a_port_in_use_is_passed_over(ports: Ports) -> None:

@@ -1,17 +1,8 @@
-from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
 
 from meshlb.config import load
 from meshlb.demo.ports import Ports
 from meshlb.demo.stage import build
-
-
-@pytest.fixture
-def ports() -> Iterator[Ports]:
-    with Ports() as ports:
-        yield ports
 
 
 def test_every_node_gets_a_good_configuration_of_its_own(tmp_path: Path, ports: Ports) -> None:

@@ -11,6 +11,7 @@ from meshlb.cli.drill.fault import OUTPUT_BYTES_MAX, CommandedFault, program_of
 from meshlb.cli.drill.scenarios import until
 from meshlb.cli.drill.timeline import TimelineRecorder
 from tests.peers.harness.child import PATIENCE_S, wait_until
+from tests.peers.harness.upgrades import is_there
 
 
 @pytest.fixture(autouse=True)
@@ -25,13 +26,6 @@ def commands(fault: str, repair: str, *, timeout_s: float = PATIENCE_S) -> Comma
 def log() -> list[str]:
     """What the commands have written."""
     return Path("log").read_text().split() if Path("log").exists() else []
-
-
-def is_running(pid: str) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
 
 
 async def test_the_repair_runs_once_after_the_fault() -> None:
@@ -57,13 +51,13 @@ async def test_a_command_that_hangs_is_stopped_with_its_children() -> None:
         f"the fault {stopped}; the repair {stopped}, so the fault may still be there: repair it by"
         " hand"
     )
-    wait_until(lambda: not any(map(is_running, log())), "the fault's child has ended")
+    wait_until(lambda: not any(is_there(int(pid)) for pid in log()), "the fault's child has ended")
 
 
 async def test_a_server_that_the_repair_starts_keeps_running() -> None:
     await commands("true", "sleep 3600 & echo $! >> log").hold(0)
     (pid,) = log()
-    assert is_running(pid)
+    assert is_there(int(pid))
     os.kill(int(pid), signal.SIGKILL)
 
 

@@ -13,6 +13,7 @@ from meshlb.redis.scripts.runner import PROCESSES_MAX
 from meshlb.redis.turns import in_turns
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
+from tests.peers.harness.upgrades import is_there
 from tests.runtime.cluster.kit import until
 from tests.tasks import running_tasks
 
@@ -34,19 +35,11 @@ def processes() -> list[int]:
     return found
 
 
-def is_gone(pid: int) -> bool:
-    """Whether it has ended, even if its parent has not noticed that yet."""
-    try:
-        return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
-    except OSError:
-        return True
-
-
 async def end_processes(by: signal.Signals) -> None:
     pids = processes()
     for pid in pids:
         os.kill(pid, by)
-    await until(lambda: all(map(is_gone, pids)))
+    await until(lambda: not any(map(is_there, pids)))
 
 
 @pytest.mark.parametrize("keys", [["a"], ["a", "b"]])

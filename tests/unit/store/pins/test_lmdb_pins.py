@@ -2,7 +2,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -24,13 +24,6 @@ from meshlb.store.pins.expiry import SWEEP_PINS_MAX
 from meshlb.store.pins.lmdb_pins import HOT_PINS_MAX, RUN_PINS_MAX
 from meshlb.wire.messages import Rank
 from tests.fakes.pins import NOW, TTL_S, a_key, a_pin
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[LmdbPins]:
-    store = LmdbPins(tmp_path)
-    yield store
-    store.close()
 
 
 def all_keys(store: LmdbPins, *, limit: int) -> list[SessionKey]:

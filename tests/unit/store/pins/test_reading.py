@@ -12,13 +12,6 @@ from tests.unit.store.pins.other_process import OtherProcess
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[LmdbPins]:
-    store = LmdbPins(tmp_path)
-    yield store
-    store.close()
-
-
-@pytest.fixture
 def other_process(store: LmdbPins, tmp_path: Path) -> Iterator["OtherProcess"]:
     reader = OtherProcess(tmp_path)
     yield reader
