@@ -58,11 +58,15 @@ def test_others_hear_of_the_end_of_a_killed_process(member):
     assert member.recv(99) == b"farewell"
 
 
-def test_revoked_cleanup_sends_nothing_when_the_process_is_killed(member):
-    assert killed([place_of(member)], [], "revoke") == b""
+def assert_nothing_arrives(member: socket.socket) -> None:
     member.settimeout(SILENCE_S)
     with pytest.raises(TimeoutError):
         member.recv(99)
+
+
+def test_revoked_cleanup_sends_nothing_when_the_process_is_killed(member):
+    assert killed([place_of(member)], [], "revoke") == b""
+    assert_nothing_arrives(member)
 
 
 def test_an_address_goes_before_others_hear_of_it():
@@ -89,9 +93,7 @@ def test_another_process_takes_the_place_of_one_that_is_gone(member):
         time.sleep(0.01)
     will.write([], b"last", [place_of(member)])
     will.revoke()
-    member.settimeout(SILENCE_S)
-    with pytest.raises(TimeoutError):
-        member.recv(99)
+    assert_nothing_arrives(member)
 
 
 def test_a_will_that_is_too_long_is_refused_and_leaves_none(member):
@@ -99,6 +101,4 @@ def test_a_will_that_is_too_long_is_refused_and_leaves_none(member):
     will.write([], b"first", [place_of(member)])
     with pytest.raises(OSError, match="too long"):
         will.write([], bytes(WILL_BYTES_MAX), [place_of(member)])
-    member.settimeout(SILENCE_S)
-    with pytest.raises(TimeoutError):
-        member.recv(99)
+    assert_nothing_arrives(member)

@@ -88,21 +88,23 @@ def test_a_voter_that_an_operator_gives_up_loses_its_vote_at_once() -> None:
     assert cluster.lists == ["abc", "ab"]
 
 
+def restart_without_disks(cluster: Cluster, names: str) -> None:
+    for name in names:
+        cluster.stop(name)
+        del cluster.disks[NodeName(name)]
+    cluster.start(names)
+
+
 def test_a_voter_that_is_back_without_its_disk_votes_again_as_a_new_one() -> None:
     cluster = Cluster("abc")
-    cluster.stop("c")
-    del cluster.disks[NodeName("c")]
-    cluster.start("c")
+    restart_without_disks(cluster, "c")
     cluster.run(SETTLE_S)
     assert cluster.lists == ["abc", "ab", "abc"]
 
 
 def test_the_rest_start_a_new_list_once_most_voters_are_back_without_their_disks() -> None:
     cluster = Cluster("abc")
-    for name in "bc":
-        cluster.stop(name)
-        del cluster.disks[NodeName(name)]
-    cluster.start("bc")
+    restart_without_disks(cluster, "bc")
     cluster.run(SETTLE_S)
     assert cluster.lists == ["abc", "a", "ab", "abc"]
 
@@ -188,9 +190,7 @@ def test_only_voters_that_are_connected_with_their_stores_are_proven() -> None:
     assert proven() == "ab"
     cluster.start("c")
     assert proven() == "abc"
-    cluster.stop("c")
-    del cluster.disks[NodeName("c")]
-    cluster.start("c")
+    restart_without_disks(cluster, "c")
     assert proven() == "ab"
 
 
@@ -240,10 +240,7 @@ def test_a_list_whose_number_fits_no_ballot_is_not_adopted() -> None:
 def test_a_list_names_only_the_latest_of_many_earlier_origins() -> None:
     cluster = Cluster("abc")
     for _ in range(ANCESTORS_MAX + 1):
-        for name in "bc":
-            cluster.stop(name)
-            del cluster.disks[NodeName(name)]
-        cluster.start("bc")
+        restart_without_disks(cluster, "bc")
         cluster.run(SETTLE_S)
     assert max(len(each.ancestors) for each in cluster.all(VotersState)) == ANCESTORS_MAX
 

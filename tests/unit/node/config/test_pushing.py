@@ -434,12 +434,17 @@ async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_
     assert away.file.has(NEW_FILE) != is_undone
 
 
+def freeze_clocks(cluster: Cluster, *, ahead_s: int) -> None:
+    """Fix the time with which the members stamp a push."""
+    pushed_ms = round(1_000 * (time.time() + ahead_s))
+    for member in cluster.members.values():
+        member.clock_ms = lambda: pushed_ms
+
+
 async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
     mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
 ) -> None:
-    pushed_ms = round(1_000 * (time.time() + 86_400))
-    for member in cluster.members.values():
-        member.clock_ms = lambda: pushed_ms
+    freeze_clocks(cluster, ahead_s=86_400)
     await cluster.members[NAMES[0]].push()
     away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
     for name in NAMES:
@@ -453,9 +458,7 @@ async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
 async def test_a_push_that_the_members_have_undone_does_not_return_with_their_next_edit(
     mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, live: int
 ) -> None:
-    pushed_ms = round(1_000 * (time.time() + 86_400))
-    for member in cluster.members.values():
-        member.clock_ms = lambda: pushed_ms
+    freeze_clocks(cluster, ahead_s=86_400)
     await cluster.members[NAMES[0]].push()
     cluster.live = NAMES[:live]
     away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
@@ -489,9 +492,7 @@ async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
 async def test_without_reports_a_node_keeps_only_a_file_that_is_newer_than_the_push(
     mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, is_edited: bool
 ) -> None:
-    pushed_ms = round(1_000 * (time.time() + (-86_400 if is_edited else 86_400)))
-    for member in cluster.members.values():
-        member.clock_ms = lambda: pushed_ms
+    freeze_clocks(cluster, ahead_s=-86_400 if is_edited else 86_400)
     await cluster.members[NAMES[0]].push()
     new = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
     os.utime(new.file.path, (0, 0))
