@@ -246,7 +246,6 @@ UNMIRRORED = {
             "proxy/route_parts/own_answer",
             "proxy/route_parts/route_source",
             "proxy/exchange/request_state",
-            "proxy/listeners/tcp",
             "net/stream",
             "tunnel/inherited_sockmaps",
             "tunnel/registry",

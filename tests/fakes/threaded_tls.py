@@ -4,6 +4,7 @@ OpenSSL forbids that, and Python's `ssl` does not prevent it. A request that is 
 reader handles a session ticket of TLS 1.3 can get lost, and the client then hangs for ever.
 """
 
+import math
 import select
 import ssl
 import threading
@@ -29,12 +30,17 @@ class LockedTlsSocket(ssl.SSLSocket):
         with self._lock:
             super().settimeout(seconds)
 
+    def shutdown(self, how):
+        with self._lock:
+            super().shutdown(how)
+
     def close(self):
         with self._lock:
             super().close()
 
     def _call(self, method, arguments):
-        began_at = time.monotonic()
+        with self._lock:
+            ends_at = time.monotonic() + (self.gettimeout() or math.inf)
         while True:
             poller = select.poll()
             with self._lock:
@@ -48,7 +54,7 @@ class LockedTlsSocket(ssl.SSLSocket):
                     poller.register(self, select.POLLOUT)
                 finally:
                     super().settimeout(timeout_s)
-            if timeout_s is not None and time.monotonic() > began_at + timeout_s:
+            if time.monotonic() > ends_at:
                 raise TimeoutError
             poller.poll(POLL_MS)
 

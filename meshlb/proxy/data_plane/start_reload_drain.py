@@ -391,7 +391,7 @@ class DataPlane:
     def commit(self, change: PreparedChange) -> None:
         """Apply a prepared change in one step, which only a bug can interrupt.
 
-        Connections stay. Exchanges in progress end under the old settings; later ones use the new
+        Connections stay. Exchanges that have a backend keep the old settings; others use the new
         settings. The clients of a removed listener are drained, and a removed backend gets no new
         requests. If this raises, the listeners that it has not reached keep their rules.
         """

@@ -25,7 +25,7 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_PIN,
 )
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Pool, any_replaced
 from meshlb.upstream.waits import Wait
 
 
@@ -67,6 +67,8 @@ class BackendSearch:
             inquiry = await table.decide(partial(split.inquiry, self._request, context.table_now))
             if inquiry is not None:
                 await split.pools[0].connector.inquire(inquiry)
+            if any_replaced(split.pools) and self._starts_over():
+                return
             choice = await table.decide(partial(self._choose_version, split))
         try:
             pool = await confirm_pool(context, split, choice, self._state.failed_pools)
@@ -77,10 +79,16 @@ class BackendSearch:
             return
         if self._exchange.closed:
             return
-        if (pool.has_rooms or pool.chooser.is_replaced) and self._state.is_rerouted(self._request):
-            self._exchange.start_over(self._request)
-        else:
+        if not ((pool.has_rooms or any_replaced(split.pools)) and self._starts_over()):
             self._use_version(pool)
+
+    def _starts_over(self) -> bool:
+        """Route the request again if a reload has changed its route; return whether it has."""
+        if self._exchange.closed or not self._state.is_rerouted(self._request):
+            return False
+        self._context.reactor.catch_up()
+        self._exchange.start_over(self._request)
+        return True
 
     def _use_version(self, pool: Pool) -> None:
         """Continue on the route to `pool`, which the split has chosen."""
@@ -159,12 +167,10 @@ class BackendSearch:
 
     def claimed(self) -> None:
         """Continue with the backend on which the cluster has agreed."""
-        state, decision = self._state, self._state.decision
+        decision = self._state.decision
         if self._exchange.closed or decision is None:
             return
-        if decision.is_shared and state.is_rerouted(self._request):
-            self._exchange.start_over(self._request)
-        else:
+        if not (decision.is_shared and self._starts_over()):
             find_connection(self._exchange, decision, self._request)
 
     def abort(self) -> None:

@@ -73,7 +73,7 @@ from meshlb.upstream.connections.reuse import (
     release,
 )
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Pool, any_replaced
 from meshlb.upstream.waits import Wait, Waits
 
 RETRY_AFTER_S: Final = 1
@@ -191,7 +191,7 @@ class Exchange(ResponseReceiver):
             state.connector, state.decision = known.connector, known.decision
             state.pinned_to = known.backend.whole.name
             find_connection(self, known.decision, request)
-        elif route.pools[0].chooser.is_replaced and state.is_rerouted(request):
+        elif any_replaced(route.pools) and state.is_rerouted(request):
             self.start_over(request)  # To the old pool, a backend with a new address is gone.
         elif route.split is not None:
             BackendSearch(self, request, client).choose_pool(route.split)

@@ -66,7 +66,7 @@ class StreamListener:
     def apply(
         self, settings: ListenerSettings, pools: ListenerPools, *, tls: ServerTls | None
     ) -> None:
-        """Use other settings from now on; exchanges in progress keep the old ones."""
+        """Use other settings from now on; exchanges that have a backend keep the old ones."""
         if self.clients.owned and not opens_alike(self.settings, settings):
             take_from_c(self.clients.owned)
         self.tls, self.pools = tls, pools

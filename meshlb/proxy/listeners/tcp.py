@@ -31,7 +31,7 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
 from meshlb.upstream.outcome import UNUSED
-from meshlb.upstream.pool import Pool
+from meshlb.upstream.pool import Pool, any_replaced
 
 RELOADS_MAX: Final = 3
 """How often a connecting client starts over after a reload; then it is disconnected.
@@ -245,10 +245,7 @@ class TcpClient(ReactorStream):
         while True:
             if (pool := self._pool) is None or self._decision is None:
                 pool = self._pool = await agreed_pool(context, target, self._client, failed)
-                if (
-                    pool.chooser.is_replaced
-                    and self._plan.find_target(self._admission) is not target
-                ):
+                if self._has_new_target():
                     raise UpstreamError(503, _OUTDATED, outcome=Reason.NO_BACKEND)
             self._failed.clear()
             decision, self._decision = self._decision or await self._route(pool), None
@@ -257,27 +254,41 @@ class TcpClient(ReactorStream):
             except UpstreamError as error:
                 if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
                     raise
+                if self._must_not_choose(decision):
+                    raise
                 failed.append(pool)
-                if self._is_outdated(pool) or not (
-                    decision.has_left_pool or target.open_pools(failed)
-                ):
+                if not (decision.has_left_pool or target.open_pools(failed)):
                     raise
                 continue
             if not decision.is_shared:
                 return decision, upstream
-            is_outdated = self._is_outdated(pool)
-            has_moved = decision.has_moved(context.table, context.table_now)
-            if not (is_outdated or has_moved or upstream.backend.is_retired):
+            is_gone = upstream.backend.is_retired or self._is_rerouted(pool)
+            if not (is_gone or decision.has_moved(context.table, context.table_now)):
                 return decision, upstream
             release(upstream, UNUSED, reusable=False)
-            if is_outdated:
+            if self._must_not_choose(decision):
                 raise SharedKeyError(_OUTDATED)
 
-    def _is_outdated(self, pool: Pool) -> bool:
-        """Return whether a reload has replaced `pool` or `_target`."""
-        return (
-            pool.chooser.is_replaced or self._plan.find_target(self._admission) is not self._target
-        )
+    def _has_old_pools(self) -> bool:
+        target = self._target
+        return any_replaced([target] if isinstance(target, Pool) else target.pools)
+
+    def _has_new_target(self) -> bool:
+        """Return whether a reload has given the client another target, or refuses it."""
+        saw_reload = self._asked_at <= self._context.gate.judged_at or self._has_old_pools()
+        return saw_reload and self._plan.find_target(self._admission) is not self._target
+
+    def _must_not_choose(self, decision: Decision[Backend]) -> bool:
+        """Return whether `_target` is too old for another choice.
+
+        A removed listener keeps its old pools. Its sessions may still fail over, but not its rooms.
+        """
+        return self._has_new_target() or (decision.is_shared and self._has_old_pools())
+
+    def _is_rerouted(self, pool: Pool) -> bool:
+        """Return whether a reload sends the client to other pools than `pool`."""
+        guards = self._context.gate.guards
+        return self._has_new_target() and pool.name not in guards.pools_for(self._admission)
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
         table = self._context.table

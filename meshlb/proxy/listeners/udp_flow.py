@@ -360,8 +360,12 @@ class UdpFlow:
         try:
             with trio.CancelScope() as self._scope:
                 pool = await agreed_pool(context, target, self._client, self._failed_pools)
-                if not self.closed:
-                    self._route(self._listener.pools.every.get(pool.name, pool))
+                if self.closed:
+                    return
+                if target is self._listener.pools.target:
+                    self._route(pool)
+                else:  # A reload has replaced the split.
+                    self._decide()
         except UpstreamError as error:
             self._give_up(error.outcome)
 
@@ -384,16 +388,19 @@ class UdpFlow:
         """Continue with the backend on which the cluster has agreed."""
         if self.closed:
             return
-        if self._decision.backend is None and self._pool is not self._current_pool:
-            self._route(self._current_pool)  # A reload may have given the backend a new address.
-        else:
-            self._follow_decision()
+        self._continue_after_wait()
         listener, reactor, pool = self._listener, self._listener.reactor, self._current_pool
         if self._backend is not None and reactor.fast_path is not None:
             if pool is listener.pools.target:
                 listener.context.remember(self._client, pool, copy(self._decision), self._backend)
             # If the claim was answered at once, its caller still uses this object.
             reactor.call_after_batch(lambda: reactor.in_turns([self], UdpFlow.leave_to_c))
+
+    def _continue_after_wait(self) -> None:
+        if self._decision.backend is None and self._pool is not self._current_pool:
+            self._decide()  # A reload may have given the backend a new address.
+        else:
+            self._follow_decision()
 
     def _follow_decision(self) -> None:
         decision, pool = self._decision, self._current_pool
@@ -446,7 +453,7 @@ class UdpFlow:
                 if isinstance(backend, UnknownBackend):
                     await self._current_pool.connector.identify(self._decision, backend)
                     if not self.closed:
-                        self._follow_decision()
+                        self._continue_after_wait()
                     return
                 try:
                     if backend.endpoints:

@@ -29,6 +29,7 @@ from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.errors import UpstreamError
 from meshlb.net import own_time
+from meshlb.outcomes import Reason
 from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, Proof, RouteLogin
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.upstream.backend import Backend
@@ -259,11 +260,7 @@ async def _ask(
                 else take_idle(backend, now, is_repeatable=True, has_waited=True)
             )
         if upstream is None:
-            upstream = await connector.obtain(
-                decision,
-                fresh=attempt > 1,
-                ends=connector.ends_of(login.fd, login.ends),
-            )
+            upstream = await _connect(subrequest.pool, login, decision, fresh=attempt > 1)
         try:
             subrequest.ask(upstream, head)
             await subrequest.done.wait()
@@ -273,6 +270,20 @@ async def _ask(
             return
         if not subrequest.may_ask_again or attempt == TRIES_MAX:
             raise subrequest.error
+
+
+async def _connect(
+    pool: Pool, login: LoginRequest, decision: Decision[Backend], *, fresh: bool
+) -> Upstream:
+    """Connect to the service; use a stand-in if a reload has changed the pinned backend."""
+    ends = pool.connector.ends_of(login.fd, login.ends)
+    try:
+        return await pool.connector.obtain(decision, fresh=fresh, ends=ends)
+    except UpstreamError as error:
+        if not (pool.chooser.is_replaced and error.outcome is Reason.NO_BACKEND):
+            raise
+    pool.chooser.without_pin(decision, ())
+    return await pool.connector.obtain(decision, fresh=fresh, ends=ends)
 
 
 class AuthRequest(ResponseReceiver):

@@ -640,6 +640,8 @@ class Connector:
             return
         pin = await self._table.claim(again)
         self._chooser.apply_pin(decision, pin, self._table_now())
+        if decision.backend is None and self._chooser.is_replaced:
+            return  # The request starts over with the pool's successor.
         if decision.backend is None or decision.backend.name in failed:
             self._chooser.without_pin(decision, failed)
 

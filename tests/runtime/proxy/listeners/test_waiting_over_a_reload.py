@@ -10,15 +10,22 @@ import pytest
 
 from meshlb.proxy.listeners.tcp import RELOADS_MAX
 from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import eventually, scripted
 from tests.runtime.proxy.wire import Origin
 
 SESSIONS = 'sticky = [{ by = "source-ip" }]'
 ROOMS = 'sticky = [{ by = "source-ip", shared = true }]'
+ONE_AT_A_TIME = 'max_connections = 1\nqueue_timeout = "1m"'
 
 each_protocol = pytest.mark.parametrize("protocol", ["http", "tcp"])
 each_rule = pytest.mark.parametrize("sticky", [SESSIONS, ROOMS], ids=["session", "room"])
 each_option = pytest.mark.parametrize("option", ["address", "health"])
+
+
+@pytest.fixture(autouse=True)
+def _restarts_outlast_reloads(monkeypatch):
+    monkeypatch.setattr("meshlb.upstream.connections.connector.RESTART_S_MAX", NEVER_S)
 
 
 async def change_s1(rig, option: str) -> str:
@@ -64,8 +71,9 @@ async def test_a_client_that_waits_for_a_restart(tmp_path, protocol, sticky, opt
 @each_rule
 @each_option
 async def test_a_client_that_waits_in_the_queue(tmp_path, protocol, sticky, option):
-    pool = 'max_connections = 1\nqueue_timeout = "1m"'
-    async with scripted(tmp_path, "s1", "s2", sticky=sticky, protocol=protocol, pool=pool) as rig:
+    async with scripted(
+        tmp_path, "s1", "s2", sticky=sticky, protocol=protocol, pool=ONE_AT_A_TIME
+    ) as rig:
         await rig.asked()
         client = await rig.exchange(get())
         await eventually(lambda: rig.backend().capacity.counters.waiting == 1)
@@ -107,6 +115,26 @@ async def test_a_request_that_waits_for_its_login(tmp_path, sticky, option):
         await assert_served_by_s1(rig, client, origin)
 
 
+async def test_a_login_check_that_waits_for_its_claim_asks_a_stand_in(tmp_path):
+    routes = 'routes = [{ pool = "app", auth = { pool = "app", path = "/check" } }]'
+    async with scripted(tmp_path, "s1", "s2", sticky=SESSIONS, listener=routes) as rig:
+        client = await rig.held_request()
+        origin = await change_s1(rig, "address")
+        rig.table.answers.set()
+        await (await rig.accept_request("s2")).say(b"HTTP/1.1 204 No Content\r\n\r\n")
+        await assert_served_by_s1(rig, client, origin)
+
+
+async def test_a_tcp_client_that_the_reload_refuses_does_not_start_over(tmp_path):
+    async with scripted(tmp_path, sticky=SESSIONS, protocol="tcp") as rig:
+        client = await rig.held_request()
+        origin = await change_s1(rig, "address")
+        await rig.reload(('pool = "app"', 'pool = "app"\nnot_from = ["127.0.0.1"]'))
+        rig.table.answers.set()
+        await client.broken()
+        await rig.origins[origin].nobody()
+
+
 @pytest.mark.parametrize("reloads", [RELOADS_MAX, RELOADS_MAX + 1])
 async def test_a_tcp_client_starts_over_only_a_few_times(tmp_path, reloads):
     async with scripted(tmp_path, protocol="tcp") as rig:
@@ -119,3 +147,21 @@ async def test_a_tcp_client_starts_over_only_a_few_times(tmp_path, reloads):
             rig.origins["s1"].close()
         rig.origins["s1"].open()
         await (client.broken() if reloads > RELOADS_MAX else rig.accept_request())
+
+
+@each_rule
+@pytest.mark.parametrize("listener", ["web", "renamed"])
+async def test_a_tcp_client_keeps_its_turn_at_an_unchanged_backend(tmp_path, sticky, listener):
+    async with scripted(tmp_path, sticky=sticky, protocol="tcp", pool=ONE_AT_A_TIME) as rig:
+        client, backend = await rig.asked()
+        second = await rig.exchange(b"second")
+        await eventually(lambda: rig.backend().capacity.counters.waiting == 1)
+        await rig.reload(('name = "web"', f'name = "{listener}"'))
+        third = await rig.exchange(b"third")
+        await eventually(lambda: rig.backend().capacity.counters.waiting == 2)
+        for next_client, sent in ((second, b"second"), (third, b"third")):
+            client.stream.socket.close()
+            backend.stream.socket.close()
+            client, backend = next_client, await rig.accept()
+            await backend.hear(sent)
+        await rig.reload((f'name = "{listener}"', 'name = "web"'))
