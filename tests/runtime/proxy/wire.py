@@ -299,20 +299,18 @@ class Origin:
     async def accept(self, *, talks: bool = True) -> Wire:
         """The next connection; of those that `talk` first, which leaves out health probes."""
         while True:
+            listening = self._listening
             try:
-                sock, _ = await self._listening.accept()
+                sock, _ = await listening.accept()
+                if listening.fileno() >= 0:
+                    self.wires.append(wire := Wire(trio.SocketStream(sock)))
+                    if not talks or await sock.recv(1, socket.MSG_PEEK):
+                        return wire
+                sock.close()
             except OSError:
-                if self._listening.fileno() < 0:  # Closed since somebody came.
+                if listening.fileno() < 0:  # trio gives EBADF to a task that was already awake.
                     raise trio.ClosedResourceError from None
                 raise
-            if self._listening.fileno() < 0:  # Likewise.
-                sock.close()
-                raise trio.ClosedResourceError
-            wire = Wire(trio.SocketStream(sock))
-            self.wires.append(wire)
-            if not talks or await sock.recv(1, socket.MSG_PEEK):
-                return wire
-            sock.close()
 
     async def nobody(self, seconds: float = SILENCE_S) -> None:
         """No further connection comes."""
