@@ -1,5 +1,6 @@
 """Three nodes that share one file through `meshlb push`."""
 
+import re
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -89,9 +90,9 @@ backend = [
         )
 
     def refused(self, text: str, *options: str, at: int = 0) -> str:
-        """What the operator is told of a push that changes nothing."""
+        """Return the errors of a push that changes nothing, without the progress of a slow one."""
         before = [node.config.read_bytes() for node in self.nodes]
         pushed = self.push(text, *options, at=at)
         assert pushed.returncode == 1, pushed
         assert [node.config.read_bytes() for node in self.nodes] == before
-        return pushed.stderr
+        return re.sub(r"(?m)^waiting for [-\w, ]+\n", "", pushed.stderr)
