@@ -32,6 +32,7 @@ RELEASES = {
     "0.5.1": "4cb3ef04",
     "0.6.0": "d52689c0",
     "0.6.1": "3ed66ea4",
+    "0.7.0": "d840cd79",
 }
 """The commit of each release that has a number."""
 

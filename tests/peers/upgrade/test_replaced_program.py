@@ -84,7 +84,7 @@ def test_this_release_is_installed_over_an_earlier_one_and_back(
 ) -> None:
     earlier, backends = compiled(RELEASES[release]), start_backends("mirror", 1)
     # 0.3.1 is the last to import late.
-    is_recent = release in ("0.3.1", "0.4.0", "0.4.1", "0.5.0", "0.5.1", "0.6.0", LATEST_RELEASE)
+    is_recent = release not in ("0.2.0", "0.3.0", "0.3.2")
     plan = Plan(
         backends=backends, secret=new_secret(), redis_port=free_port(), workers=int(is_recent)
     )
@@ -153,7 +153,18 @@ def test_a_node_needs_none_of_its_files_once_it_is_ready(
 
 @pytest.mark.parametrize(
     "release",
-    ["0.3.0", "0.3.1", "0.4.0", "0.4.1", "0.5.0", "0.5.1", "0.6.0", LATEST_RELEASE, "this"],
+    [
+        "0.3.0",
+        "0.3.1",
+        "0.4.0",
+        "0.4.1",
+        "0.5.0",
+        "0.5.1",
+        "0.6.0",
+        "0.6.1",
+        LATEST_RELEASE,
+        "this",
+    ],
 )
 def test_a_witness_is_upgraded_by_its_first_request(
     release: str, start_backends: StartBackends, tmp_path: Path
