@@ -113,3 +113,8 @@ def test_a_node_that_hangs_falls_silent_and_the_signal_ends_it_with_its_stacks(
         process.send_signal(number)
         assert "(most recent call first)" in process.communicate()[1]
         assert process.returncode == -number
+
+
+def test_the_unit_has_the_only_core_limit_that_the_kernel_applies_to_pipes():
+    unit = Path(__file__).parents[4] / "docs/meshlb.service"
+    assert "LimitCORE=1" in unit.read_text().splitlines()
