@@ -153,7 +153,9 @@ class _Runner:
 def main() -> None:
     """Serve the node at the other end of standard input."""
     resource.setrlimit(resource.RLIMIT_AS, (PROCESS_BYTES_MAX, PROCESS_BYTES_MAX))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    # Unlike 0, a limit of 1 also keeps the kernel from piping a core to a handler.
+    with suppress(ValueError):  # A hard limit of 0 cannot be raised.
+        resource.setrlimit(resource.RLIMIT_CORE, (1, 1))
     with socket.socket(fileno=0) as line, suppress(_GoneError, OSError):
         _Runner(_Line(line)).serve()
 
