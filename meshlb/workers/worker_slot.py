@@ -16,6 +16,7 @@ import trio
 from meshlb.core.affinity.table import StickTable
 from meshlb.counters import WorkerCounters
 from meshlb.errors import WorkerError, WorkerGoneError
+from meshlb.files.disk_waits import waits_for_disk
 from meshlb.logs.bugs import bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.net.loop_lag import LoopLag
@@ -35,6 +36,9 @@ USUAL_SILENT_TICKS: Final = 2
 
 SILENT_TICKS_MAX: Final = 10
 """The number of ticks without a message after which a worker is considered stuck, and is killed."""
+
+DISK_TICKS_MAX: Final = 300
+"""The most ticks of one silence that are excused because the worker waits for a stalled disk."""
 
 log = structlog.get_logger()
 
@@ -74,7 +78,7 @@ class WorkerSlot:
         self._reported: object = None
         self.lag = LoopLag()
         self.restarts = 0
-        self._silent_ticks = 0
+        self._silent_ticks = self._disk_ticks = 0
         self.fault = ""
         self.obeyed = trio.Event()
         self.turn = trio.Lock()
@@ -103,7 +107,7 @@ class WorkerSlot:
         channel = Channel(process.sock)
         table_server = self.table_server = TableServer(table, now, partial(self._answer, channel))
         self._process, self.pid, self.channel = process, process.pid, channel
-        self._silent_ticks = 0
+        self._silent_ticks = self._disk_ticks = 0
         try:
             channel.put(*setup)
             for message in first:
@@ -137,7 +141,7 @@ class WorkerSlot:
         Raises:
             WorkerError: the message is malformed.
         """
-        self._silent_ticks = 0
+        self._silent_ticks = self._disk_ticks = 0
         try:
             self._handle(message, table_server)
         except Exception as error:
@@ -220,7 +224,9 @@ class WorkerSlot:
         self._silent_ticks += 1
         if self.is_ready and self._silent_ticks > USUAL_SILENT_TICKS:
             self.lag.note((self._silent_ticks - USUAL_SILENT_TICKS) * TICK_S)
-        if self.is_ready and self._silent_ticks > SILENT_TICKS_MAX:
+            if self.pid and self._disk_ticks < DISK_TICKS_MAX and waits_for_disk(self.pid):
+                self._disk_ticks += 1
+        if self.is_ready and self._silent_ticks - self._disk_ticks > SILENT_TICKS_MAX:
             log.error("worker is stuck; killing it", worker=self.number, pid=self.pid)
             self.kill()
 

@@ -2,8 +2,9 @@
 
 The event loop feeds it. But on a machine with little CPU, one step of that loop, such as a large
 reload, can outlast the watchdog. So a thread feeds it too while the loop computes or waits for a
-CPU, until the step has used so much CPU time that it must be an endless loop. It also feeds it
-during a handover, in which the loop waits for the disk to close and open the stores.
+CPU, until the step has used so much CPU time that it must be an endless loop. For some minutes,
+it also feeds it while the loop waits for a stalled disk, which no restart can help, and during a
+handover, in which the loop closes and opens the stores.
 
 `WATCHDOG_PID` is ignored, because it still names the first process after an upgrade.
 """
@@ -20,6 +21,7 @@ from typing import Final
 
 import trio
 
+from meshlb.files.disk_waits import any_thread_waits_for_disk
 from meshlb.logs.log_output import STDERR
 from meshlb.net.containment import Contained
 from meshlb.net.start_progress import connect_to_supervisor, has_start_ended
@@ -38,8 +40,8 @@ STEP_FRACTION_MAX: Final = 0.5
 BUSY_FRACTION_MIN: Final = 0.5
 """The part of the time in which a slow event loop wants a CPU; a polling wait stays below it."""
 
-HANDOVER_TIMEOUTS_MAX: Final = 7
-"""For how many timeouts one step of a handover may block the event loop."""
+BLOCKED_TIMEOUTS_MAX: Final = 7
+"""For how many timeouts a stalled disk or one step of a handover may block the event loop."""
 
 _SCHEDSTAT_BYTES: Final = 128
 _ALIVE: Final = b"WATCHDOG=1"
@@ -70,6 +72,7 @@ class _Feeder:
         self._is_handing_over = is_handing_over
         self._fed_at = self._fed_at_cpu_s = self._busy_s = 0.0
         self._schedstat: int | None = None
+        self._loop_clock = time.pthread_getcpuclockid(threading.get_ident())
         self._has_ended = threading.Event()
 
     async def run(self) -> None:
@@ -104,8 +107,16 @@ class _Feeder:
             os.close(self._schedstat)
 
     def _may_block(self) -> bool:
-        blocked_s = time.monotonic() - self._fed_at
-        return self._is_handing_over() and blocked_s < HANDOVER_TIMEOUTS_MAX * self._timeout_s
+        if time.monotonic() - self._fed_at >= BLOCKED_TIMEOUTS_MAX * self._timeout_s:
+            return False
+        if self._is_handing_over():
+            return True
+        # The loop may wait for another thread, which holds a store's lock while it writes.
+        return any_thread_waits_for_disk() and not self._is_endless()
+
+    def _is_endless(self) -> bool:
+        step_s = time.clock_gettime(self._loop_clock) - self._fed_at_cpu_s
+        return step_s > STEP_FRACTION_MAX * self._timeout_s
 
     def _has_computed(self, pause_s: float) -> bool:
         """Return whether the event loop has wanted a CPU since the last call, and not endlessly."""
@@ -114,5 +125,4 @@ class _Feeder:
         times_ns = os.pread(self._schedstat, _SCHEDSTAT_BYTES, 0).split()[:2]
         cpu_s, queued_s = (int(each) / 1e9 for each in times_ns)
         before_s, self._busy_s = self._busy_s, cpu_s + queued_s
-        is_endless = cpu_s - self._fed_at_cpu_s > STEP_FRACTION_MAX * self._timeout_s
-        return self._busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not is_endless
+        return self._busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not self._is_endless()

@@ -11,12 +11,24 @@ from pathlib import Path
 
 import pytest
 
+from tests.fakes.disk_wait import end_disk_wait
+
 ALIVE, MARK = b"WATCHDOG=1", b"STATUS=mark"
 
 PROGRAM = """
 import os, resource, threading, time, trio
 from meshlb.node.supervision import watchdog
 from meshlb.node.supervision.sd_notify import tell_ready, tell_status, tell_stopping
+from tests.fakes.disk_wait import wait_as_for_a_disk
+
+def stall():
+    wait_as_for_a_disk({fifo!r})
+
+def stall_thread():
+    watchdog.BLOCKED_TIMEOUTS_MAX = 1e6
+    thread = threading.Thread(target=stall)
+    thread.start()
+    return thread
 
 def compute(cpu_s):
     until = time.thread_time() + cpu_s
@@ -57,12 +69,15 @@ def supervised(then: str, folder: Path) -> Iterator[tuple[socket.socket, subproc
         heard.bind(str(folder / "n"))
         heard.settimeout(60)
         env = os.environ | {"NOTIFY_SOCKET": str(folder / "n"), "WATCHDOG_USEC": "200000"}
-        argv = [sys.executable, "-c", PROGRAM.format(then=then)]
+        fifo = str(folder / "disk")
+        os.mkfifo(fifo)
+        argv = [sys.executable, "-c", PROGRAM.format(then=then, fifo=fifo)]
         with subprocess.Popen(argv, env=env, stderr=subprocess.PIPE, text=True) as process:
             try:
                 yield heard, process
             finally:
                 process.kill()
+                end_disk_wait(fifo)
 
 
 def until(last: bytes, heard: socket.socket) -> list[bytes]:
@@ -82,9 +97,11 @@ def test_the_watchdog_runs_only_between_the_start_and_the_stop(tmp_path: Path) -
         "resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))",
         "watchdog.STEP_FRACTION_MAX = 1e6; compute(600)",
         "watchdog.STEP_FRACTION_MAX = 1e6; await use_up_descriptors(); compute(600)",
-        "watchdog.HANDOVER_TIMEOUTS_MAX = 1e6; is_handing_over = True; time.sleep(600)",
+        "watchdog.BLOCKED_TIMEOUTS_MAX = 1e6; is_handing_over = True; time.sleep(600)",
+        "watchdog.BLOCKED_TIMEOUTS_MAX = 1e6; stall()",
+        "stall_thread().join()",
     ],
-    ids=["no descriptors", "one long step", "both", "a slow disk in a handover"],
+    ids=["no descriptors", "one long step", "both", "a handover", "a disk", "a thread's disk"],
 )
 def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> None:
     if not Path("/proc/self/schedstat").exists():
@@ -98,6 +115,8 @@ def test_an_overloaded_node_feeds_the_watchdog(trouble: str, tmp_path: Path) -> 
     ("hang", "number"),
     [
         ("compute", signal.SIGALRM),
+        ("stall_thread(); compute", signal.SIGALRM),
+        ("stall_thread(); watchdog.BLOCKED_TIMEOUTS_MAX = 2; time.sleep", signal.SIGALRM),
         ("time.sleep", signal.SIGABRT),
         ("is_handing_over = True; time.sleep", signal.SIGALRM),
     ],
