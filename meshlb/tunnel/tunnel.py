@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from meshlb.core.monitoring.connection_line import EndedBy
 from meshlb.errors import Cause
+from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor
 from meshlb.net.sockets.tcp import acked_bytes, is_receive_queue_empty
@@ -756,9 +757,12 @@ class Tunnel:
         if self.closed:
             return False
         self.closed = True
-        self.count_bytes()
-        if self.tally is not None:
-            self.tally.finish()
+        try:
+            self.count_bytes()
+            if self.tally is not None:
+                self.tally.finish()
+        except Exception:  # No later call would close the sockets and leave the backend.
+            report_bug("connections")
         return True
 
     def _end(self) -> None:

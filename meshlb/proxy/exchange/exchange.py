@@ -36,6 +36,7 @@ from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.errors import Cause, DownstreamError, UpstreamError
+from meshlb.logs.bugs import report_bug
 from meshlb.net.containment import run_for
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
@@ -87,6 +88,8 @@ class Exchange(ResponseReceiver):
         takes_chunks: the client speaks HTTP/1.1.
         kept: the backend connection on which this client has logged in, between its requests.
         upstream: the connection that has the request, in the phases 7 and 8.
+        unreleased: the connection whose place at its backend this exchange has to give back. It is
+            set before `upstream` and outlasts it, so that `close` finds it after a bug.
         download: the response, if it is read ahead of the client.
         is_in_room: whether it is in the `RoomRegister`; see `room_streams`.
     """
@@ -108,6 +111,7 @@ class Exchange(ResponseReceiver):
         "kept",
         "state",
         "takes_chunks",
+        "unreleased",
         "upstream",
     )
 
@@ -133,6 +137,7 @@ class Exchange(ResponseReceiver):
         self._scope: trio.CancelScope | PendingConnection | None = None
         # Used in the phases 7 and 8.
         self.upstream: Upstream | None = None
+        self.unreleased: Upstream | None = None
         self.learns = self.wants_plain_body = self.is_in_room = False
         self._expectation: ExpectContinue | None = None
         self._changed_body: ChangedBody | None = None
@@ -165,6 +170,7 @@ class Exchange(ResponseReceiver):
 
     def adopt_upstream(self, upstream: Upstream, pool: Pool) -> None:
         """Forward the response of `upstream`, such as a login service that a filter has called."""
+        self.unreleased = upstream
         self.state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
         # The route's changes to responses are meant for its own backends.
@@ -259,6 +265,7 @@ class Exchange(ResponseReceiver):
 
     def await_response(self, upstream: Upstream, request: RequestHead) -> None:
         """Send the head, and the body received so far, to a connected upstream."""
+        self.unreleased = upstream
         context, state = self.context, self.state
         state.enter(AWAITING_RESPONSE)
         self.upstream = upstream
@@ -289,7 +296,7 @@ class Exchange(ResponseReceiver):
             if upstream.reused:
                 # The backend had closed the connection, and has received nothing of the request.
                 self._detach_upstream()
-                release(upstream, UNUSED, reusable=False)
+                self._release(upstream, UNUSED, reusable=False)
                 state.count_retry(upstream.backend)
                 ConnectionSearch(self).connect_in_task(fresh=True)
                 return
@@ -329,12 +336,15 @@ class Exchange(ResponseReceiver):
     def unconnected(self, upstream: Upstream, waited_s: float) -> None:
         """Retry in a task, here and then at other backends: `upstream` has failed to connect."""
         self._detach_upstream()
-        release(upstream, UNUSED, reusable=False)
+        self._release(upstream, UNUSED, reusable=False)
         if not self.closed:
             ConnectionSearch(self).connect_in_task(fresh=True, waited_s=waited_s)
 
     def resume(self, request: RequestHead, begun: BegunExchange) -> None:
-        """Take over `request` from the fast path, which has usually sent it to a backend."""
+        """Take over `request` from the fast path, which has usually sent it to a backend.
+
+        The caller has set `unreleased` before it parsed the request.
+        """
         state, session, upstream = self.state, begun.session, begun.upstream
         state.reset(request, begun.asked_at)
         state.received_bytes, state.is_overdue = begun.body_bytes, begun.is_overdue
@@ -612,12 +622,12 @@ class Exchange(ResponseReceiver):
         if self.download is not None and self._await_download(
             partial(_end_response, connection, b"" if self.takes_chunks else upstream.trailers)
         ):
-            release(upstream, self.state.outcome(), reusable=reusable)
+            self._release(upstream, self.state.outcome(), reusable=reusable)
             return
         outcome = self.state.finish(upstream.backend)
         if not self.takes_chunks and (trailers := upstream.trailers):
             connection.write_trailers(trailers)
-        release(upstream, outcome, reusable=reusable)
+        self._release(upstream, outcome, reusable=reusable)
         connection.end_response()
 
     def keep(self, upstream: Upstream) -> None:
@@ -662,12 +672,18 @@ class Exchange(ResponseReceiver):
     ) -> None:
         """Hand both connections over to a tunnel, for which the client has already sent `early`."""
         if self.closed:
-            release(upstream, UNUSED, reusable=False)
+            self._release(upstream, UNUSED, reusable=False)
             return
         if early:
             upstream.send(early)
         self.state.received_bytes = len(early)
-        self.connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
+        self.unreleased = None
+        try:
+            self.connection.become_tunnel(upstream, decision, is_websocket=is_websocket)
+        except Exception:
+            if not upstream.closed:  # No tunnel has taken it over.
+                self.unreleased = upstream
+            raise
         self.close()
 
     def upstream_failed(
@@ -695,7 +711,7 @@ class Exchange(ResponseReceiver):
             state.log_failure(error, upstream.backend.name)
         if answering and not self._await_download(break_off):
             state.finish(upstream.backend)
-        release(upstream, UNUSED if repeats else FAILED, reusable=False)
+        self._release(upstream, UNUSED if repeats else FAILED, reusable=False)
         if self.closed or state.phase is AWAITING_DOWNLOAD:
             return
         if answering:
@@ -815,7 +831,12 @@ class Exchange(ResponseReceiver):
             if upstream.answering:
                 self.state.note_end(Cause.ABORTED)
             said = self.state.finish(upstream.backend) if upstream.answering else UNUSED
-            release(upstream, outcome or said, reusable=False)
+            self._release(upstream, outcome or said, reusable=False)
+
+    def _release(self, upstream: Upstream, outcome: VisitOutcome, *, reusable: bool) -> None:
+        if self.unreleased is upstream:  # A failed write to the client may have called `close`.
+            self.unreleased = None
+            release(upstream, outcome, reusable=reusable)
 
     def _detach_upstream(self) -> None:
         self.state.enter(IDLE)
@@ -834,7 +855,12 @@ class Exchange(ResponseReceiver):
     def close(self) -> None:
         """Release everything that the exchange holds, because the client's connection has ended."""
         self.closed = True
-        self.drop_upstream()
+        try:
+            self.drop_upstream()
+        except Exception:  # The connection is closed already, so no `abort` would do the rest.
+            report_bug("connections")
+        if self.unreleased is not None:
+            self._release(self.unreleased, UNUSED, reusable=False)
         self.state.free_body()
         if self.kept is not None:
             self.kept.upstream.close()

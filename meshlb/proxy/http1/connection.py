@@ -217,6 +217,7 @@ class Http1Connection(ReactorStream, ClientConnection):
     def resume_exchange(self, begun: BegunExchange) -> None:
         """Take over the current request from the fast path."""
         self._make_exchange()
+        self.exchange.unreleased = begun.upstream
         self.phase = EXCHANGE
         request = self._context.heads.parser.parse(begun.head)
         self._keep_alive = request.keep_alive and not request.upgrade
@@ -887,8 +888,10 @@ class Http1Connection(ReactorStream, ClientConnection):
 
     def _end_exchange(self) -> None:
         """Release what the exchange holds, because this object no longer serves the client."""
-        self._context.clients.forget(self)
-        close_announced(self.announced)
-        if self._has_exchange:
-            self.exchange.close()
-            del self.exchange
+        try:
+            self._context.clients.forget(self)
+            close_announced(self.announced)
+        finally:
+            if self._has_exchange:
+                self.exchange.close()
+                del self.exchange

@@ -228,6 +228,7 @@ class Http2Stream(RequestStream, ClientConnection):
 
     def resume(self, begun: BegunExchange) -> None:
         """Take over a request from the fast path; the session has opened this stream for it."""
+        self.exchange.unreleased = begun.upstream
         self._is_answered = self._is_complete = False
         self._expect_body()
         self._flowing = True

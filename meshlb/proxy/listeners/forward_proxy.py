@@ -481,7 +481,7 @@ class ForwardExchange(Exchange):
         """Forward the request to a connected upstream, or begin the tunnel there."""
         if request.method == CONNECT and self.state.parent is None:
             self.state.enter(AWAITING_RESPONSE)
-            self.upstream = upstream
+            self.upstream = self.unreleased = upstream
             self._begin_tunnel(upstream, b"")
             return
         super().await_response(upstream, request)

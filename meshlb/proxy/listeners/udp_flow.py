@@ -37,7 +37,7 @@ from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
 from meshlb.errors import UpstreamError
 from meshlb.model import BackendName, PoolName
-from meshlb.net.containment import run_for
+from meshlb.net.containment import Contained, run_for
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.udp import (
@@ -554,7 +554,8 @@ class UdpFlow:
         self._follow_decision()
 
     def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
-        self._count_bytes()
+        with Contained("connections"):
+            self._count_bytes()
         sock, self._sock = self._sock, None
         backend, self._backend = self._backend, None
         if sock is not None:

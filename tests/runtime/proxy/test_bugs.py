@@ -1,8 +1,13 @@
 """Bugs of our own, put in on purpose: each costs one connection, and leaves nothing behind."""
 
+from contextlib import suppress
+
 import pytest
+import trio
 from structlog.testing import capture_logs
 
+from meshlb.proxy.exchange.request_state import RequestState
+from meshlb.tunnel.tunnel import Tunnel
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
@@ -172,3 +177,31 @@ async def test_a_backend_whose_connection_cannot_be_registered_is_not_counted(ri
     reactor.register = register
     await rig.settled()
     await served(rig)
+
+
+UPGRADE = b"Connection: upgrade", b"Upgrade: edit"
+SWITCHED = head(b"HTTP/1.1 101 OK", *UPGRADE)
+ENDINGS = {
+    "a whole response": (RequestState, "finish", get(), ok()),
+    "half a response": (RequestState, "finish", get(), ok(b"page")[:-1]),
+    "no response": (RequestState, "log_failure", get(), b"nonsense\r\n\r\n"),
+    "leaving the fast path": (RequestState, "take_over", get(), ok(b"page")[:-1]),
+    "an upgrade": (RequestState, "cookie_lines", get(b"/", *UPGRADE), SWITCHED),
+    "the start of a tunnel": (RequestState, "tunnel_line", get(b"/", *UPGRADE), SWITCHED),
+    "the end of a tunnel": (Tunnel, "count_bytes", get(b"/", *UPGRADE), SWITCHED),
+}
+
+
+@pytest.mark.usefixtures("either_way")
+@pytest.mark.parametrize(("owner", "method", "asked", "said"), ENDINGS.values(), ids=ENDINGS)
+async def test_a_bug_keeps_no_place_at_the_backend(tmp_path, owner, method, asked, said):
+    async with scripted(tmp_path) as rig:
+        client, backend = await rig.asked(asked)
+        with capture_logs(), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(owner, method, None)
+            await backend.say(said)
+            await backend.close()
+            with suppress(trio.BrokenResourceError):
+                await client.stream.receive_some()
+            await client.close()
+            await rig.settled()
