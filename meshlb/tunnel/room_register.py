@@ -123,7 +123,7 @@ class RoomRegister:
             self.writes[connection] = ends_at
 
     def begin_write(self, connection: object) -> None:
-        """Note that a request which has just joined may be a save."""
+        """Note that a request which has joined may be a save, or cannot be repeated."""
         self.writes.setdefault(connection, math.inf)
 
     def end_write(self, connection: object) -> None:

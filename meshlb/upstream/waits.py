@@ -19,13 +19,15 @@ class Waits:
 
     Attributes:
         took_s: the sums of the waits that have ended, by `Wait`.
+        at_old_backends_s: the time that the request has spent at backends which its room has left.
     """
 
-    __slots__ = ("_current", "_since", "took_s")
+    __slots__ = ("_current", "_since", "at_old_backends_s", "took_s")
 
     def __init__(self, *, pin_s: float = 0.0, queue_s: float = 0.0, connect_s: float = 0.0) -> None:
         """Begin with the waits that are over."""
         self.took_s = [pin_s, queue_s, connect_s]
+        self.at_old_backends_s = 0.0
         self._current: Wait | None = None
         self._since = 0.0
 

@@ -153,9 +153,9 @@ class StickySettings(Table):
     finish_time_s: Annotated[float, duration("0s", "1m")] = Field(
         default=FINISH_TIME_S, alias="finish_time"
     )
-    """How long a request that may be a save, such as a POST, can stay unanswered at the old backend
-    after its `shared` key has moved. Then it gets 504. Shorten it for long polls by POST, as in
-    BOSH. The longest time of a pool's shared rules applies."""
+    """How long a request that cannot be repeated, such as a POST, can stay unanswered at the old
+    backend after its `shared` key has moved. Then it gets 504. Shorten it for long polls by POST,
+    as in BOSH. The longest time of a pool's shared rules applies."""
 
     persistent: Annotated[bool, FLAG] = False
     """Let the cookie survive a restart of the browser, for about the `ttl`. With `false` the

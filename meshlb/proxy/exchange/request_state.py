@@ -558,7 +558,8 @@ class RequestState:
         asked_at = self.asked_at
         if self.waits is not None and self.decision is not None and self.decision.is_shared:
             # A rollout must not blame a room's new backend for the wait for its old one.
-            asked_at = min(asked_at + self.waits.took_s[Wait.PIN], self.answered_at)
+            waited_s = self.waits.took_s[Wait.PIN] + self.waits.at_old_backends_s
+            asked_at = min(asked_at + waited_s, self.answered_at)
         fields = (
             self.status,
             asked_at,
@@ -700,6 +701,13 @@ class RequestState:
         """Count that the request is sent again, because `backend` has responded with `status`."""
         self._note_tried(backend.name)
         self._context.recorder.requests.add_discarded(self.route.pool, backend, status)
+
+    def note_room_move(self, backend: Backend) -> None:
+        """Note that the request leaves `backend` with its room, which is no failure."""
+        self.retries = self.retries or Retries()
+        self.retries.moves += 1
+        self._note_tried(backend.name)
+        self.wait_for(None).at_old_backends_s += self.now - self.forwarded_at
 
     def note_unreachable(self, backend: Backend) -> None:
         """Count that `backend` has not accepted a connection, so that another one is tried."""

@@ -19,14 +19,16 @@ class Retries:
     Attributes:
         body: the part of the body that has arrived, if it may be sent again.
         discarded: the backend of each response that a filter has discarded.
+        moves: how often the request has followed its room to another backend.
         refusals: how many backends have not begun to process the request.
     """
 
-    __slots__ = ("body", "discarded", "refusals")
+    __slots__ = ("body", "discarded", "moves", "refusals")
 
     def __init__(self) -> None:
         self.body: list[bytes] = []
         self.discarded: tuple[BackendName, ...] = ()
+        self.moves = 0
         self.refusals = 0
 
     def keep(self, chunk: bytes, received_bytes: int) -> None:

@@ -4,23 +4,26 @@ A *room* is a session key that several clients share, such as a chat's id. If it
 web1 to web2, a client that still streams from web1 would be separated from the others.
 
 A stream is a response with Server-Sent Events to a GET, or a call of gRPC that goes on for a while.
-Any other response that has begun may finish. An unanswered GET may be a long poll, and is
-redirected to its own URL. Any other unanswered request is a *write*: it may be a save, so it gets
-`finish_time`, and is not asked to repeat. Nothing tells a quiet gRPC subscription from a write.
+Any other response that has begun may finish. An unanswered GET may be a long poll or a slow export.
+It *starts over*: it waits like a new request of the room, and is then sent to the new backend. An
+unanswered request that cannot be repeated is a *write*: it may be a save, so it gets `finish_time`.
+Nothing tells a quiet gRPC subscription from a write.
 """
 
 from collections.abc import Collection
+from functools import partial
 from typing import Final, Protocol
 
 from meshlb.core.pins.room import TRIAL_S
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import UpstreamError
-from meshlb.net.containment import Abortable
+from meshlb.net.containment import Abortable, run_for
 from meshlb.outcomes import Reason
 from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange.timeouts import TimedExchange
-from meshlb.tunnel.room_register import RoomPlace
+from meshlb.tunnel.room_register import REROUTED, RoomPlace
 from meshlb.upstream.connections.http1 import Upstream
+from meshlb.upstream.pool import any_replaced
 
 IN_C_S_MAX: Final = 0.4
 """The age at which Python takes over an exchange of a pool with rooms; C cannot register it."""
@@ -33,7 +36,10 @@ would need at `SLOW_BYTES_PER_S`, or at most `UNARY_S_MAX`.
 """
 
 POLL_S_MIN: Final = 0.5
-"""The age from which an unanswered GET counts as a long poll."""
+"""The age from which an unanswered GET starts over; most get their response before that."""
+
+MOVES_MAX: Final = 8
+"""How often one request starts over, which renews its `response_timeout`. Then it is a write."""
 
 _READS: Final = (b"GET", b"HEAD")
 
@@ -45,7 +51,9 @@ class RoomExchange(TimedExchange, Protocol):
 
     is_in_room: bool
 
-    def refuse_or_abort(self, status: int, location: bytes = b"") -> None: ...
+    def refuse_or_abort(self, status: int) -> None: ...
+
+    def start_over(self, request: RequestHead) -> None: ...
 
 
 def join_if_stream(exchange: RoomExchange) -> None:
@@ -79,7 +87,7 @@ def _join(exchange: RoomExchange) -> None:
     rooms.join(exchange, RoomPlace.at(upstream.backend, key, rule.label, ttl_s))
     if upstream.answering:
         rooms.end_write(exchange)
-    elif request.method not in _READS:
+    elif not _may_start_over(exchange, upstream, request):
         rooms.begin_write(exchange)
     if exchange.state.asked_at <= exchange.context.gate.judged_at:  # It has waited over a reload.
         follow_route(exchange, [each.name for each in exchange.state.find_route(request).pools])
@@ -116,20 +124,68 @@ def end_stream(exchange: RoomExchange) -> None:
             exchange.connection.abort()
 
 
+def _may_start_over(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> bool:
+    retries = exchange.state.retries
+    if retries is not None and retries.moves >= MOVES_MAX:
+        return False
+    # A login by NTLM or Negotiate would end with its connection.
+    return request.method in _READS and request.is_repeatable and not upstream.logs_in
+
+
 def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
+    context, state = exchange.context, exchange.state
+    if exchange in context.clients.tunnels.rooms.writes:
+        _end_write_if_late(exchange, upstream)
+    elif context.reactor.now < state.forwarded_at + POLL_S_MIN:
+        return
+    elif context.table.is_paused or any_replaced(state.find_route(request).pools):
+        context.nursery.start_soon(
+            run_for, exchange, _follow_with_old_settings, exchange, state.forwarded_at
+        )
+    else:
+        _start_over(exchange, upstream, request)
+
+
+def _end_write_if_late(exchange: RoomExchange, upstream: Upstream) -> None:
     state, now = exchange.state, exchange.context.reactor.now
     writes = exchange.context.clients.tunnels.rooms.writes
-    if exchange in writes:
-        writes[exchange] = min(writes[exchange], now + state.find_pool().finish_time_s)
-        if now >= writes[exchange]:
-            reason = "the room has moved, and its old backend did not answer within `finish_time`"
-            error = UpstreamError(504, reason, outcome=Reason.BACKEND_TIMEOUT)
-            state.log_failure(error, upstream.backend.name)
-            exchange.refuse_or_abort(504)
-    elif now >= state.forwarded_at + POLL_S_MIN:
-        # Unlike a 503, this also makes an EventSource or a page ask again.
-        names_host = request.target.startswith((b"//", b"/\\"))
-        exchange.refuse_or_abort(307, b"/." * names_host + request.target)
+    writes[exchange] = min(writes[exchange], now + state.find_pool().finish_time_s)
+    if now >= writes[exchange]:
+        reason = "the room has moved, and its old backend did not answer within `finish_time`"
+        error = UpstreamError(504, reason, outcome=Reason.BACKEND_TIMEOUT)
+        state.log_failure(error, upstream.backend.name)
+        exchange.refuse_or_abort(504)
+
+
+def _start_over(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:
+    exchange.state.note_room_move(upstream.backend)
+    exchange.drop_upstream()
+    exchange.start_over(request)
+
+
+async def _follow_with_old_settings(exchange: RoomExchange, forwarded_at: float) -> None:
+    """Start over if the old settings have the room's new backend; otherwise allow `finish_time`.
+
+    An earlier process or a removed listener gets no new settings. If it chose a backend with its
+    old ones, it could move the room back.
+    """
+    context, state = exchange.context, exchange.state
+    rooms = context.clients.tunnels.rooms
+    if (place := rooms.places.get(exchange)) is None:
+        return
+    pin = await context.table.decide(partial(context.table.look_up, place.key, context.table_now))
+    context.reactor.catch_up()
+    upstream, request = exchange.upstream, state.request
+    if upstream is None or request is None or upstream.answering:
+        return
+    if state.forwarded_at != forwarded_at:  # This is another attempt, or the next request.
+        return
+    if pin is not None and pin.backend != place.backend and place.rule != REROUTED:
+        backends = (pool.backends.get(pin.backend) for pool in state.find_route(request).pools)
+        if any(each is not None and each.takes_pinned for each in backends):
+            _start_over(exchange, upstream, request)
+            return
+    rooms.begin_write(exchange)
 
 
 def _end_call(exchange: RoomExchange, upstream: Upstream, request: RequestHead) -> None:

@@ -30,12 +30,25 @@ class Documents(BaseHTTPRequestHandler):
 
     def do_GET(self):
         site, self.close_connection = self.server.site, True
+        if "Upgrade" not in self.headers:
+            self.export()
+            return
         lines = site.saved.get(self.path, 0) + 1
         self.wfile.write(b"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: edit\r\n\r\n")
         self.wfile.write(b"%d %d\n" % (self.server.server_port, lines))
         with suppress(OSError):
             self.rfile.read()
         threading.Timer(SAVE_S, site.saved.__setitem__, (self.path, lines)).start()
+
+    def export(self):
+        """Send the number of saved lines, but stay silent at the server that was asked first."""
+        site = self.server.site
+        site.exporters.append(self.server.server_port)
+        if self.server.server_port == site.exporters[0]:
+            with suppress(OSError):
+                self.rfile.read()
+        else:
+            self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n%d" % site.saved.get(self.path, 0))
 
     def do_PUT(self):
         self.server.site.may_answer.wait(PATIENCE_S)
@@ -64,6 +77,7 @@ class DocumentSite(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.saved, self.may_answer = {}, threading.Event()
+        self.exporters = []
         self.servers = [ThreadingHTTPServer(("127.0.0.1", 0), Documents) for _ in range(4)]
         self.ports = [each.server_port for each in self.servers]
         for server in self.servers:
@@ -82,6 +96,13 @@ class DocumentSite(ExitStack):
         sock = socket.create_connection(node.door, PATIENCE_S)
         sock = trust.wrap_socket(sock, server_hostname="localhost") if trust else sock
         return Editor(self.enter_context(sock), path)
+
+    def begin_export(self, node: Node) -> HTTPConnection:
+        client, before = HTTPConnection(*node.door, timeout=PATIENCE_S), len(self.exporters)
+        self.callback(client.close)
+        client.request("GET", "/doc")
+        wait_until(lambda: len(self.exporters) > before, "a server has the request")
+        return client
 
 
 @pytest.fixture
@@ -168,3 +189,13 @@ def test_a_drain_lets_a_write_finish_and_ends_after_the_save(start_mesh, site):
         assert upload.getresponse().status == 204
         drain.result()
     assert site.saved["/doc"] == 1
+
+
+def test_exports_from_before_and_after_an_upgrade_start_over_after_the_save(start_node, site):
+    node = start_node(workers=1, tables=site.tables)
+    editor, earlier = site.open(node), site.begin_export(node)
+    asyncio.run(upgraded(node))
+    later = site.begin_export(node)
+    order(node, "drain", f"s{editor.port}", "--timeout", "0s", "--move", "0s")
+    assert [each.getresponse().read() for each in (earlier, later)] == [b"1", b"1"]
+    assert len(site.exporters) == 4

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from meshlb.model import POSITIONS
+from meshlb.proxy.exchange import room_streams
 from meshlb.proxy.exchange.room_streams import UNARY_S_MIN
 from meshlb.tunnel import backend_closing
 from tests.runtime.proxy.messages import (
@@ -143,15 +144,36 @@ async def until_rooms_are_closed(rig) -> None:
         await trio.sleep(0.05)
 
 
-@pytest.mark.parametrize(("target", "location"), [(b"/p?a", b"/p?a"), (b"//b/", b"/.//b/")])
-async def test_a_long_poll_is_redirected_to_its_own_url(tmp_path, target, location):
+BRIEF_FINISH = BY_HOST.replace("shared", 'finish_time = "200ms", shared')
+
+
+@pytest.mark.usefixtures("either_way")
+async def test_a_get_starts_over_a_limited_number_of_times(tmp_path, monkeypatch):
+    monkeypatch.setattr(room_streams, "POLL_S_MIN", 0.0)
     async with scripted(tmp_path, sticky=BY_HOST) as rig:
-        client, backend = await rig.asked(b"GET %b HTTP/1.1\r\nHost: shop\r\n\r\n" % target)
+        client, backend = await rig.asked(get())
+        await backend.answer(client)
+        await client.ask(backend, get(b"/export"))
+        for _ in range(room_streams.MOVES_MAX):
+            await eventually(lambda: bool(rig.plane.tunnels.rooms.places))
+            close_all_rooms(rig)
+            await backend.gone()
+            backend = await rig.accept()
+            assert (await backend.until(b"\r\n\r\n")).startswith(b"GET /export ")
+        close_all_rooms(rig)
+        await backend.answer(client)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [get(b"/", b"Content-Length: 1") + b"?", get(b"/", b"Authorization: NTLM TlRMTVNTUAABAAAA")],
+    ids=["with a body", "with a login on its connection"],
+)
+async def test_a_get_that_cannot_be_repeated_gets_the_time_of_a_write(tmp_path, asked):
+    async with scripted(tmp_path, sticky=BRIEF_FINISH) as rig:
+        client, _ = await rig.asked(asked)
         await until_rooms_are_closed(rig)
-        answer = (await client.remains()).lower()
-        assert answer.startswith(b"http/1.1 307 ")
-        assert b"\r\nlocation: %b\r\n" % location in answer
-        await backend.gone()
+        assert (await client.remains()).startswith(b"HTTP/1.1 504 ")
 
 
 EARLIER_RESPONSES = {
@@ -177,8 +199,7 @@ async def test_a_move_waits_for_a_write_on_a_reused_backend_connection(tmp_path,
 
 
 async def test_a_write_gets_its_time_and_no_invitation_to_repeat(tmp_path):
-    sticky = BY_HOST.replace("shared", 'finish_time = "200ms", shared')
-    async with scripted(tmp_path, sticky=sticky) as rig:
+    async with scripted(tmp_path, sticky=BRIEF_FINISH) as rig:
         client, backend = await rig.asked(post(b""))
         await eventually(lambda: bool(rig.plane.tunnels.rooms.writes))
         close_all_rooms(rig)
