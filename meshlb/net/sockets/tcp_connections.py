@@ -10,7 +10,7 @@ import struct
 from collections.abc import Collection, Iterator, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 _HEADER: Final = struct.Struct("=IHHII")
 """Length, type, flags, number and port of a message."""
@@ -27,6 +27,8 @@ is false. A connection is listed if the filter ends exactly behind its last byte
 _END: Final = struct.Struct("=BBxxi")
 """The operand for the local end: the family and how many bits of its address to compare, and the
 port, or -1 for any. The address follows."""
+_TCP_INFO: Final = struct.Struct("=2xBB48xII92xI")
+"""Of `struct tcp_info`: retransmits, probes, last_data_recv, last_ack_recv and data_segs_in."""
 
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
@@ -39,6 +41,7 @@ HELD: Final = frozenset({1, 4, 5, 8})
 """States of a connection that both ends know: established, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
 _ANY_COOKIE: Final = 0xFFFFFFFF
 _BYTECODE: Final = 1
+_INET_DIAG_INFO: Final = 2
 _JUMP, _LOCAL_IS = 1, 7
 
 _LOCAL_PORT, _REMOTE_PORT, _LOCAL, _REMOTE = 20, 22, 24, 40
@@ -46,6 +49,8 @@ _LOCAL_PORT, _REMOTE_PORT, _LOCAL, _REMOTE = 20, 22, 24, 40
 sixteen."""
 _STATE, _USER = 17, 80
 """The offsets of the state and the owner."""
+_ATTRIBUTES: Final = 88
+"""The offset of a message's first attribute."""
 
 PORTS_MAX: Final = 2_048
 """The most ports for which connections are listed: the kernel accepts a filter of 64 KiB."""
@@ -54,6 +59,49 @@ ANSWER_BYTES_MAX: Final = 1 << 16
 """The largest message of the kernel, which splits its list into pieces of 32 KiB."""
 
 Address = IPv4Address | IPv6Address
+
+
+class TcpActivity(NamedTuple):
+    """What the kernel has heard from the client of an established connection."""
+
+    client: Address
+    is_unanswered: bool
+    """Whether a retransmission or a keepalive probe waits for its acknowledgement."""
+    silent_s: float
+    segments: int
+    """The number of segments with data that the client has sent."""
+
+
+def activity_at(addresses: Collection[Address], ports: Collection[int]) -> Iterator[TcpActivity]:
+    """Yield the activity of each connection to these addresses and ports of this machine."""
+    for family, length, program in _queries(addresses, ports):
+        for answer in _ask(family, _ESTABLISHED, program, extensions=1 << _INET_DIAG_INFO - 1):
+            start = 0
+            while start < len(answer):
+                size, *_ = _HEADER.unpack_from(answer, start)
+                message = answer[start : start + size]
+                start += size
+                tcp_info = _attribute(message, _INET_DIAG_INFO)
+                if len(tcp_info) < _TCP_INFO.size:
+                    continue
+                retransmits, probes, data_ms, ack_ms, segments = _TCP_INFO.unpack_from(tcp_info)
+                yield TcpActivity(
+                    client=ip_address(message[_REMOTE : _REMOTE + length]),
+                    is_unanswered=bool(retransmits or probes),
+                    silent_s=min(data_ms, ack_ms) / 1_000,
+                    segments=segments,
+                )
+
+
+def _attribute(message: bytes, wanted: int) -> bytes:
+    """Return the value of an attribute of a message; empty if it has none of that type."""
+    start = _ATTRIBUTES
+    while start < len(message):
+        size, kind = _ATTRIBUTE.unpack_from(message, start)
+        if kind == wanted:
+            return message[start + _ATTRIBUTE.size : start + size]
+        start += size + -size % 4  # Attributes are padded to four bytes.
+    return b""
 
 
 def is_ending_at(addresses: Collection[Address], ports: Collection[int]) -> bool:
@@ -71,18 +119,26 @@ def connections_to(
     millisecond. Connections that open or close meanwhile may be listed or not. `states` has a bit
     for each TCP state to include.
     """
+    for family, length, program in _queries(addresses, ports):
+        places = (
+            *range(_LOCAL, _LOCAL + length),
+            *(_LOCAL_PORT, _LOCAL_PORT + 1),
+            *range(_REMOTE, _REMOTE + length),
+            *(_REMOTE_PORT, _REMOTE_PORT + 1),
+        )
+        for answer in _ask(family, states, program):
+            yield _read(answer, places)
+
+
+def _queries(
+    addresses: Collection[Address], ports: Collection[int]
+) -> Iterator[tuple[int, int, bytes]]:
+    """Yield each family to ask for, with the length of its addresses and the kernel's filter."""
     # One family at a time: `bind_tcp` accepts no IPv4 client at an IPv6 address.
     for family, version, length in ((socket.AF_INET, 4, 4), (socket.AF_INET6, 6, 16)):
         there = [each for each in addresses if each.version == version]
         if there and ports:
-            places = (
-                *range(_LOCAL, _LOCAL + length),
-                *(_LOCAL_PORT, _LOCAL_PORT + 1),
-                *range(_REMOTE, _REMOTE + length),
-                *(_REMOTE_PORT, _REMOTE_PORT + 1),
-            )
-            for answer in _ask(family, states, _filter(there, sorted(ports)[:PORTS_MAX])):
-                yield _read(answer, places)
+            yield family, length, _filter(there, sorted(ports)[:PORTS_MAX])
 
 
 def owner_of(local: tuple[str, int], remote: tuple[str, int]) -> int | None:
@@ -130,9 +186,9 @@ def _any(ends: Sequence[bytes], *, before: bytes) -> bytes:
     return steps + before
 
 
-def _ask(family: int, states: int, program: bytes) -> Iterator[bytes]:
+def _ask(family: int, states: int, program: bytes, *, extensions: int = 0) -> Iterator[bytes]:
     """Yield the kernel's lists of connections for which its `program` is true."""
-    body = _REQUEST.pack(family, socket.IPPROTO_TCP, 0, states)
+    body = _REQUEST.pack(family, socket.IPPROTO_TCP, extensions, states)
     body += _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _BYTECODE) + program
     return _answers(_REQUEST_DUMP, body)
 

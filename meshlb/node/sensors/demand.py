@@ -23,6 +23,7 @@ from meshlb.node.sensors.arrivals import (
     INBOUND_CHECKS,
     MANY_PERCENT,
     MONITORS_MAX,
+    OPEN_MAX,
     ROUNDS_MAX,
     ClientArrivals,
 )
@@ -35,10 +36,6 @@ from meshlb.outcomes import Blame, Reason, labels
 from meshlb.upstream.backend import probe_targets
 from meshlb.upstream.parent_proxies import parents_of
 from meshlb.upstream.pool import Pool
-
-OPEN_MAX: Final = 40
-"""So many open connections count as served clients if the lost pool is no listener's `pool`, or
-is rarely asked for. They outweigh a monitor that asks every second."""
 
 _REFUSED: Final = labels(Reason.NO_BACKEND, Reason.NO_QUORUM)
 """The outcomes of clients whose room or session has to stay at a lost backend."""
@@ -60,6 +57,8 @@ class _Counts(NamedTuple):
     asked: Counter[str]
     failed: Counter[str]
     refused: Counter[str]
+    served: Counter[tuple[str, str]]
+    """By listener and service."""
 
 
 class Demand:
@@ -98,7 +97,7 @@ class Demand:
         self._percent |= self._kept
 
     def _count(self) -> _Counts:
-        counts, plane = _Counts(Counter(), Counter(), Counter()), self._serving.plane
+        counts, plane = _Counts(Counter(), Counter(), Counter(), Counter()), self._serving.plane
         self._connected = Counter()
         for (pool, _), connections in self._serving.connections().items():
             self._connected[pool] += connections
@@ -113,6 +112,8 @@ class Demand:
                     counts.asked[service] += row.clients
                 if row.reason in _FAILED or self._is_sorry_server(row.pool, row.backend):
                     counts.failed[service] += row.clients
+                elif row.reason == Reason.SERVED.label:
+                    counts.served[name, service] += row.clients
                 if row.reason in _REFUSED:
                     counts.refused[service] += row.clients
         return counts
@@ -166,7 +167,7 @@ class Demand:
         first, last, plane = self._rounds[0], self._rounds[-1], self._serving.plane
         victims = {it: _victims({it: behind[it]}, first, last) for it in behind}
         worst = max(behind, key=lambda it: (victims[it], it[0] is not Check.BACKEND))
-        is_main = any(each.pool in behind[worst] for each in plane.settings.listeners)
+        fronts = {each.name for each in plane.settings.listeners if each.pool in behind[worst]}
         local = {name for name, pool in plane.pools.items() if _is_local(pool)}
         down = {name for name, pool in plane.pools.items() if not _is_up(pool)}
         if worst[0] is not Check.BACKEND and behind[worst] - local:
@@ -178,8 +179,13 @@ class Demand:
                 return worst, 100  # It could serve nobody, so it need not wait for clients.
             # A report lists only a few of the pools that one network fault has cut off.
             behind[worst] |= down - local - {*self._fitness.doubted(Check.POOL)}
-        may_be_monitor = not is_main or victims[worst] <= MONITORS_MAX
-        kept = min(self._connected.total(), OPEN_MAX) if may_be_monitor else 0
+        # `kept` is the weight of the open connections, against what may be a mere monitor.
+        if self._serves_others(set[str]().union(*behind.values()), fronts):
+            kept = OPEN_MAX
+        elif not fronts or victims[worst] <= MONITORS_MAX:
+            kept = min(self._connected.total(), OPEN_MAX)
+        else:
+            kept = 0
 
         def percent(since: _Counts, until: _Counts, rounds: int = 1) -> int:
             clients = (until.asked - since.asked).total() + kept * rounds / ROUNDS_MAX
@@ -189,6 +195,22 @@ class Demand:
         is_lasting = bad and bad[-1] - bad[0] >= BURST_ROUNDS
         overall = percent(first, last, len(self._rounds) - 1)
         return worst, overall if is_lasting and overall >= MANY_PERCENT else 0
+
+    def _serves_others(self, lost: set[str], fronts: set[str]) -> bool:
+        """Return whether other services get new requests, and have connections that a move cuts.
+
+        `fronts` are the listeners whose `pool` is lost. If these have most connections, the
+        requests at other listeners may be the monitor's, and are left out.
+        """
+        listeners = self._serving.counters().proxy.listeners
+        connections = sum(each.connections for each in listeners.values())
+        at_fronts = sum(listeners[name].connections for name in fronts & listeners.keys())
+        counted = fronts if 2 * at_fronts > connections else listeners.keys()
+        served = self._rounds[-1].served - self._rounds[0].served
+        if not any(name in counted and service not in lost for name, service in served):
+            return False
+        elsewhere = sum(count for service, count in self._connected.items() if service not in lost)
+        return elsewhere > MONITORS_MAX and self._arrivals.would_cut_many()
 
     def _has_parent_but(self, lost: Collection[_Trouble]) -> bool:
         listeners = self._serving.plane.settings.listeners

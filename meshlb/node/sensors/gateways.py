@@ -8,7 +8,7 @@ Spec: protocol/spec/fitness.md, F16.
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import IPv4Network, IPv6Network, ip_address
 
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.fitness.echoes import PathState
@@ -69,6 +69,13 @@ class GatewaySensor:
         clients = (ip_address(each[len(each) // 2 : -2]) for each in sample)
         near = sum(any(client in each.network for each in own) for client in clients)
         return near, len(sample) - near
+
+    def local_networks(self) -> list[IPv4Network | IPv6Network]:
+        """Return the networks that this machine reaches without a router."""
+        try:
+            return [each.address.network for each in self._interfaces.addresses()]
+        except OSError:
+            return []
 
     def readings(self) -> Iterator[Reading]:
         """Yield the result for each version of IP with which this node serves clients."""

@@ -1,6 +1,8 @@
 """Runs all sensors of a member that serves clients, and watches its descriptors."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import ip_address
+from itertools import islice
 from typing import Final
 
 import trio
@@ -13,6 +15,7 @@ from meshlb.net import alarms, descriptors
 from meshlb.net.addresses.interfaces import Interfaces
 from meshlb.net.containment import keep_running
 from meshlb.net.sockets.tcp import is_ip
+from meshlb.net.sockets.tcp_connections import TcpActivity, activity_at
 from meshlb.node.redis_service import RedisService
 from meshlb.node.sensors.arrivals import ClientArrivals
 from meshlb.node.sensors.backend_network import BackendNetwork
@@ -25,6 +28,9 @@ from meshlb.node.sensors.pools import PoolSensor
 from meshlb.node.serving import Serving
 
 ROUND_S: Final = 1.0
+
+SAMPLE_MAX: Final = 100
+"""How many connections are looked at in a round with a fault; they stand for all others."""
 
 
 class ServingSensors:
@@ -47,7 +53,9 @@ class ServingSensors:
         self._backends = BackendNetwork(mesh, serving, self.pings)
         self._interfaces = Interfaces()
         self._gateways = GatewaySensor(mesh.name, self._interfaces, self.pings)
-        self._arrivals = ClientArrivals(serving, redis, self._gateways, self._clients)
+        self._arrivals = ClientArrivals(
+            serving, redis, self._gateways, self._clients, self._sample_connections
+        )
         self._demand = Demand(mesh.fitness, serving, self._gateways, self._arrivals)
 
     async def run(self) -> None:
@@ -61,6 +69,14 @@ class ServingSensors:
         finally:
             self.pings.keep_only(())
             self._interfaces.close()
+
+    def _sample_connections(self, ports: Collection[int]) -> list[TcpActivity]:
+        """Return some of the connections to these ports that a move of the addresses would cut."""
+        addresses = [ip_address(each) for each in self._floating.addresses]
+        try:
+            return list(islice(activity_at(addresses, ports), SAMPLE_MAX))
+        except OSError:
+            return []
 
     def _listeners(self) -> list[Address]:
         plane = self._serving.plane

@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 import pytest
 
 from meshlb.net.sockets import tcp_connections
-from meshlb.net.sockets.tcp_connections import PORTS_MAX, connections_to, is_ending_at
+from meshlb.net.sockets.tcp_connections import PORTS_MAX, activity_at, connections_to, is_ending_at
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.network import Host, Network
 
@@ -106,3 +106,24 @@ def test_messages_of_several_sizes_are_read_one_by_one() -> None:
     answer = message(1, b"") + message(2, bytes(8)) + message(3, b"")
     places = (22, 23)
     assert tcp_connections._read(answer, places) == {b"\0\1", b"\0\2", b"\0\3"}
+
+
+@pytest.mark.parametrize("address", [OLD, NEW])
+def test_the_activity_of_a_connection_shows_whether_its_client_answers(host: Host, address) -> None:
+    with host.entered(), contextlib.ExitStack() as stack:
+        client, accepted, *_ = map(stack.enter_context, connect(address, 80, 100))
+        for _ in range(3):
+            client.send(b"x")
+            accepted.send(accepted.recv(1))
+            client.recv(1)
+        found = sorted(
+            (it.segments, it.is_unanswered, it.client) for it in activity_at([address], [80])
+        )
+        source = ip_address(client.getsockname()[0])
+        assert found == [(0, False, source)] * 99 + [(3, False, source)]
+        wait_until(lambda: all(each.silent_s for each in activity_at([address], [80])), "silence")
+        host.ip("link set lo down")
+        accepted.send(b"x")
+        wait_until(
+            lambda: any(each.is_unanswered for each in activity_at([address], [80])), "a retry"
+        )

@@ -1,5 +1,6 @@
 """When a failed probe of a port, the gateway or the clients' network leads clients away."""
 
+from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
 
 import pytest
@@ -7,12 +8,20 @@ import pytest
 from meshlb.core.fitness.checks import Check, Diagnosis
 from meshlb.counters import ListenerCounters, ProxyCounters, WorkerCounters
 from meshlb.model import Address
+from meshlb.net.sockets.tcp_connections import TcpActivity
 from meshlb.node.sensors.arrivals import HISTORY_ROUNDS, ROUNDS_MAX, ClientArrivals
 
 PORTS = {"web": 80, "stats": 81, "quic": 80}
 WEB, STATS, REDIS = (Diagnosis((), Check.CLIENT_PORT, f"port {n} in lan") for n in (80, 81, 6379))
 GATEWAY, NEVER_HAD = (Diagnosis((), Check.GATEWAY, subject) for subject in ("IPv4", "IPv6"))
 NETWORK = Diagnosis((), Check.CLIENT_NETWORK, "lan")
+
+BUSY = TcpActivity(ip_address("192.0.2.1"), is_unanswered=False, silent_s=1, segments=99)
+IDLE = BUSY._replace(silent_s=100)
+HANGING = IDLE._replace(is_unanswered=True)
+FALLEN_SILENT = BUSY._replace(silent_s=ROUNDS_MAX + 3)
+JUST_OPENED = FALLEN_SILENT._replace(segments=1)
+NEARBY = BUSY._replace(client=ip_address("10.0.0.9"))
 
 
 class ListeningNode:
@@ -34,7 +43,14 @@ class ListeningNode:
             counters=lambda: WorkerCounters(ProxyCounters(listeners=self.counters)),
             listener_counters=lambda name: [self.counters[name]],
         )
-        self.arrivals = ClientArrivals(self.serving, self.redis, self.gateways, self.lan)
+        self.gateways.local_networks = lambda: [ip_network("10.0.0.0/24")]
+        self.open: dict[int, list[TcpActivity]] = {}
+        self.arrivals = ClientArrivals(
+            self.serving, self.redis, self.gateways, self.lan, self.sample
+        )
+
+    def sample(self, ports: set[int]) -> list[TcpActivity]:
+        return [each for port in ports for each in self.open.get(port, ())]
 
     def accept(self, *troubles: Diagnosis, rounds: int = ROUNDS_MAX, **per_round: int) -> int:
         """Accept so many clients at each listener; return the weight of the troubles."""
@@ -115,3 +131,68 @@ async def test_the_use_of_ports_is_known_after_an_upgrade():
     (node := ListeningNode()).counters["web"].accepted = 40
     node.serving.listener_counters = lambda _: []
     assert [node.accept(STATS), node.accept(WEB)] == [0, 100]
+
+
+@pytest.mark.parametrize(("trouble", "port"), [(REDIS, 6379), (WEB, 80)])
+@pytest.mark.parametrize(
+    ("connection", "percent"),
+    [(BUSY, 0), (IDLE, 0), (JUST_OPENED, 0), (HANGING, 100), (FALLEN_SILENT, 100)],
+)
+async def test_working_connections_excuse_a_quiet_port(trouble, port, connection, percent):
+    (node := ListeningNode()).accept(redis=1, web=30, rounds=1)
+    node.open = {80: [BUSY] * 30, 6379: [BUSY]}
+    node.open[port] = [connection] * len(node.open[port])
+    assert node.accept(trouble) == percent
+
+
+@pytest.mark.parametrize(("trouble", "arriving"), [(REDIS, {"web": 1}), (WEB, {"stats": 1})])
+async def test_working_connections_are_no_excuse_if_new_ones_have_dropped(trouble, arriving):
+    (node := ListeningNode()).accept(redis=1, web=1, stats=1)
+    node.open = {80: [BUSY] * 30, 6379: [BUSY] * 10}
+    assert node.accept(trouble, **arriving) == 100
+
+
+@pytest.mark.parametrize(
+    ("lull_rounds", "visitors", "percent"), [(0, 0, 100), (0, 1, 0), (150, 0, 0)]
+)
+async def test_rare_clients_are_missed_after_a_longer_time(lull_rounds, visitors, percent):
+    (node := ListeningNode()).open[80] = [BUSY] * 30
+    for _ in range(5):
+        node.accept(rounds=29)
+        node.accept(web=1, rounds=1)
+    node.accept(rounds=lull_rounds)
+    assert node.accept(WEB, rounds=60) == 0
+    node.accept(WEB, web=visitors, rounds=1)
+    assert node.accept(WEB, rounds=300) == percent
+
+
+@pytest.mark.parametrize(("reconnects", "percent"), [(0, 100), (1, 0)])
+async def test_an_application_that_cannot_connect_again_is_missed(reconnects, percent):
+    (node := ListeningNode()).accept(redis=1, rounds=1)
+    node.open = {80: [BUSY] * 30, 6379: [BUSY]}
+    assert node.accept(REDIS, redis=reconnects) == 0
+    del node.open[6379]
+    assert node.accept(REDIS) == percent
+
+
+@pytest.mark.parametrize("trouble", [STATS, REDIS])
+@pytest.mark.parametrize(("websockets", "percent"), [(0, 100), (1, 0), (30, 0)])
+async def test_nobody_is_cut_for_the_single_visitor_of_a_port(trouble, websockets, percent):
+    (node := ListeningNode()).accept(web=1, stats=1, redis=1, rounds=1)
+    node.open[80] = [IDLE] * websockets
+    assert node.accept(trouble) == percent
+
+
+@pytest.mark.parametrize(("websockets", "per_s", "percent"), [(5, 1, 0), (5, 4, 50), (0, 1, 100)])
+async def test_open_connections_outweigh_the_monitor_of_another_port(websockets, per_s, percent):
+    (node := ListeningNode()).accept(web=1, stats=per_s)
+    node.open[80] = [BUSY] * websockets
+    assert node.accept(STATS, web=1) == percent
+
+
+@pytest.mark.parametrize(("connection", "percent"), [(BUSY, 0), (HANGING, 100), (NEARBY, 100)])
+async def test_connections_through_a_router_excuse_its_lost_pings(connection, percent):
+    (node := ListeningNode()).accept(web=1, rounds=1)
+    node.gateways.silent = {"IPv4"}
+    node.open[80] = [connection]
+    assert node.accept(GATEWAY) == percent

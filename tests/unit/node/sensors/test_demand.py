@@ -42,7 +42,10 @@ class Node:
             own_troubles=self.troubles.copy, own_reasons=self.reasons.copy, doubted=lambda _: ()
         )
         fitness.is_rare = lambda *_: self.is_rare
-        self.demand = Demand(fitness, serving, None, None)
+        self.listeners = counters.proxy.listeners
+        self.has_address = True
+        arrivals = SimpleNamespace(would_cut_many=lambda: self.has_address)
+        self.demand = Demand(fitness, serving, None, arrivals)
 
     def lose(self, check: Check, *subjects: str) -> None:
         self.troubles += [Diagnosis(("a",), check, each) for each in subjects]
@@ -140,6 +143,33 @@ def test_open_connections_outweigh_a_rare_monitor_of_a_listeners_pool():
     (node := Node()).lose(Check.POOL, "app")
     node.open["wiki", "s"] = 40
     assert not any(node.serve("app", rounds=1) + node.serve("", rounds=4) for _ in range(4))
+
+
+@pytest.mark.parametrize(
+    ("asked", "has_address", "percent"),
+    [
+        ("app wiki", True, 0),
+        ("app wiki", False, 50),
+        ("app", True, 100),
+        ("app " * 5 + "wiki", True, 50),
+    ],
+)
+def test_a_listeners_pool_is_a_side_pool_while_others_are_served(asked, has_address, percent):
+    (node := Node()).lose(Check.POOL, "app")
+    node.open["wiki", "s"] = 5
+    node.has_address = has_address
+    assert node.serve(asked) == percent
+
+
+@pytest.mark.parametrize(("busiest", "percent"), [("web", 50), ("other", 0)])
+def test_a_served_monitor_does_not_hide_that_the_busiest_listener_fails(busiest, percent):
+    (node := Node()).lose(Check.POOL, "app")
+    node.listeners["other"] = ListenerCounters()
+    node.open["wiki", "s"] = node.listeners[busiest].connections = 200
+    for _ in range(ROUNDS_MAX):
+        node.listeners["other"].count(Reason.SERVED, "blog//")
+        weight = node.serve("app", rounds=1)
+    assert weight == percent
 
 
 def test_one_burst_is_no_demand():
