@@ -277,6 +277,7 @@ class Dispatcher:
         if effects := self._membership.review_ties(self.fitness.cut_peers(), self._now()):
             self._perform(effects)
         self.fitness.tie = self._membership.ties.tie
+        self._pins.claims.has_tie = bool(self.fitness.tie.losers)
 
     def _receive_tie_report(self, sender: NodeName, report: TieReport) -> None:
         self._perform(self._membership.receive_tie_report(sender, report, self._now()))

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 
 from meshlb.core.fitness.checks import (
+    ENTRY_DUTIES,
     MEMBER_DUTIES,
     NO_DUTY,
     RULES,
@@ -86,7 +87,7 @@ class Fitness:
         zone_of: returns the zone of a member, or None while that is not known.
         only_reports: returns whether the operator wants this node to keep all its duties.
         moves: how often this process has given up each duty, or has taken it back.
-        tie: the two sides of a failed link, between which the membership chooses.
+        tie: the two sides of a failed link, as the membership has found them.
     """
 
     def __init__(
@@ -126,6 +127,13 @@ class Fitness:
     def given_up(self, member: NodeName) -> Duty:
         """Return the duties that a live member, or this node, has given up."""
         return self._given_up.get(member, NO_DUTY)
+
+    def is_serving(self, member: NodeName) -> bool:
+        """Return whether a member is ready, and has no trouble that leads its clients away."""
+        report = self._exchange.reports.get(member, NO_REPORT)
+        if Duty.DNS not in report.offered or report.given_up & ENTRY_DUTIES:
+            return False
+        return not any(Duty.ADDRESS in each.costs for each in self._judge.blame.troubles[member])
 
     def doubted(self, check: Check) -> Collection[str]:
         """Return the subjects that fail `check` elsewhere; sensors report these even if healthy."""
@@ -185,12 +193,12 @@ class Fitness:
             self._follow_reports()
 
     def _disregard_tie(self, reports: dict[NodeName, Report]) -> None:
-        """Blame neither side of a tie for the failed link, and leave no duty to the losers."""
+        """Blame neither side of a tie for its link; leave no duty to members that stand aside."""
         ends, cuts = self.tie.winners | self.tie.losers, (Check.LINE_CUT, Check.NO_STREAM)
         for name in ends & reports.keys():
             report = reports[name]
             others = (it for it in report.readings if it.check not in cuts or it.member not in ends)
-            has_lost = name in self.tie.losers and self._name not in self.tie.losers
+            has_lost = self._live[name].stands_aside and not self._membership.me.stands_aside
             offered = NO_DUTY if has_lost else report.offered
             reports[name] = report._replace(offered=offered, readings=tuple(others))
         reasons = tuple(each for each in self._judge.reasons if each.check not in cuts)

@@ -74,7 +74,7 @@ from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import POSTED, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import OURS, WITNESS, Feature
+from meshlb.wire.versions import Feature, announced_by
 
 T = TypeVar("T")
 
@@ -618,7 +618,7 @@ def _membership(
         size=cluster.size,
         size_before=size_before,
         met=met,
-        versions=WITNESS if cluster.is_witness else OURS,
+        versions=announced_by(is_witness=cluster.is_witness, is_strict=cluster.is_strict),
         is_strict=cluster.is_strict,
     )
 

@@ -446,6 +446,7 @@ class Node:
 
     def _new_readiness(self) -> Readiness:
         self.mesh.membership.ties.count_pools = lambda: self.readiness.count_pools()
+        self.mesh.membership.ties.is_serving = self.mesh.fitness.is_serving
         return Readiness(
             self.mesh, self.serving, self.addresses, self.voting, self.parts.kubernetes, self.absent
         )

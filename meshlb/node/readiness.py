@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.mesh import Mesh
-from meshlb.core.fitness.checks import Duty
+from meshlb.core.fitness.checks import CLIENT_PATH_CHECKS, Duty
 from meshlb.model import MemberState
 from meshlb.node.kubernetes import NodeKubernetes
 from meshlb.node.listening import AbsentAddresses
@@ -64,8 +64,14 @@ class Readiness:
         return self.lacks()
 
     def count_pools(self) -> int:
-        """Return the number of pools that have a healthy backend; 0 if this node is drained."""
-        pools = () if self.addresses.is_away else self.serving.plane.pools.values()
+        """Return the number of pools that have a healthy backend; 0 if no clients come here."""
+        is_unreachable = any(
+            each.check in CLIENT_PATH_CHECKS and each.costs
+            for each in self.mesh.fitness.own_troubles()
+        )
+        if is_unreachable or self.addresses.is_away:
+            return 0
+        pools = self.serving.plane.pools.values()
         return sum(any(b.healthy and b.is_sticky for b in each.backends.values()) for each in pools)
 
     def explain(self) -> str:

@@ -75,7 +75,7 @@ class Feature(enum.IntFlag):
     SITES = 4294967296
     """This member takes part when a site keeps its floating addresses without a majority."""
     TIES = 8589934592
-    """This member stands aside if it cannot reach members that the others still reach."""
+    """This member is a witness, or stands aside if it misses members that others still reach."""
 
 
 TERM_SHIFT: Final = 48
@@ -175,6 +175,16 @@ OURS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES)
 
 WITNESS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES | Feature.WITNESS)
 """The versions and features of a member that only votes."""
+
+
+def announced_by(*, is_witness: bool, is_strict: bool) -> Versions:
+    """Return the versions and features that a member of this release announces."""
+    if is_witness:
+        return WITNESS
+    if is_strict:
+        return OURS
+    # Release 0.7.0 stands aside in any mode, but only while all members have TIES.
+    return Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.TIES)
 
 
 def common_of(members: Iterable[Versions]) -> Dialect | None:

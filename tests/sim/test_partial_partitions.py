@@ -16,12 +16,19 @@ from tests.sim.mesh.trial import Trial, run_plan
     [("one site blind", (2, 2)), ("middle is away", (1, 1)), ("site is lost", (1, 1))],
 )
 def test_just_one_site_agrees_on_pins(course: str, layout: tuple[int, int]) -> None:
-    assert not run_plan(partial_plan(draw_plan(0), course=course, layout=layout)).violation
+    plan = partial_plan(draw_plan(0), course=course, layout=layout)
+    assert not run_plan(replace(plan, is_strict=True)).violation
+
+
+def test_in_the_default_mode_both_sites_hash_and_keep_their_duties() -> None:
+    plan = partial_plan(draw_plan(0), course="steady", layout=(2, 2))
+    assert not run_plan(replace(plan, is_strict=False)).violation
 
 
 def test_the_checks_fail_for_a_release_that_breaks_no_ties() -> None:
     plan = partial_plan(draw_plan(0), course="steady", layout=(1, 1))
-    assert run_plan(replace(plan, versions=RELEASE_0_6)).violation.startswith("invariant 18")
+    plan = replace(plan, is_strict=True, versions=RELEASE_0_6)
+    assert run_plan(plan).violation.startswith("invariant 18")
 
 
 def test_strict_losers_agree_on_pins_no_longer_than_a_minority() -> None:

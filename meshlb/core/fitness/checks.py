@@ -101,6 +101,9 @@ LINE_CHECKS: Final = frozenset(
 )
 """The checks that show a network link between members to be of little use."""
 
+CLIENT_PATH_CHECKS: Final = frozenset({Check.CLIENT_LINK, Check.CLIENT_NETWORK, Check.GATEWAY})
+"""The checks of the network between a node and its clients."""
+
 
 @dataclass(frozen=True, slots=True)
 class CheckRule:

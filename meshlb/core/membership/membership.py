@@ -13,7 +13,7 @@ is declared dead unless it refutes in time. `ViewChanged` then gives B's session
   under gossip: it carries whatever no packet has carried.
 * `Majority` is a lease from the members that have a vote. Until there are any, `Founding` counts
   the members that a new cluster is to have.
-* `TieBreaker` takes this node out of the majority if a side that it cannot reach has one too.
+* `TieBreaker` takes a strict node out of the majority if a side that it cannot reach has one too.
 
 Spec: protocol/spec/membership.md.
 """

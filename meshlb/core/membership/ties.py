@@ -3,7 +3,10 @@
 Suppose the link between two sites fails, and both still reach the witness. The witness passes on
 their probes and confirms both, so nobody dies, and most keys have a primary or backup that is out
 of reach. This is a *tie*. Members then report which others they miss, and the witness relays the
-reports. From these, all compute the same losers, which *stand aside*: they become a minority for
+reports. From these, all compute the same two sides.
+
+In the default mode both sides go on serving, and choose the backends of new keys by hash. With
+`mode = "strict"` neither could make pins, so the losers *stand aside*: they become a minority for
 pins, and the others take their slots. They still vote, so values commit on both sides.
 
 A member decides only about itself, and has left the majority before anybody goes on without it. So
@@ -73,6 +76,7 @@ class TieBreaker:
         tie: the result of the latest reports.
         relays: the member that has last passed on each author's report, and so can probe it.
         count_pools: returns `TieReport.pools` for this node.
+        is_serving: returns whether a member within reach takes new clients.
     """
 
     def __init__(self, outbox: Outbox, timings: Timings, *, is_strict: bool) -> None:
@@ -87,6 +91,7 @@ class TieBreaker:
         self.tie = NO_TIE
         self.relays: dict[NodeName, NodeName] = {}
         self.count_pools: Callable[[], int] = lambda: 0
+        self.is_serving: Callable[[NodeName], bool] = lambda member: True
 
     def receive(self, sender: NodeName, report: TieReport, now: float) -> None:
         """Keep a report, and pass it on to the members that its author cannot reach."""
@@ -110,6 +115,8 @@ class TieBreaker:
 
     def joins_losers(self) -> bool:
         """Return whether this node, which gets in sync now, has started on the losing side."""
+        if not self._is_strict:
+            return False
         others = [each for each in self._view.all()[1:] if each.is_live and each.synced]
         linked = self._outbox.streams
         return any(each.stands_aside and each.name in linked for each in others) and any(
@@ -129,7 +136,9 @@ class TieBreaker:
         }
         self.relays = {name: by for name, by in self.relays.items() if name in self._reports}
         is_idle = not (unreached or self._reports or me.stands_aside)
-        if is_idle or any(Feature.TIES not in each.versions.features for each in (me, *live)):
+        # Members with SITES pass reports on, whatever their mode.
+        needed = Feature.TIES if self._is_strict else Feature.SITES
+        if is_idle or any(needed not in each.versions.features for each in (me, *live)):
             self.tie, self._losing_since = NO_TIE, math.inf
             return False
         if unreached and now >= self._report_at:
@@ -138,6 +147,8 @@ class TieBreaker:
             self._keep(report, now)
             self._post(report, self._outbox.streams)
         self.tie = self._choose(keepers)
+        if not self._is_strict:
+            return False
         is_losing = me.name in self.tie.losers
         self._losing_since = min(self._losing_since, now) if is_losing else math.inf
         if me.stands_aside:
@@ -185,8 +196,7 @@ class TieBreaker:
             elif reports[name].has_majority:
                 winners.add(name)
         # A single member that still reaches an owner resigns instead, and claims through that one.
-        may_resign = len(losers) == 1 and len(winners) + 1 < len(keepers) and not self._is_strict
-        if may_resign and not any(each.stands_aside for each in keepers.values()):
+        if len(losers) == 1 and len(winners) + 1 < len(keepers) and not self._is_strict:
             return NO_TIE
         return Tie(frozenset(winners), frozenset(losers))
 
@@ -201,6 +211,11 @@ class TieBreaker:
         return False
 
     def _may_return(self, keepers: dict[NodeName, Member], now: float) -> bool:
-        """Return whether each owner has been within reach for the calm, if any owner is left."""
-        has_met_all = now >= self._majority_since + self._dial_s  # The witness may be just back.
-        return has_met_all and all(keepers[name].stands_aside for name in self._absences)
+        """Return whether all winners are within reach: for the calm, unless none of them serves."""
+        if now < self._majority_since + self._dial_s:
+            return False  # The witness may be just back, so not all members have been met.
+        winners = [name for name, each in keepers.items() if not each.stands_aside]
+        absences = [self._absences[name] for name in winners if name in self._absences]
+        if any(map(self.is_serving, winners)):
+            return not absences
+        return all(each.until < now for each in absences)

@@ -63,6 +63,7 @@ class ClaimMachine:
             directly.
         counters: the counters for the metrics.
         stamps: the clock that orders pins.
+        has_tie: whether two groups of live owners cannot reach each other.
     """
 
     def __init__(self, name: NodeName, store: PinStore, *, is_strict: bool = False) -> None:
@@ -79,6 +80,7 @@ class ClaimMachine:
         self._diverged: set[NodeName] = set()
         """The peers that get no marker yet, because they may lack pins that no current log
         contains."""
+        self.has_tie = False
         self._is_leaving = False
         self._departed: set[NodeName] = set()
         """The peers that left the view but whose stream is still open."""
@@ -111,6 +113,8 @@ class ClaimMachine:
         node = self._node
         if node.is_strict:
             return False
+        if self.has_tie:
+            return True  # Even if this side has both holders, the other side decides alone.
         if not node.quorate or node.unawaited is not None or now < self._claimer.alone_until:
             return True
         for holder in node.slots.holders(key):

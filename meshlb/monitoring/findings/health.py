@@ -5,7 +5,6 @@ from collections.abc import Iterable, Sequence
 
 from meshlb.config.certificates.dates import utc_now
 from meshlb.core.fitness.checks import MEMBER_DUTIES, Diagnosis, Duty
-from meshlb.core.membership.ties import NO_TIE
 from meshlb.model import BackendState, PoolName
 from meshlb.monitoring.facts.outage_watch import OutageWatch, recent_changes
 from meshlb.monitoring.findings.finding import Finding
@@ -85,7 +84,8 @@ class Health:
             awaited_voters=() if consensus is None else consensus.machine.awaited_voters,
             unusable_stores=[str(each) for each in member.directory.unusable],
             diagnoses=[self._with_effective_duties(each) for each in mesh.fitness.diagnoses()],
-            tie=mesh.membership.ties.tie if mesh.membership.ownership.other_side else NO_TIE,
+            tie=mesh.membership.ties.tie,
+            is_tie_broken=bool(mesh.membership.ownership.other_side),
         )
 
     def _with_effective_duties(self, diagnosis: Diagnosis) -> Diagnosis:

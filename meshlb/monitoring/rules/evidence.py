@@ -94,7 +94,9 @@ class Evidence(NamedTuple):
     awaited_voters: Sequence[str] = ()
     """The absent voters that have writes which the node has missed."""
     tie: Tie = NO_TIE
-    """The two sides of a failed network link, once one of them stands aside."""
+    """The two sides of a failed network link."""
+    is_tie_broken: bool = False
+    """Whether one of these sides stands aside."""
 
     @property
     def is_joining(self) -> bool:

@@ -187,13 +187,18 @@ def _of_tie(evidence: Evidence) -> Finding:
     zones = [{each.zone for each in evidence.members if each.name in side} for side in tie]
     if zones[0] != zones[1] and all(len(each) == 1 and all(each) for each in zones):
         ends = [f"{zone} ({names})" for (zone,), names in zip(zones, ends, strict=True)]
-    return SICK(
+    if evidence.is_tie_broken:
+        effect = f"the majority goes on without {ends[1]}"
+    else:
+        effect = "the two sides cannot agree on new sessions"
+    finding = SICK(
         severity=symptom.severity,
         members=" ".join(sorted(tie.winners | tie.losers)),
         part=symptom.part,
         symptom=symptom.text.format(ends=" and ".join(sorted(ends))),
-        explanation=f"the majority goes on without {ends[1]}; {symptom.remedy}",
+        explanation=f"{effect}; {symptom.remedy}",
     )
+    return finding if evidence.is_tie_broken else finding._replace(after_s=CONFIRMED_S)
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:

@@ -5,7 +5,6 @@ closes connections after their next response, and makes new ones wait for the ne
 """
 
 import contextlib
-import math
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
@@ -77,7 +76,7 @@ def floating_addresses(
 
     def may_serve() -> bool:
         # A node that stands aside still gets its leases, through the witness.
-        return serving.accepting and not (mesh.membership.me.stands_aside and refuses(math.inf))
+        return serving.accepting and not mesh.membership.me.stands_aside
 
     return FloatingAddresses(
         mesh,

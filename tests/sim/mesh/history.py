@@ -31,7 +31,7 @@ AFTERMATH_S = 12.0
 """How long after a fault its effects may last: detection, silent streams, dialling again."""
 
 TIE_S = 20.0
-"""How long both sites may agree on pins after their link has failed, unless they are strict."""
+"""How long strict sites may take to break a tie."""
 
 CROSSING_S = 0.5
 """What goes on its way before a cut begins, or ends, may arrive or be missing so much later."""
@@ -247,15 +247,15 @@ class History:
     def _lost_tie(self, holder: NodeName, judge: NodeName, made_at: float, at: float) -> str:
         """The cut behind which `holder` made a pin, before its site lost the majority.
 
-        A witness passes on no pins (protocol/guarantees.md). Either the tie was not broken yet, or
+        A witness passes on no pins (protocol/guarantees.md). Either the mode breaks no tie, or
         a second fault has given the majority to the other site.
         """
         for cut in self.mesh.log if self.mesh.plan.sites else ():
             is_between = cut.kind == "cut" and {(holder, judge), (judge, holder)} & set(cut.ways)
             if not (is_between and cut.at <= made_at and at <= cut.until + AFTERMATH_S):
                 continue
-            if made_at <= cut.at + TIE_S and not self.mesh.plan.is_strict:
-                return f"{holder} had yet to stand aside: {cut}"
+            if not self.mesh.plan.is_strict:
+                return f"{holder} went on with its own side: {cut}"
             for fault in self.mesh.log:
                 is_grave = fault.kind in ("crash", "leave", "pause", "blackout", "cut")
                 is_then = made_at - TIE_S <= fault.until and fault.at <= at

@@ -1,8 +1,10 @@
 """Partial partitions: the link between two sites fails, while a third place reaches both.
 
-Owns: these plans, and invariant 18: just one site agrees on pins, and that does not flap.
+Owns: these plans, and invariant 18: just one strict site agrees on pins, and that does not flap.
+In the default mode both sites hash new keys, and keep their duties.
 """
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -166,14 +168,14 @@ class SiteJudge:
         if sites is None or not sites.is_lively or not self._is_cut(sites):
             return
         nodes = [each for each in self._mesh.keepers() if each.membership.me.synced]
+        if not self._mesh.plan.is_strict:
+            self._check_both_serve(sites, nodes)
+            return
         pins = {each.name: self.visit(each) for each in nodes}
         run_until(self._mesh.world.now + 1.9)
         agreed = {name: sum(pin.rank is Rank.QUORATE for pin in pins[name]) for name in pins}
         counts = {side: {agreed[name] for name in side if name in agreed} for side in sites.sides}
         serving = [side for side in sites.sides if counts[side] == {VISITORS}]
-        may_resign = not (self._mesh.plan.witness or self._mesh.plan.is_strict)
-        if serving and may_resign and len(sites.sides[1]) == 1:
-            return  # A single member claims through the node in the middle.
         if sum(map(any, counts.values())) > 1:
             fail(18, f"both sites agree on pins: {agreed}")
         if not serving or serving[0] == sites.blind:
@@ -182,6 +184,19 @@ class SiteJudge:
             has_redis = Duty.REDIS not in each.dispatcher.fitness.given_up(each.name)
             if not has_redis and each.membership.ownership.other_side:
                 fail(18, f"{each.name} refuses its Redis clients")
+
+    def _check_both_serve(self, sites: Sites, nodes: list[Process]) -> None:
+        if not self._mesh.plan.witness and len(sites.sides[1]) == 1:
+            return  # A single member claims through the node in the middle.
+        if not all(any(each.name in side for each in nodes) for side in sites.sides):
+            return  # A site is lost.
+        keys = [SessionKey(self._mesh.rng.randbytes(16)) for _ in range(100)]
+        for each in nodes:
+            if each.membership.me.stands_aside or each.dispatcher.fitness.given_up(each.name):
+                self._judge.fail(18, f"{each.name} gives way because of the link alone")
+            # At that time no earlier claim is a reason to hash.
+            if not all(each.pins.claims.may_decide_alone(key, math.inf) for key in keys):
+                self._judge.fail(18, f"{each.name} does not hash all new keys")
 
     def _is_cut(self, sites: Sites) -> bool:
         """Return whether the link is down; a shrunk plan may lack that fault."""

@@ -9,6 +9,7 @@ from meshlb.cluster.fitness import PADDING, Fitness, Transport
 from meshlb.core.fitness.checks import ALL_DUTIES, Check, Reading
 from meshlb.core.fitness.lines import FIRST_TEST_PING
 from meshlb.core.fitness.reports import Load, WireReport
+from meshlb.core.membership.ties import Tie
 from meshlb.core.membership.timings import LAN
 from meshlb.wire.codec import encode
 from meshlb.wire.limits import DATAGRAM_PLAIN_BYTES_MAX, NAME_BYTES_MAX
@@ -50,6 +51,23 @@ def test_an_upgrade_of_either_node_moves_no_duty(name: str) -> None:
     cluster.drained.clear()
     assert (cluster.run(20), cluster.moves) == ("a", moves)
     assert cluster.run(12) == ""
+
+
+def test_a_member_serves_unless_it_is_sick_or_drained() -> None:
+    cluster = FitCluster("abcd")
+    cluster.fail("a", Check.CLIENT_LINK)
+    cluster.drained.add("b")
+    cluster.run(5)
+    assert [*filter(cluster.nodes["d"].is_serving, "abc")] == ["c"]
+
+
+@pytest.mark.parametrize(("stands_aside", "sick"), [(False, "a"), (True, "")])
+def test_duties_move_across_a_tie_but_not_to_a_member_that_stands_aside(stands_aside, sick) -> None:
+    cluster = FitCluster("ab")
+    cluster.change("b", stands_aside=stands_aside)
+    cluster.nodes["a"].tie = Tie(frozenset("a"), frozenset("b"))
+    cluster.fail("a", Check.CLIENT_LINK)
+    assert cluster.run(5) == sick
 
 
 def test_nothing_is_left_to_an_older_release() -> None:

@@ -1,5 +1,8 @@
 from types import SimpleNamespace
 
+import pytest
+
+from meshlb.core.fitness.checks import Check, Diagnosis
 from meshlb.node.readiness import Readiness, why_closed
 from tests.fakes.mesh import FakeFitness
 
@@ -30,3 +33,22 @@ def test_the_loser_of_a_tie_is_unfit_only_while_a_winner_lives() -> None:
     assert why().startswith("the node stands aside")
     view.other_side = set()
     assert why() == ""
+
+
+@pytest.mark.parametrize(
+    ("check", "percent", "pools"),
+    [
+        (Check.GATEWAY, 100, 0),
+        (Check.GATEWAY, 0, 1),
+        (Check.CLIENT_NETWORK, 100, 0),
+        (Check.CLIENT_LINK, 0, 0),
+        (Check.DISK_FAILED, 0, 1),
+    ],
+)
+def test_a_node_that_clients_cannot_reach_brings_no_pool_to_a_tie(check, percent, pools) -> None:
+    troubles = [Diagnosis(("lb-1",), check, amount=percent)]
+    mesh = SimpleNamespace(fitness=SimpleNamespace(own_troubles=troubles.copy))
+    pool = SimpleNamespace(backends={"s1": SimpleNamespace(healthy=True, is_sticky=True)})
+    serving = SimpleNamespace(plane=SimpleNamespace(pools={"app": pool}))
+    readiness = Readiness(mesh, serving, SimpleNamespace(is_away=False), None, None, None)
+    assert readiness.count_pools() == pools

@@ -8,15 +8,18 @@ import pytest
 from meshlb.core.membership.events import Effect, StreamClosed, StreamReceived
 from meshlb.core.membership.ties import CALM_S, UNREACHED, TieReport
 from meshlb.wire.messages import Ack, Ping, PingRequest
-from meshlb.wire.versions import ALL_FEATURES, WITNESS, Feature
+from meshlb.wire.versions import ALL_FEATURES, WITNESS, Feature, announced_by
 from tests.fakes.swim import ALIVE, LEFT, member, membership, open_stream, sent_to, tell, told
 
 
 class West:
     """Node c. Its peers answer pings and probes, and send `reports`."""
 
-    def __init__(self, **options: Any) -> None:
-        self.node, self.now, self.sent = membership("c", **options), 0.0, list[Effect]()
+    def __init__(self, *, is_strict: bool = True) -> None:
+        versions = announced_by(is_witness=False, is_strict=is_strict)
+        self.node = membership("c", is_strict=is_strict, versions=versions)
+        self.now = 0.0
+        self.sent = list[Effect]()
         self.node.ties.count_pools = lambda: 1
         for name in "dw":
             open_stream(self.node, name)
@@ -102,6 +105,28 @@ def test_a_single_loser_that_reaches_an_owner_stands_aside_only_if_strict(is_str
     assert west.stands_aside_after(8) == is_strict
 
 
+def test_in_the_default_mode_a_tie_is_found_but_nobody_stands_aside() -> None:
+    west = West(is_strict=False)
+    assert not west.stands_aside_after(30)
+    assert west.node.ties.tie == ({"a", "b"}, {"c", "d"})
+    assert Feature.TIES not in west.node.me.versions.features, "or release 0.7.0 would stand aside"
+
+
+def test_a_loser_skips_the_calm_if_the_link_works_and_no_winner_serves() -> None:
+    west = West()
+    assert west.stands_aside_after(8)
+    serving = set()
+    west.node.ties.is_serving = serving.__contains__
+    west.reports = {}
+    open_stream(west.node, "a", west.now)
+    assert west.stands_aside_after(5), "one winner is still out of reach"
+    serving.add("a")
+    open_stream(west.node, "b", west.now)
+    assert west.stands_aside_after(5)
+    serving.clear()
+    assert not west.stands_aside_after(1)
+
+
 def test_each_relapse_doubles_the_time_until_the_return() -> None:
     west = West()
     for calm_s in (CALM_S, 2 * CALM_S):
@@ -135,7 +160,7 @@ def test_a_loser_returns_at_once_but_needs_new_confirmations(news: list[Any]) ->
 
 @pytest.mark.parametrize(("linked", "owners"), [("d", "cd"), ("a", "ac"), ("ad", "ac")])
 def test_a_node_that_starts_during_a_tie_joins_its_own_side(linked: str, owners: str) -> None:
-    node = membership("c")
+    node = membership("c", is_strict=True)
     loser = replace(member("d", ALIVE, synced=True), stands_aside=True)
     tell(node, "w", told("a", synced=True), loser.update())
     for name in linked:

@@ -6,6 +6,7 @@ from unittest.mock import MagicMock
 
 from meshlb.config.certificates.dates import Lifetime, utc_now
 from meshlb.config.certificates.trust import TrustWarning
+from meshlb.core.membership.ties import NO_TIE
 from meshlb.monitoring.findings.health import Health
 from tests.fakes.node import FakeNode
 
@@ -17,6 +18,7 @@ async def test_findings_include_certificate_files_that_have_expired_or_soon_will
     sources = MagicMock()
     sources.member.voting = sources.member.mesh.keys = sources.serving.plane.tracers.failure = None
     sources.member.mesh.membership.ownership.other_side = frozenset()
+    sources.member.mesh.membership.ties.tie = NO_TIE
     sources.member.reloader.dates = MagicMock(lifetimes=lifetimes, of_trust=lambda now: [lists])
     found = Health(sources, MagicMock(outages=tuple), {}).findings(fake.status(), fake.members())
     assert [(each.severity, each.text) for each in found] == [

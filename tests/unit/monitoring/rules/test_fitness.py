@@ -112,5 +112,8 @@ def test_a_recovery_continues_an_incident_but_begins_none() -> None:
 )
 def test_a_tie_names_the_link_and_the_losers(zones: tuple[str, ...], loser: str) -> None:
     members = [each | {"zone": zone} for each, zone in zip(MEMBERS, zones, strict=True)]
-    (finding,) = at(ONE, members=members, tie=Tie(frozenset({ONE}), frozenset({TWO})))
+    tie = Tie(frozenset({ONE}), frozenset({TWO}))
+    (finding,) = at(ONE, members=members, tie=tie)
+    assert f" and {loser} is cut: the two sides cannot agree on new sessions;" in finding.sentence
+    (finding,) = at(ONE, members=members, tie=tie, is_tie_broken=True)
     assert f" and {loser} is cut: the majority goes on without {loser};" in finding.sentence
