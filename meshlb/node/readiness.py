@@ -65,9 +65,12 @@ class Readiness:
 
     def count_pools(self) -> int:
         """Return the number of pools that have a healthy backend; 0 if no clients come here."""
+        fitness = self.mesh.fitness
+        # A tie that is decided again loses pins, so the restart of a network must not cause that.
+        lasting = {each.check for each in fitness.diagnoses() if each.members == (self.mesh.name,)}
         is_unreachable = any(
-            each.check in CLIENT_PATH_CHECKS and each.costs
-            for each in self.mesh.fitness.own_troubles()
+            each.check in CLIENT_PATH_CHECKS & lasting and each.costs
+            for each in fitness.own_troubles()
         )
         if is_unreachable or self.addresses.is_away:
             return 0

@@ -68,6 +68,8 @@ class TcpActivity(NamedTuple):
     is_unanswered: bool
     """Whether a retransmission or a keepalive probe waits for its acknowledgement."""
     silent_s: float
+    idle_s: float
+    """The times since the client's last segment of any kind, and since its last data."""
     segments: int
     """The number of segments with data that the client has sent."""
 
@@ -89,6 +91,7 @@ def activity_at(addresses: Collection[Address], ports: Collection[int]) -> Itera
                     client=ip_address(message[_REMOTE : _REMOTE + length]),
                     is_unanswered=bool(retransmits or probes),
                     silent_s=min(data_ms, ack_ms) / 1_000,
+                    idle_s=data_ms / 1_000,
                     segments=segments,
                 )
 

@@ -55,8 +55,8 @@ more than `VISITS_ROUNDS_MAX`, the port is quiet anyway."""
 NOTICED_S: Final = 10.0
 SILENT_S: Final = 10.0
 OPENING_SEGMENTS: Final = 5
-"""A connection has fallen silent with a fault if it was last heard at most `NOTICED_S` before that
-was noticed, not for `SILENT_S` since, and had sent more than a handshake and a request."""
+"""A connection has fallen silent with a fault if it last sent data at most `NOTICED_S` before that
+was noticed, is not heard for `SILENT_S`, and had sent more than a handshake and a request."""
 
 LATE_ROUNDS: Final = 2
 """The rounds after a fault in which workers may still report earlier clients."""
@@ -164,8 +164,10 @@ class ClientArrivals:
         elif REDIS_PORT in names:  # A single application serves many users.
             is_needed = fault.connections_max > 0 and self._has_lost_clients(subject, names, own)
         elif _is_side_port(fault.connections_max, others):
-            is_needed = False
-            if any(other_listeners & each.keys() for each in [*self._rounds][-ROUNDS_MAX:]):
+            # If the others get no new clients, they may be a mere pool of database connections.
+            quiet_rounds = self._round - max(self._last_visits(other_listeners), default=0)
+            is_needed = quiet_rounds > VISITS_ROUNDS_MAX and self._is_overdue(subject, names)
+            if quiet_rounds < ROUNDS_MAX:
                 kept = OPEN_MAX
         else:
             had_many = fault.connections_max > (MONITORS_MAX if others else 0)
@@ -177,9 +179,10 @@ class ClientArrivals:
     def _has_lost_clients(
         self, subject: str, names: Collection[str], connections: Sequence[TcpActivity]
     ) -> bool:
-        """Return whether a port's connections have ended or hang, and nobody has come since."""
-        rounds = self._fault(subject).rounds
-        return not (_most_work(connections, rounds) or self._is_reached(subject, names))
+        """Return whether a port's connections hang, or have ended while no new one gets in."""
+        if connections:
+            return not _most_work(connections, self._fault(subject).rounds)
+        return not self._is_reached(subject, names)
 
     def _still_serves(
         self, subject: str, names: Collection[str], connections: Sequence[TcpActivity]
@@ -270,7 +273,7 @@ def _most_work(connections: Sequence[TcpActivity], fault_age_s: float) -> bool:
     """Return whether most connections work. An idle one does until its keepalive probe fails."""
     working = 0
     for each in connections:
-        was_active = each.segments > OPENING_SEGMENTS and each.silent_s < fault_age_s + NOTICED_S
+        was_active = each.segments > OPENING_SEGMENTS and each.idle_s < fault_age_s + NOTICED_S
         has_fallen_silent = was_active and each.silent_s >= max(fault_age_s, SILENT_S)
         if not (each.is_unanswered or has_fallen_silent):
             working += 1

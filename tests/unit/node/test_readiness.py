@@ -47,8 +47,12 @@ def test_the_loser_of_a_tie_is_unfit_only_while_a_winner_lives() -> None:
 )
 def test_a_node_that_clients_cannot_reach_brings_no_pool_to_a_tie(check, percent, pools) -> None:
     troubles = [Diagnosis(("lb-1",), check, amount=percent)]
-    mesh = SimpleNamespace(fitness=SimpleNamespace(own_troubles=troubles.copy))
+    mesh = SimpleNamespace(
+        name="lb-1", fitness=SimpleNamespace(own_troubles=troubles.copy, diagnoses=list)
+    )
     pool = SimpleNamespace(backends={"s1": SimpleNamespace(healthy=True, is_sticky=True)})
     serving = SimpleNamespace(plane=SimpleNamespace(pools={"app": pool}))
     readiness = Readiness(mesh, serving, SimpleNamespace(is_away=False), None, None, None)
+    assert readiness.count_pools() == 1, "the trouble has not lasted yet"
+    mesh.fitness.diagnoses = troubles.copy
     assert readiness.count_pools() == pools

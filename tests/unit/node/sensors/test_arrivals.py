@@ -16,10 +16,11 @@ WEB, STATS, REDIS = (Diagnosis((), Check.CLIENT_PORT, f"port {n} in lan") for n 
 GATEWAY, NEVER_HAD = (Diagnosis((), Check.GATEWAY, subject) for subject in ("IPv4", "IPv6"))
 NETWORK = Diagnosis((), Check.CLIENT_NETWORK, "lan")
 
-BUSY = TcpActivity(ip_address("192.0.2.1"), is_unanswered=False, silent_s=1, segments=99)
-IDLE = BUSY._replace(silent_s=100)
+BUSY = TcpActivity(ip_address("192.0.2.1"), is_unanswered=False, silent_s=1, idle_s=1, segments=99)
+IDLE = BUSY._replace(silent_s=100, idle_s=100)
 HANGING = IDLE._replace(is_unanswered=True)
-FALLEN_SILENT = BUSY._replace(silent_s=ROUNDS_MAX + 3)
+FALLEN_SILENT = BUSY._replace(silent_s=ROUNDS_MAX + 3, idle_s=ROUNDS_MAX + 3)
+LISTENING = FALLEN_SILENT._replace(idle_s=100)
 JUST_OPENED = FALLEN_SILENT._replace(segments=1)
 NEARBY = BUSY._replace(client=ip_address("10.0.0.9"))
 
@@ -136,7 +137,7 @@ async def test_the_use_of_ports_is_known_after_an_upgrade():
 @pytest.mark.parametrize(("trouble", "port"), [(REDIS, 6379), (WEB, 80)])
 @pytest.mark.parametrize(
     ("connection", "percent"),
-    [(BUSY, 0), (IDLE, 0), (JUST_OPENED, 0), (HANGING, 100), (FALLEN_SILENT, 100)],
+    [(BUSY, 0), (IDLE, 0), (JUST_OPENED, 0), (LISTENING, 0), (HANGING, 100), (FALLEN_SILENT, 100)],
 )
 async def test_working_connections_excuse_a_quiet_port(trouble, port, connection, percent):
     (node := ListeningNode()).accept(redis=1, web=30, rounds=1)
@@ -196,3 +197,19 @@ async def test_connections_through_a_router_excuse_its_lost_pings(connection, pe
     node.gateways.silent = {"IPv4"}
     node.open[80] = [connection]
     assert node.accept(GATEWAY) == percent
+
+
+async def test_a_monitor_that_gets_through_does_not_hide_that_connections_hang():
+    (node := ListeningNode()).open[80] = [HANGING] * 30
+    assert [node.accept(WEB, web=1), node.accept(WEB)] == [0, 100]
+
+
+@pytest.mark.parametrize(("quiet_rounds", "percent"), [(0, 0), (600, 100)])
+async def test_connections_of_a_listener_without_new_clients_hide_no_trickle(quiet_rounds, percent):
+    (node := ListeningNode()).accept(stats=3, rounds=1)
+    node.open[81] = [IDLE] * 3
+    node.accept(rounds=quiet_rounds)
+    for _ in range(5):
+        node.accept(rounds=9)
+        node.accept(web=1, rounds=1)
+    assert node.accept(WEB, rounds=50) == percent
