@@ -37,8 +37,8 @@ from meshlb.core.protocols.http.paths import (
     has_dot_segment,
     is_ambiguous,
     plain_path,
-    plain_pattern,
     served_path,
+    unresolved_readings,
 )
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import server_name_of
@@ -339,11 +339,11 @@ class RouteTable:
                 route = closed or self.refusing(403)
             is_decided = takes is not None or route.is_final
             if self.closes and is_decided and not route.action.refuses and has_dot_segment(path):
-                literal = first(plain_pattern(path))
-                if literal.action.refuses or (takes is None and not literal.is_final):
-                    return literal
-                if literal.login and literal.login.key != (route.login and route.login.key):
-                    return self.refusing(403)
+                for literal in map(first, unresolved_readings(path)):
+                    if literal.action.refuses or (takes is None and not literal.is_final):
+                        return literal
+                    if literal.login and literal.login.key != (route.login and route.login.key):
+                        return self.refusing(403)
         except TooCostlyError as error:
             return self.refusing(error.status)
         return route

@@ -11,8 +11,8 @@ _needs_care = re.compile(rb"%|/\.").search
 is_ambiguous = re.compile(rb"//|;|\\|%2[Ff]|%5[Cc]").search
 """Returns whether `served_path` may differ from `compared_path`."""
 
-has_dot_segment = re.compile(rb"/(?:\.|%2[Ee]){2}(?:/|\Z)").search
-"""Finds `..`. A single dot leaves no folder, and APT asks for `/./Packages`."""
+has_dot_segment = re.compile(rb"(?i)(?:[/\\]|%2F|%5C)(?:\.|%2E){2}(?:[/\\;]|%2F|%5C|\Z)").search
+"""Finds `..` in any spelling. A single dot leaves no folder, and APT asks for `/./Packages`."""
 
 _slashes = re.compile(rb"//+")
 _separators = re.compile(rb"/|\\|%2F|%5C")
@@ -68,10 +68,30 @@ def served_path(path: bytes) -> bytes:
     Such a backend treats backslashes and escaped slashes as separators, several in a row as one,
     and drops the parameters of segments: `/x%2F..//admin;v=1` is `/admin`.
     """
+    return plain_path(_with_plain_separators(path))
+
+
+def unresolved_readings(path: bytes) -> tuple[bytes, ...]:
+    """Return the ways in which servers that keep dot segments may read `path`.
+
+    Starlette decodes `%2F` before it routes, so it serves `/admin%2F../x` below `/admin`. A route
+    that changes the path sends its `compared_path`, which may still hide such a segment.
+    """
+    literal = plain_pattern(path)
+    found = [literal]
+    for sent in (literal, compared_path(path)):
+        if has_dot_segment(sent):
+            found.append(sent.replace(b"%2F", b"/"))
+            found.append(_with_plain_separators(sent))
+    return tuple(dict.fromkeys(found))
+
+
+def _with_plain_separators(path: bytes) -> bytes:
+    """Do as `served_path`, but keep dot segments."""
     plain = _escaped.sub(_unescaped, path)
     segments = [segment.partition(b";")[0] for segment in _separators.split(plain)]
     end = segments[-1:] if segments[-1] else [b""]
-    return plain_path(b"/".join([b"", *filter(None, segments[:-1]), *end]))
+    return b"/".join([b"", *filter(None, segments[:-1]), *end])
 
 
 def readings(path: bytes) -> tuple[bytes, ...]:

@@ -187,7 +187,8 @@ async def test_a_response_that_breaks_off_ends_there(session: Known):
 
 
 @pytest.mark.parametrize(
-    "target", [b"/a", b"//a", b"/b;/../a", b"/b%2f../a", b"/a;b", b"/b/..\\a", b"/a/%2e./b"]
+    "target",
+    [b"/a", b"//a", b"/b;/../a", b"/b%2f../a", b"/a;b", b"/b/..\\a", b"/a/%2e./b", b"/a%2f../b"],
 )
 async def test_a_known_session_opens_no_closed_path(tmp_path, target):
     closed = 'routes = [{ path = "/a", refuse = 403 }]'
