@@ -147,15 +147,15 @@ def _routes_for(
 def _findings(name: str, draft: Draft, *, is_reviewed: bool) -> Iterator[Finding]:
     """Yield the notes of a snippet, and its lost access rules.
 
-    A node refuses nobody for a doubt. If a rule applied only to a location of a `server-snippet`,
-    the node closes that location, rather than reject the object and with it the whole host.
+    A node refuses nobody for a doubt. If a rule applied only to certain paths, as a `rewrite` does,
+    the node closes these paths, rather than reject the object and with it the whole host.
     """
     lost, draft.lost = draft.lost, []
     for rule in lost:
         places = [each.conditions for each in rule.places() if isinstance(each, Requests)]
         if not places or (rule.is_doubt and not is_reviewed):
             draft.notes.add(rule.place, rule.what, rule.instead)
-        elif name == SERVER and not is_reviewed and all("path" in each for each in places):
+        elif not is_reviewed and all("path" in each or "path_regex" in each for each in places):
             draft.lost.append(rule)
         else:
             tables = [

@@ -52,6 +52,25 @@ def test_only_paths_that_lose_a_real_access_rule_are_refused(snippet, expected) 
     assert answers(made, "/a", "/b") == expected
 
 
+@pytest.mark.parametrize(
+    ("rewrite", "expected"),
+    [
+        ("rewrite ^/old/(.*)$ /$1;", "web 403 403"),
+        ("rewrite ^/old/ /metrics last;", "web 403 403"),
+        ("rewrite (?i)^/(OLD|v1)/(.*) /$2 last;", "web 403 403"),
+        ("rewrite ^/old/(.*) /v1/$1; rewrite ^/v1/(.*) /$1;", "web 403 403"),
+        (r"rewrite ^/(o)\1?ld/(.*) /$2;", "503 503 503"),
+    ],
+)
+def test_a_rewrite_to_a_denied_path_closes_only_its_paths_if_they_are_known(
+    rewrite: str, expected: str
+) -> None:
+    says = {"configuration-snippet": rewrite + "location /metrics { deny all; }"}
+    made = translated(ingress("web", "/", says), allows_snippets=True)
+    assert answers(made, "/", "/metrics", "/old/metrics") == expected.split()
+    assert "rewrite" in told(made)["web"]
+
+
 def test_a_shorter_location_of_a_snippet_does_not_bypass_the_guard_of_a_path() -> None:
     snippet = {"server-snippet": "location /a { proxy_pass http://b.example; }"}
     objects = ingress("web", "/", snippet), ingress("admin", "/a/admin", OFFICE)
