@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.addresses import listener_addresses
-from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, fits, parse_number
+from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule, Requests, fits, parse_number
 from meshlb.foreign_config.haproxy.keywords import BIND, BIND_OPENING, BIND_WITH_VALUE, advice_for
 from meshlb.foreign_config.haproxy.limits import StickTables
+from meshlb.foreign_config.haproxy.strict_sni import BindCertificate, hosts_without_certificate
 from meshlb.foreign_config.haproxy.syntax import Line, Section, words_of
 from meshlb.foreign_config.haproxy.users import UserLists
 from meshlb.foreign_config.notes import NO_HTTP3, Usage
@@ -23,6 +24,10 @@ from meshlb.model import Address
 _FAMILY: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
 _HTTP3: Final = re.compile(r"quic[46]?@")
 _ONLY_TLS_1_3: Final = frozenset({"force-tlsv13", "no-tlsv12"})
+_ONLY_OTHER_HOSTS: Final = (
+    "only hosts without a certificate are refused, by a route: keep it, and add the names of new "
+    "certificates. A handshake for another name, or for none, now gets the first certificate"
+)
 
 
 class Globals:
@@ -143,12 +148,15 @@ class BindReader:
         options: dict[str, str] = {}
         has_tls = "ssl" in line.words
         rest = iter([*(self._known.bind_options if has_tls else ()), *line.words[2:]])
+        certificates: list[BindCertificate] = []
         for word in rest:
             value = next(rest, "") if word in BIND_WITH_VALUE else ""
             if word in ("crt", "default-crt"):
-                self._add_certificates(line, listener, value)
+                certificates += map(BindCertificate, self._add_certificates(line, listener, value))
             elif word == "crt-list":
-                self._read_list(line, listener, value)
+                certificates += self._read_list(line, listener, value)
+            elif word == "no-strict-sni":
+                options.pop("strict-sni", None)
             elif word not in ("ssl", "v4v6", "v6only"):
                 options[word] = value
         if has_tls and not listener.certificates:
@@ -163,6 +171,10 @@ class BindReader:
         if (most := parse_number(options.pop("maxconn", ""))) is not None and most > 0:
             listener.options["max_connections"] = most
         self._read_tls(line, listener, options)
+        if self._is_http and options.pop("strict-sni", None) is not None:
+            places = [Requests(listener, each) for each in hosts_without_certificate(certificates)]
+            what = f"bind {line.value} strict-sni"
+            self._lost.append(LostRule(line.place, what, _ONLY_OTHER_HOSTS, places.copy))
         for word, value in options.items():
             self._note(line, word, value, listener)
 
@@ -197,14 +209,14 @@ class BindReader:
         elif instead:
             self._notes.add(line.place, what, instead)
 
-    def _add_certificates(self, line: Line, listener: ListenerDraft, text: str) -> None:
-        """Add the certificates of `crt`, which is a file or a folder.
+    def _add_certificates(self, line: Line, listener: ListenerDraft, text: str) -> list[str]:
+        """Add the certificates of `crt`, which is a file or a folder, and return their files.
 
         The key of a certificate is in the same file or in FILE.key.
         """
         if text in self._known.stored:
             listener.add_certificate(line.place, *self._known.stored[text])
-            return
+            return [self._known.stored[text][0]]
         path = self._known.certificates / text
         files = [path]
         try:
@@ -216,23 +228,28 @@ class BindReader:
             key = f"{each}.key"
             has_key = fits("listener.*.tls.key", key) and os.path.isfile(key)
             listener.add_certificate(line.place, str(each), key if has_key else str(each))
+        return [str(each) for each in files]
 
-    def _read_list(self, line: Line, listener: ListenerDraft, name: str) -> None:
+    def _read_list(self, line: Line, listener: ListenerDraft, name: str) -> list[BindCertificate]:
         """Read the certificates of a `crt-list`, whose lines are `FILE [OPTIONS] NAMES`."""
         try:
             text = read_text(self._known.certificates / name)
         except UnreadableError as error:
             instead = f"{error}; put the file there"
             self._lost.append(LostRule(line.place, f"crt-list {name}", instead, lambda: [listener]))
-            return
+            return []
+        certificates: list[BindCertificate] = []
         for raw in text.split("\n"):
             words = words_of(raw)
             if not words:
                 continue
-            self._add_certificates(line, listener, words[0])
+            files = self._add_certificates(line, listener, words[0])
+            filters = " ".join(words[1:]).rpartition("]")[2].split()
+            certificates += [BindCertificate(each, filters) for each in files]
             if re.search(
                 r"\[.*(?:verify\s+(?:required|optional)|-file|min-ver\s+TLSv1.3).*\]", raw
             ):
                 instead = "list these names with their `client_ca` in `hosts` of `tls`"
                 what = f"crt-list {name}: {raw}"
                 self._lost.append(LostRule(line.place, what, instead, lambda: [listener]))
+        return certificates

@@ -191,7 +191,9 @@ BIND, BIND_WITH_VALUE = _with_values(
 BIND_OPENING: Final = {
     "interface": "listeners accept clients from all interfaces: bind to the address of this one",
     "namespace": "listeners are in the network namespace of the node: start the node in this one",
-    "strict-sni": "listeners also accept clients that ask for another server name, or for none",
+    "strict-sni": (
+        "a TCP listener cannot refuse other server names: open it, unless its names are a secret"
+    ),
     "tcp-md5sig": "clients need no TCP signature: restrict the port with a packet filter",
     "verify": "expected `ca-file`: set `client_ca` in `tls` of the listener",
 }
