@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import httpx
 import trio
@@ -36,17 +36,31 @@ RATE_SHARE: Final = 0.25
 """The most of `--rate` that the clients take from the sessions, unless their wait is checked."""
 
 
-def resolve(site: httpx.URL, source: str) -> list[httpx.URL]:
-    """Return the URL with each address of its host to which this machine has a route. Blocks."""
+class SiteAddresses(NamedTuple):
+    """The addresses of a site's name."""
+
+    urls: list[httpx.URL]
+    """The site's URL with each address to which this machine has a route."""
+    unreachable: list[str]
+    """The other addresses."""
+
+
+def resolve(site: httpx.URL, source: str) -> SiteAddresses:
+    """Look up the addresses of a site, for clients that connect from `source`. Blocks."""
     urls = []
+    unreachable = []
     with suppress(OSError):
         found = socket.getaddrinfo(site.raw_host, port_of(site), type=socket.SOCK_DGRAM)
         for family, kind, _, _, address in found:
-            with suppress(OSError), socket.socket(family, kind) as sock:
-                sock.bind((source, 0))
-                sock.connect(address)  # This sends nothing.
+            try:
+                with socket.socket(family, kind) as sock:
+                    sock.bind((source, 0))
+                    sock.connect(address)  # This sends nothing.
+            except OSError:
+                unreachable.append(str(address[0]))
+            else:
                 urls.append(site.copy_with(host=address[0]))
-    return list(dict.fromkeys(urls))
+    return SiteAddresses(list(dict.fromkeys(urls)), list(dict.fromkeys(unreachable)))
 
 
 class WaitTimer:
@@ -190,7 +204,7 @@ class ModelClients:
         plan = self._plan
         urls = plan.addresses
         if plan.site is not None:
-            urls = await trio.to_thread.run_sync(
+            urls, _ = await trio.to_thread.run_sync(
                 resolve, plan.site, plan.first_source, abandon_on_cancel=True
             )
         first = urls.index(former) if former in urls else 0

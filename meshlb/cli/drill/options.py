@@ -98,6 +98,8 @@ class DrillOptions:
     """The only `--url`, if it has a name that the model clients resolve."""
     addresses: Sequence[httpx.URL] = ()
     """The URLs at which the model clients begin."""
+    unreachable: Sequence[str] = ()
+    """The addresses of the site that are left out, because this machine has no route to them."""
     sessions: int = 50
     room_size: int | None = None
     rate: float = 20.0

@@ -85,7 +85,11 @@ def _with_addresses(plan: DrillOptions) -> DrillOptions:
     url, *others = plan.urls
     # A probe resolves names in its own way, and few nodes listen at both addresses of localhost.
     is_site = not (others or _is_address(url) or plan.probe or url.host == "localhost")
-    if not is_site or not (addresses := resolve(url, plan.first_source)):
+    if not is_site:
+        return replace(plan, addresses=plan.urls)
+    addresses, unreachable = resolve(url, plan.first_source)
+    plan = replace(plan, unreachable=unreachable)
+    if not addresses:
         return replace(plan, addresses=plan.urls)
     plan = replace(plan, site=url, addresses=addresses)
     if plan.max_gap_for not in CLIENTS:

@@ -168,6 +168,12 @@ class SessionGroup:
     def _warnings(self) -> Iterator[str]:
         for silence, advice in self.clients.dead_addresses():
             yield f"{silence.address} stayed dead for {silence}. {advice}"
+        for address in self.plan.unreachable:
+            source = self.plan.first_source or "this machine"
+            yield (
+                f"the site's address {address} was not tested, as {source} has no route to it;"
+                " repeat the drill from an address that has one"
+            )
         records = self._records.values()
         if (status := min(record.best_status for record in records)) >= 400:
             yield (

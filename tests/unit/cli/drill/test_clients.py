@@ -48,7 +48,7 @@ class TwoAddresses:
                 await trio.serve_listeners(self.serve, first)
 
         url = httpx.URL(scheme="tcp" if "send" in options else "http", host="shop.test", port=port)
-        plan = DrillOptions(urls=[url], site=url, addresses=resolve(url, ""), **options)
+        plan = DrillOptions(urls=[url], site=url, addresses=resolve(url, "").urls, **options)
         async with running_tasks(serve_first) as nursery:
             nursery.start_soon(trio.serve_listeners, self.serve, second)
             clients = ModelClients(plan, self.nodes, RequestPacer(plan.rate))

@@ -43,6 +43,21 @@ def test_the_sites_name_is_resolved_for_the_clients_and_with_their_check_for_the
     assert report["client_waits"]["same-address"]["address"] == f"127.0.0.1:{port}"
 
 
+def test_a_drill_warns_of_an_address_of_the_site_that_it_cannot_reach(
+    ask: Invoke, door: Door, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def getaddrinfo(host: Any, *arguments: Any, **options: Any) -> Any:
+        hosts = ["127.0.0.1", "::1"] if host == b"shop.test" else [host]
+        return [entry for each in hosts for entry in look_up(each, *arguments, **options)]
+
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    site = f"--url=shop.test:{door.server_port}", "--max-gap-for=same-address"
+    result = ask("drill", *FEW, *site, "--source=127.0.0.1", "--seconds=1")
+    assert result.exit_code == 0, result.stderr
+    assert "warning: the site's address ::1 was not tested" in result.stdout
+
+
 def test_a_session_that_two_nodes_send_elsewhere_is_exit_1(
     ask: Invoke, node: FakeNode, door: Door
 ) -> None:
