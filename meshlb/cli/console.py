@@ -12,7 +12,7 @@ from meshlb.text.terminal import WIDTH_IN_A_PIPE
 
 GAP: Final = 2
 
-_MARKS: Final = re.compile(r"([#~?]*)(.*)")
+_MARKS: Final = re.compile(r"([#~?!]*)(.*)")
 
 
 def console() -> Console:
@@ -31,24 +31,26 @@ class Column:
         is_number: the cells are numbers, aligned to the right.
         wraps: the cells may wrap between words.
         is_optional: the column is left out if there is no room for it.
+        is_preferred: the column is left out only if the rows would otherwise become paragraphs.
     """
 
-    __slots__ = ("is_number", "is_optional", "name", "wraps")
+    __slots__ = ("is_number", "is_optional", "is_preferred", "name", "wraps")
 
     def __init__(self, marked: str) -> None:
-        """Read the marks in front of the name: `#` a number, `~` it wraps, `?` it is optional."""
+        """Read the marks before the name: `#` a number, `~` wraps, `?` optional, `!` preferred."""
         match = _MARKS.fullmatch(marked)
         assert match is not None
         self.name = match[2]
         self.is_number, self.wraps, self.is_optional = (mark in match[1] for mark in "#~?")
+        self.is_preferred = "!" in match[1]
 
 
 class TextTable:
     """A table without lines, in which every address, name and number stays in one piece.
 
     In a narrow terminal, optional columns are dropped from the right, and a line below names them.
-    If the table is still too wide, the cells of an unnamed last column go below it. As a last
-    resort, each row becomes a paragraph.
+    If the table is still too wide, the cells of an unnamed last column go below it, and then
+    preferred columns are dropped too. As a last resort, each row becomes a paragraph.
     """
 
     def __init__(self, *columns: str, title: str | None = None, has_header: bool = True) -> None:
@@ -64,28 +66,45 @@ class TextTable:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Draw the table for the width of `console`."""
-        shown, below, left_out = list(range(len(self._columns))), False, list[str]()
+        shown = list(range(len(self._columns)))
+        below = False
         widths = self._widths(shown, options.max_width)
         for number in reversed(range(len(self._columns))):
             if widths is None and self._columns[number].is_optional:
                 shown.remove(number)
-                if any(row[number].plain for row in self._rows):
-                    left_out.insert(0, self._columns[number].name)
                 widths = self._widths(shown, options.max_width)
         if widths is None and self._has_header and not self._columns[-1].name:
             below = True
             widths = self._widths(shown[:-1], options.max_width)
+        in_table = shown[:-1] if below else shown
+        if widths is None:
+            in_table = self._fitting(in_table, options.max_width)
+            widths = self._widths(in_table, options.max_width)
         if self._title is not None:
             yield Text(self._title, "italic")
         if widths is None:
             yield from self._paragraphs(shown)
         else:
-            yield self._drawn(shown[:-1] if below else shown, widths)
+            shown = [*in_table, shown[-1]] if below else in_table
+            yield self._drawn(in_table, widths)
             for row in self._rows if below else ():
                 if row[-1].plain:
                     yield Text.assemble(row[0], ": ", row[-1])
+        left_out = [
+            column.name
+            for number, column in enumerate(self._columns)
+            if number not in shown and any(row[number].plain for row in self._rows)
+        ]
         if left_out:
             yield Text(f"a wider terminal also shows: {', '.join(left_out)}", "dim")
+
+    def _fitting(self, shown: Sequence[int], room: int) -> list[int]:
+        """Return `shown` with only the preferred columns that fit; the leftmost gets room first."""
+        kept = [number for number in shown if not self._columns[number].is_preferred]
+        for number in shown:
+            if number not in kept and self._widths([*kept, number], room) is not None:
+                kept.append(number)
+        return sorted(kept)
 
     def _drawn(self, shown: Sequence[int], widths: Sequence[int]) -> RichTable:
         made = RichTable(

@@ -119,12 +119,12 @@ def members_table(listed: Sequence[MemberView]) -> TextTable:
         "#for",
         "address",
         "~stick table",
-        "?version",
+        "!version",
         "?#incarnation",
         "?boot id",
-        "#req/s",
-        "#conns",
-        "#CPU",
+        "!#req/s",
+        "!#conns",
+        "!#CPU",
         "",
     )
     for member in listed:

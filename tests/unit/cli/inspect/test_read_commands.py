@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 
 import pytest
+from rich.console import Console
 
 from meshlb.cli.inspect import show
 from meshlb.model import BackendState
@@ -208,6 +209,16 @@ def test_members_adds_load_and_condition_after_the_columns_that_scripts_read(
     drained = capsys.readouterr().out.splitlines()[1].split()
     assert (plain[1], plain[-4]) == ("alive", member.boot_id)
     assert drained == [*plain[:-3], "2.0", "7", "50%", "drained"]
+
+
+@pytest.mark.parametrize("version", ["0.7.1", "0.7.1.dev0"])
+def test_members_shows_the_version_at_80_columns(node: FakeNode, capsys, version: str) -> None:
+    listed = [replace(each, version=version, condition="drained") for each in node.members()]
+    Console(width=80).print(show.members_table(listed))
+    shown = capsys.readouterr().out
+    assert version in next(line for line in shown.splitlines() if "(this node)" in line)
+    assert "drained" in shown
+    assert "a wider terminal also shows: incarnation, boot id" in shown
 
 
 def test_members_says_how_the_last_comparison_ended(ask: Invoke, monkeypatch) -> None:
