@@ -245,7 +245,6 @@ UNMIRRORED = {
             "proxy/route_parts/header_steps",
             "proxy/route_parts/own_answer",
             "proxy/route_parts/route_source",
-            "proxy/exchange/request_state",
             "net/stream",
             "tunnel/inherited_sockmaps",
             "tunnel/registry",
