@@ -8,18 +8,18 @@ lock of the program, or was stopped by a signal has another state.
 import os
 
 
-def waits_for_disk(thread_id: int) -> bool:
-    """Return whether a thread is known to wait for a disk; a process id names the main thread."""
+def waits_for_disk(pid: int) -> bool:
+    """Return whether any thread of a process is known to wait for a disk; it may hold a lock."""
     try:
-        with open(f"/proc/{thread_id}/task/{thread_id}/stat", "rb") as file:
-            return file.read().rpartition(b")")[2].startswith(b" D")
+        threads = os.listdir(f"/proc/{pid}/task")
     except OSError:
         return False
+    return any(_thread_waits(f"/proc/{pid}/task/{each}/stat") for each in threads)
 
 
-def any_thread_waits_for_disk() -> bool:
-    """Return whether a thread of this process is known to wait for a disk."""
+def _thread_waits(path: str) -> bool:
     try:
-        return any(waits_for_disk(int(each)) for each in os.listdir("/proc/self/task"))
+        with open(path, "rb", buffering=0) as file:
+            return file.read().rpartition(b")")[2].startswith(b" D")
     except OSError:
         return False

@@ -81,7 +81,8 @@ def drain(
 
     --wait returns when no node has a request, a tunnel or a pin there, and no cookie can come back.
     The exit code is 3 if something is left at the time-out, and 4 if a node has not answered.
-    --move closes WebSockets with code 1012, cuts no request, and ends in maintenance.
+    --move closes WebSockets with code 1012, and ends in maintenance. It cuts no request, except
+    those of a room that outlast its `finish_time`.
 
     A load-balancer cookie can come back for 1.25 times its `ttl`. A dead node is waited for, as it
     may be serving behind a partition; see --ignore. After a wait, --json prints `moved`,

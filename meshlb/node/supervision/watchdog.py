@@ -21,7 +21,7 @@ from typing import Final
 
 import trio
 
-from meshlb.files.disk_waits import any_thread_waits_for_disk
+from meshlb.files.disk_waits import waits_for_disk
 from meshlb.logs.log_output import STDERR
 from meshlb.net.containment import Contained
 from meshlb.net.start_progress import connect_to_supervisor, has_start_ended
@@ -100,7 +100,8 @@ class _Feeder:
         pause_s = LOOK_FRACTION * self._timeout_s
         while not self._has_ended.is_set():
             with Contained("watchdog"), suppress(OSError):
-                if self._may_block() or self._has_computed(pause_s):
+                # The cheap question comes first: each system call has to wait for the GIL.
+                if self._has_computed(pause_s) or self._may_block():
                     self._sock.send(_ALIVE)
             self._has_ended.wait(pause_s)
         if self._schedstat is not None:
@@ -112,7 +113,7 @@ class _Feeder:
         if self._is_handing_over():
             return True
         # The loop may wait for another thread, which holds a store's lock while it writes.
-        return any_thread_waits_for_disk() and not self._is_endless()
+        return waits_for_disk(os.getpid()) and not self._is_endless()
 
     def _is_endless(self) -> bool:
         step_s = time.clock_gettime(self._loop_clock) - self._fed_at_cpu_s
@@ -122,7 +123,10 @@ class _Feeder:
         """Return whether the event loop has wanted a CPU since the last call, and not endlessly."""
         if self._schedstat is None:  # It stays open, like the socket.
             self._schedstat = os.open("/proc/self/schedstat", os.O_RDONLY)
-        times_ns = os.pread(self._schedstat, _SCHEDSTAT_BYTES, 0).split()[:2]
+        try:
+            times_ns = os.pread(self._schedstat, _SCHEDSTAT_BYTES, 0).split()[:2]
+        except OSError:
+            return False
         cpu_s, queued_s = (int(each) / 1e9 for each in times_ns)
         before_s, self._busy_s = self._busy_s, cpu_s + queued_s
         return self._busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not self._is_endless()

@@ -4,7 +4,6 @@ Most requests get an idle or new connection from the pool's `Connector` at once.
 full, the request waits in its queue. If connecting needs a handshake or a retry, a task does it.
 """
 
-import math
 from copy import copy
 from typing import Protocol
 
@@ -141,7 +140,7 @@ class ConnectionSearch:
         decision, request = state.decision, state.request
         assert decision is not None
         assert request is not None
-        if self._context.reactor.now >= self._ends_at():
+        if self._context.reactor.now >= self._state.timeout_at():
             turn.capacity.wake_next()
             self._refuse_as_late(Reason.QUEUE_TIMEOUT)
         elif decision.is_shared and self._has_moved(decision, request):
@@ -233,7 +232,7 @@ class ConnectionSearch:
             waited_s, turn: see `Connector.obtain`.
             delay_s: wait this long first.
         """
-        state, ends_at = self._state, self._ends_at()
+        state, ends_at = self._state, self._state.timeout_at()
         decision = state.decision = copy(state.decision)  # Known sessions may share it.
         if turn is not None and turn.result is ROOM:
             turn.hold_place()
@@ -253,11 +252,6 @@ class ConnectionSearch:
                 self._refuse_as_late(Reason.CONNECT_TIMEOUT)
 
         self._exchange.wait_in_task(AWAITING_CONNECTION, obtain)
-
-    def _ends_at(self) -> float:
-        """Return when the route's `timeout` passes."""
-        limit = self._state.route.time_limit
-        return math.inf if limit is None else self._state.asked_at + limit.total_s
 
     def _refuse_as_late(self, outcome: Reason) -> None:
         reason = "the route's `timeout` passed before a backend was connected"

@@ -5,6 +5,7 @@ as the table `NEXT` allows, and reuses this object for each request.
 """
 
 import enum
+import math
 import re
 import time
 from collections.abc import Collection, Mapping
@@ -701,6 +702,13 @@ class RequestState:
         """Count that the request is sent again, because `backend` has responded with `status`."""
         self._note_tried(backend.name)
         self._context.recorder.requests.add_discarded(self.route.pool, backend, status)
+
+    def timeout_at(self) -> float:
+        """Return when the route's `timeout` passes, without the time at a room's old backends."""
+        if self.route.time_limit is None:
+            return math.inf
+        lost_s = 0.0 if self.waits is None else self.waits.at_old_backends_s
+        return self.asked_at + lost_s + self.route.time_limit.total_s
 
     def note_room_move(self, backend: Backend) -> None:
         """Note that the request leaves `backend` with its room, which is no failure."""

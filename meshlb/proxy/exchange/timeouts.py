@@ -69,7 +69,7 @@ def _limit_at(exchange: TimedExchange) -> float:
     state, limit = exchange.state, exchange.state.route.time_limit
     if limit is None or exchange.upstream is None:
         return math.inf
-    return min(state.asked_at + limit.total_s, state.forwarded_at + limit.try_s)
+    return min(state.timeout_at(), state.forwarded_at + limit.try_s)
 
 
 def _end_at_limit(exchange: TimedExchange, upstream: Upstream) -> None:

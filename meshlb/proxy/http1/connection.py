@@ -261,20 +261,25 @@ class Http1Connection(ReactorStream, ClientConnection):
         if unsent and not self.send(unsent) and self.closed:
             release(upstream, UNUSED, reusable=False)
             return
-        admission, line = opened.describe(self._context, self._sock, self.client, self.secure)
-        self._context.tunnel(
-            self,
-            upstream,
-            upstream.backend,
-            opened.decision,
-            admission,
-            asked_at=opened.asked_at,
-            pool=opened.route.pool,
-            route=opened.route.name,
-            has_answered=opened.early_bytes > 0,
-            is_websocket=True,
-            line=line,
-        )
+        try:
+            admission, line = opened.describe(self._context, self._sock, self.client, self.secure)
+            self._context.tunnel(
+                self,
+                upstream,
+                upstream.backend,
+                opened.decision,
+                admission,
+                asked_at=opened.asked_at,
+                pool=opened.route.pool,
+                route=opened.route.name,
+                has_answered=opened.early_bytes > 0,
+                is_websocket=True,
+                line=line,
+            )
+        except Exception:
+            if not upstream.closed:  # No tunnel has taken it over.
+                release(upstream, UNUSED, reusable=False)
+            raise
         if self._has_exchange or self.announced:
             self._end_exchange()
 

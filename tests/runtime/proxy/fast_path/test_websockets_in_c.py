@@ -1,8 +1,11 @@
 """C opens the WebSockets of known sessions, and leaves to Python what only Python may decide."""
 
 import pytest
+from structlog.testing import capture_logs
 
 from meshlb.native import is_compiled
+from meshlb.proxy.http1.websocket_in_c import OpenedWebSocket
+from meshlb.proxy.listeners.http_opening import HttpOpening
 from tests.runtime.proxy.fast_path.traffic import (
     BY_KEY,
     BY_PYTHON,
@@ -133,3 +136,20 @@ async def test_frames_that_come_with_the_101_count_as_an_answer(tmp_path, opener
         await client.close()
         await eventually(lambda: not rig.plane.tunnels)
         assert any("closed_unanswered" in each for each in rig.tally.outcomes) == (not early)
+
+
+@pytest.mark.plants_bug
+async def test_a_bug_in_the_start_of_its_tunnel_keeps_no_place_at_the_backend(
+    tmp_path, monkeypatch
+):
+    async with scripted(tmp_path) as rig:
+        await warmed_up(rig, get(), ok())
+        # Without a plan, as right after a reload, C leaves the tunnel to Python.
+        monkeypatch.setattr(HttpOpening, "websocket_plan", lambda *_: None)
+        monkeypatch.setattr(OpenedWebSocket, "describe", None)
+        client, backend, _ = await asked(rig)
+        with capture_logs() as logs:
+            await backend.say(switching())
+            await client.head()
+        assert logs
+        assert rig.plane.pools["app"].backends["s1"].connections == 0

@@ -164,6 +164,22 @@ async def test_a_get_starts_over_a_limited_number_of_times(tmp_path, monkeypatch
         await backend.answer(client)
 
 
+async def test_the_time_at_the_old_backend_does_not_count_against_a_routes_timeout(tmp_path):
+    routes = 'routes = [{ path = "/", pool = "app", timeout = "1h" }]'
+    async with scripted(tmp_path, sticky=BY_HOST, listener=routes) as rig:
+        client, _ = await rig.asked(get())
+        await eventually(lambda: bool(rig.plane.tunnels.rooms.places))
+        (exchange,) = rig.plane.tunnels.rooms.places
+        ends_at = exchange.state.timeout_at()
+        await trio.sleep(2 * room_streams.POLL_S_MIN)
+        exchange.context.reactor.catch_up()
+        close_all_rooms(rig)
+        backend = await rig.accept()
+        assert exchange.state.timeout_at() > ends_at
+        await backend.until(b"\r\n\r\n")
+        await backend.answer(client)
+
+
 @pytest.mark.parametrize(
     "asked",
     [get(b"/", b"Content-Length: 1") + b"?", get(b"/", b"Authorization: NTLM TlRMTVNTUAABAAAA")],
