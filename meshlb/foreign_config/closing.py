@@ -28,10 +28,12 @@ def close_places(draft: Draft, *, leave_open: bool = False) -> None:
     owners = {id(row): each for each in draft.listeners for row in each.all_routes}
     for rule in draft.lost:
         places = [each for each in _places(rule, owners) if id(each.listener) in refusals]
-        if leave_open or not places:
+        if (leave_open and not rule.title) or not places:
             draft.notes.add(rule.place, rule.what, rule.instead, exposes=bool(places))
             continue
-        draft.notes.add(rule.place, rule.what, CLOSED + rule.instead)
+        draft.notes.add(
+            rule.place, rule.what, rule.instead if rule.title else CLOSED + rule.instead
+        )
         for each in places:
             if each.listener.protocol != "http":
                 each.listener.closed_by.append(rule.place)
@@ -39,10 +41,11 @@ def close_places(draft: Draft, *, leave_open: bool = False) -> None:
             options = _refusal_of(valid_conditions(each.conditions))
             key = repr(sorted({**options, "path": options.get("path", "").rstrip("/")}.items()))
             key += options.get("path", "") if options.get("exact") else ""
-            row = Row(rule.place, options, position=each.position)
+            row = Row(rule.place, options, rule.title, position=each.position)
             row = refusals[id(each.listener)].setdefault(key, row)
             row.position = min(row.position, each.position)
-            row.closed_by.append(rule.place)
+            if not rule.title:
+                row.closed_by.append(rule.place)
     for listener in draft.listeners:
         if rows := refusals[id(listener)].values():
             listener.routes = sorted([*rows, *listener.routes], key=lambda row: row.position)

@@ -225,6 +225,8 @@ class LostRule:
 
     `is_doubt` marks an option that is merely unknown, or is converted except for unusual spellings.
     A running Ingress controller refuses nobody for such an option.
+
+    A rule with a `title` is replaced by its refusals for good, so they become ordinary routes.
     """
 
     place: SourceLine
@@ -232,6 +234,7 @@ class LostRule:
     instead: str
     places: Places
     is_doubt: bool = False
+    title: str = ""
 
 
 @dataclass(slots=True)

@@ -25,7 +25,7 @@ _FAMILY: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
 _HTTP3: Final = re.compile(r"quic[46]?@")
 _ONLY_TLS_1_3: Final = frozenset({"force-tlsv13", "no-tlsv12"})
 _ONLY_OTHER_HOSTS: Final = (
-    "only hosts without a certificate are refused, by a route: keep it, and add the names of new "
+    "a route now refuses each `Host` without a certificate: keep it, and add the names of new "
     "certificates. A handshake for another name, or for none, now gets the first certificate"
 )
 
@@ -174,7 +174,10 @@ class BindReader:
         if self._is_http and options.pop("strict-sni", None) is not None:
             places = [Requests(listener, each) for each in hosts_without_certificate(certificates)]
             what = f"bind {line.value} strict-sni"
-            self._lost.append(LostRule(line.place, what, _ONLY_OTHER_HOSTS, places.copy))
+            title = "strict-sni: refuse hosts without a certificate"
+            self._lost.append(
+                LostRule(line.place, what, _ONLY_OTHER_HOSTS, places.copy, title=title)
+            )
         for word, value in options.items():
             self._note(line, word, value, listener)
 

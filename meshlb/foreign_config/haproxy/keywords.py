@@ -183,6 +183,7 @@ BIND, BIND_WITH_VALUE = _with_values(
         "force-sslv3 force-tlsv10 force-tlsv11": "clients need at least TLS 1.2",
         "no-tlsv13": "clients can also use TLS 1.3",
         "quic-cc-algo= quic-force-retry quic-socket=": "HTTP/3 is not supported",
+        "strict-sni": "other server names are no longer refused: they get the first certificate",
         "transparent": "bind to an address that this machine has",
     },
 )
@@ -191,9 +192,6 @@ BIND, BIND_WITH_VALUE = _with_values(
 BIND_OPENING: Final = {
     "interface": "listeners accept clients from all interfaces: bind to the address of this one",
     "namespace": "listeners are in the network namespace of the node: start the node in this one",
-    "strict-sni": (
-        "a TCP listener cannot refuse other server names: open it, unless its names are a secret"
-    ),
     "tcp-md5sig": "clients need no TCP signature: restrict the port with a packet filter",
     "verify": "expected `ca-file`: set `client_ca` in `tls` of the listener",
 }

@@ -63,9 +63,9 @@ accept; allow; sc-add-gpc; set-log-level; set-var; track-sc0; wait-for-handshake
 [bind carried]
 accept-proxy; maxconn
 [bind closed]
-interface; namespace; crt-list; strict-sni; tcp-md5sig
+interface; namespace; crt-list; tcp-md5sig
 [bind noted]
-accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-ignore-err;
+strict-sni; accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-ignore-err;
 default-crt; force-sslv3; force-tlsv10; force-tlsv11; generate-certificates; no-tlsv13;
 quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-tickets
 [bind silent]

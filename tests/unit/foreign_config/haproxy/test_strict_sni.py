@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.migration.convert import convert_text
 from tests.fakes.certificates import Authority
 from tests.unit.migration.importing import HAPROXY, http_answer, imported, served
 
@@ -34,3 +35,18 @@ def test_only_hosts_with_a_certificate_are_served(
     text = (HAPROXY % "").replace(":80\n", f":443 ssl strict-sni {options}\n", 1)
     listener = served(imported(f"global\n crt-base {tmp_path}\n{text}", tmp_path), tmp_path)
     assert [each for each in HOSTS if http_answer(listener, each, "/") == "app"] == expected.split()
+
+
+@pytest.mark.parametrize("leave_open", [False, True])
+@pytest.mark.parametrize("mode", ["http", "tcp"])
+def test_nothing_is_marked_as_closed(tmp_path: Path, mode: str, leave_open: bool) -> None:
+    pair = Authority(tmp_path).sign("a.test", names=("a.test",))
+    (tmp_path / "both").write_bytes(pair.cert.read_bytes() + pair.key.read_bytes())
+    text = (HAPROXY % "").replace("mode http", f"mode {mode}")
+    text = text.replace(":80\n", f":443 ssl strict-sni crt {tmp_path}/both\n", 1)
+    found = convert_text(
+        text, "file", None, directory=tmp_path, secrets=tmp_path, leave_open=leave_open
+    )
+    assert "CLOSED" not in found.text
+    assert "the first certificate" in " ".join(found.notes.lines())
+    assert ("# strict-sni: refuse hosts" in found.text) == (mode == "http")
