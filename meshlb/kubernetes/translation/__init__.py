@@ -2,7 +2,8 @@
 
 - `objects` is the input. `annotations`, `other_controllers` and `config_map` read its values.
 - One module for each feature turns annotations into options: `policy`, `cors`, `logins`, `pools`,
-  `client_certificates`, `canaries`, `locations`, `snippets` and `server_rewrites`.
+  `client_certificates`, `canaries`, `locations`, `snippets`, `location_rewrites` and
+  `server_rewrites`.
 - `host` runs the steps that fill `drafts`: `placement`, `passthrough`, `canary_paths`, `routes`.
 - `fields` has the header fields for a whole listener.
 

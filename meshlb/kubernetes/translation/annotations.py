@@ -258,6 +258,7 @@ class Annotations:
 
     def __init__(self, given: Mapping[str, str], defaults: Mapping[str, str]) -> None:
         """Take an object's annotations with their prefixes, and the controller's `defaults`."""
+        self.confined: Finding | None = None  # A lost rule of a snippet whose paths are closed.
         self.findings: list[Finding] = []
         self._defaults, self._own = defaults, dict[str, str]()
         self._used: set[str] = set()

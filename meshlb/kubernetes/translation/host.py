@@ -10,7 +10,7 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.table import shortened
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.translation import snippets
+from meshlb.kubernetes.translation import location_rewrites, snippets
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.canary_paths import add_canaries
 from meshlb.kubernetes.translation.client_certificates import SECRET, ClientCertificates
@@ -63,6 +63,7 @@ def translate_host(
     if not host.objects:
         add_canaries(host)
         return host.draft
+    location_rewrites.reject_unconfined(host)
     _read_tls(host)
     _read_client_certificates(host)
     _read_aliases(host)

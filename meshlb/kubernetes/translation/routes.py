@@ -13,7 +13,7 @@ from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.kubernetes.challenges import is_solver
-from meshlb.kubernetes.translation import snippets
+from meshlb.kubernetes.translation import location_rewrites, snippets
 from meshlb.kubernetes.translation.drafts import CLOSED, Host, HostObject, Location, RouteDraft
 from meshlb.kubernetes.translation.objects import (
     Finding,
@@ -41,7 +41,9 @@ def add_routes(host: Host) -> bool:
     secure = [*_host_routes(host, served)]
     plain, to_https, redirected = [*secure], _to_https(host), 0
     count = 0
-    for location, routes in _steps(host, served):
+    steps = [*_steps(host, served)]
+    location_rewrites.add_refusals(host, [routes for _, routes in steps])
+    for location, routes in steps:
         secure += routes
         count += location is not None
         if location is not None and _needs_https(host, location):

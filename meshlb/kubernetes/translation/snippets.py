@@ -112,7 +112,7 @@ def _routes_for(
         return [{"pool": _PODS}]
     elsewhere = tuple(f"{each.text}: " for each in rewrites_in(text)) if name == SERVER else ()
     draft.lost = [each for each in draft.lost if not f"{each.what}: ".startswith(elsewhere)]
-    for each in _findings(name, draft, is_reviewed=surroundings.is_reviewed):
+    for each in _findings(name, draft, asked, is_reviewed=surroundings.is_reviewed):
         if not each.advice.startswith(elsewhere):
             asked.add(each)
     document = tomllib.loads(toml_text.written(draft, source=name))
@@ -144,7 +144,9 @@ def _routes_for(
     return list(routes)
 
 
-def _findings(name: str, draft: Draft, *, is_reviewed: bool) -> Iterator[Finding]:
+def _findings(
+    name: str, draft: Draft, asked: Annotations, *, is_reviewed: bool
+) -> Iterator[Finding]:
     """Yield the notes of a snippet, and its lost access rules.
 
     A node refuses nobody for a doubt. If a rule applied only to certain paths, as a `rewrite` does,
@@ -153,19 +155,32 @@ def _findings(name: str, draft: Draft, *, is_reviewed: bool) -> Iterator[Finding
     lost, draft.lost = draft.lost, []
     for rule in lost:
         places = [each.conditions for each in rule.places() if isinstance(each, Requests)]
+        note = f"{printable(rule.what)}: {rule.instead}"
         if not places or (rule.is_doubt and not is_reviewed):
             draft.notes.add(rule.place, rule.what, rule.instead)
         elif not is_reviewed and all("path" in each or "path_regex" in each for each in places):
             draft.lost.append(rule)
+            if name != SERVER or not all("path" in each for each in places):
+                subject = f"meshlb cannot enforce {name}"
+                asked.confined = Finding(subject, note, is_guard=True, line=rule.place.line)
         else:
             tables = [
                 {key: each[key] for key in each if key not in _NOT_IN_ALSO} for each in places
             ]
-            note = f"{printable(rule.what)}: {rule.instead}"
             yield Finding(name, note, is_guard=True, line=rule.place.line, where=json.dumps(tables))
     close_places(draft)
     for place, note, is_guard in draft.notes.each():
         yield Finding(name, note, is_guard=is_guard, line=place.line)
+
+
+def directives_in(text: str) -> Sequence[Directive]:
+    """Return the directives of a snippet; none if it cannot be read."""
+    if _has_include(text):
+        return ()
+    try:
+        return Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER, 1))
+    except (UnreadableError, RecursionError):
+        return ()
 
 
 def rewrites_in(text: str) -> Sequence[Directive]:
@@ -173,12 +188,7 @@ def rewrites_in(text: str) -> Sequence[Directive]:
 
     There are none if other directives, whose order would matter, run before a location is chosen.
     """
-    if _has_include(text):
-        return ()
-    try:
-        found = Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER, 1))
-    except (UnreadableError, RecursionError):
-        return ()
+    found = directives_in(text)
     early = [each for each in found if each.name in ("rewrite", "if", "return", "break")]
     change_paths = all(
         each.name == "rewrite"

@@ -1,0 +1,77 @@
+"""A rewrite in a `configuration-snippet`, and the access rules elsewhere on its host."""
+
+import pytest
+
+from meshlb.kubernetes.translation.location_rewrites import COMPARISONS_MAX
+from tests.unit.kubernetes.translation.cluster import (
+    LOGIN,
+    OFFICE,
+    answers,
+    ingress,
+    told,
+    translated,
+)
+
+OLD = "rewrite ^/old/(.*) /$1;"
+DENY = "location /a1 { deny all; }"
+LOST = OLD + "rewrite ^/v1/(.*) /a1/$1; location /metrics { deny all; }"
+MANY = "".join(f"rewrite ^/{n}/(.*) /$1;" for n in range(int(COMPARISONS_MAX**0.5)))
+
+
+@pytest.mark.parametrize(
+    ("own", "server", "expected", "warns"),
+    [
+        (
+            OLD,
+            "location ~ ^/a[0-9]+ { auth_jwt a; proxy_pass http://b.example; }",
+            "503 503 503",
+            False,
+        ),
+        (LOST, DENY, "503 503 503", False),
+        (OLD, DENY, "web 403 403", False),
+        (OLD, "location /a1 { auth_jwt a; proxy_pass http://b.example; }", "web 403 403", False),
+        (OLD, "location = /a1 { return 404; }", "web 404 web", False),
+        ("rewrite ^/old/(.*)$ /x/$1 last;", "location /x/a1 { deny all; }", "web 403 403", False),
+        ("rewrite ^/old/(.*) /a1/$1;", DENY, "403 403 403", False),
+        ("rewrite ^/old/(.*) /x/$1;", DENY, "web web web", False),
+        ("rewrite ^/old/(.*) /$1 break;", DENY, "web web web", False),
+        ("rewrite ^/(old|v1)/(.*) /$2;", DENY, "web web web", True),
+        (OLD, "location ~ ^/a[0-9]+ { deny all; }", "web web web", True),
+        pytest.param(OLD + MANY, DENY, "web web web", True, id="many"),
+    ],
+)
+def test_a_rule_of_the_server_is_applied_or_reported(own, server, expected, warns) -> None:
+    says = {"configuration-snippet": own, "server-snippet": server}
+    made = translated(ingress("web", "/", says), allows_snippets=True)
+    found = answers(made, "/old/page", "/old/a1", "/old//%611/x")
+    assert [each.partition(":")[0] for each in found] == expected.split()
+    assert ("may bypass" in told(made).get("web", "")) == warns
+
+
+@pytest.mark.parametrize("rule", [OFFICE, LOGIN])
+@pytest.mark.parametrize(
+    ("own", "paths", "expected"),
+    [
+        (OLD, "/ /a1/up", "web 403 web"),
+        (OLD, "/old /a1/up", "web 403 web"),
+        (LOST, "/", "503 503 503"),
+    ],
+)
+def test_a_rewrite_does_not_bypass_another_ingress(rule, own, paths, expected) -> None:
+    web = ingress("web", paths, {"configuration-snippet": own})
+    made = translated(web, ingress("admin", "/a1", rule), allows_snippets=True)
+    found = answers(made, "/old/a1x", "/old/a1/x", "/old/a1/up")
+    assert [each.partition(":")[0] for each in found] == expected.split()
+
+
+def test_a_rewrite_to_a_path_with_the_same_login_is_served() -> None:
+    web = ingress("web", "/", {"configuration-snippet": OLD, **LOGIN})
+    made = translated(web, ingress("admin", "/a1", LOGIN), allows_snippets=True)
+    assert answers(made, "/old/a1") == ["web:/a1"]
+
+
+def test_an_allow_list_keeps_its_networks_at_the_old_path() -> None:
+    web = ingress("web", "/", {"configuration-snippet": OLD})
+    made = translated(web, ingress("admin", "/a1", OFFICE), allows_snippets=True)
+    direct, repeated = (each for each in made.plain if each.refuse)
+    assert repeated.not_from == direct.not_from
