@@ -175,9 +175,14 @@ class BindReader:
             places = [Requests(listener, each) for each in hosts_without_certificate(certificates)]
             what = f"bind {line.value} strict-sni"
             title = "strict-sni: refuse hosts without a certificate"
-            self._lost.append(
-                LostRule(line.place, what, _ONLY_OTHER_HOSTS, places.copy, title=title)
-            )
+            if places[0].conditions:
+                rule = LostRule(line.place, what, _ONLY_OTHER_HOSTS, places.copy, title=title)
+            else:
+                instead = (
+                    "no certificate's names could be read: put the files there, and import again"
+                )
+                rule = LostRule(line.place, what, instead, places.copy)
+            self._lost.append(rule)
         for word, value in options.items():
             self._note(line, word, value, listener)
 

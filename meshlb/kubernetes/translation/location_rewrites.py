@@ -2,22 +2,26 @@
 
 After a `rewrite` without `break`, nginx searches all locations of the host again, whereas a request
 takes only one route. So if `/old/` becomes `/`, a refusal of `/metrics` is repeated for
-`/old/metrics`. If such paths cannot be determined exactly, the object gets a finding.
+`/old/metrics`. If such paths cannot be determined exactly, the object gets a finding. So it does
+for the rules of another namespace, which must not close this object's paths.
 """
 
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS
+from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, RouteSettings
 from meshlb.foreign_config.nginx.syntax import Directive
 from meshlb.kubernetes.translation import snippets
 from meshlb.kubernetes.translation.drafts import Host, HostObject, RouteDraft
 from meshlb.kubernetes.translation.locations import matches
-from meshlb.kubernetes.translation.objects import Finding, Options
+from meshlb.kubernetes.translation.objects import Finding, Options, fault_of
 
 COMPARISONS_MAX: Final = 1_024
 """The most pairs of a rewriting route and any route of its host. Beyond them, only findings."""
+
+EXCEPTIONS_MAX: Final = 8
+"""The most open paths below a repeated rule. With more, only a finding."""
 
 _PREFIXES: Final = re.compile(r"\^(/(?:[\w-]+/)*)\(\.\*\)\$? (/(?:[\w-]+/)*)\$1", re.ASCII)
 _LOGINS: Final = ("auth", "users_file")
@@ -31,6 +35,9 @@ def reject_unconfined(host: Host) -> None:
     """Reject objects with a lost rule, if a rewrite may lead to rules outside its own snippet."""
     if not any(each.annotations.confined for each in host.objects):
         return
+    # Only the first `server-snippet` of a host is applied, so a later one closes no path.
+    for later in [each for each in host.objects if snippets.SERVER in each.snippets][1:]:
+        later.rejected = later.rejected or later.annotations.confined
     guarded = [e for e in host.objects if e.guards or e.rejected or e.annotations.confined]
     server = [route for e in host.objects for route in e.snippets.get(snippets.SERVER, ())]
     has_rules = any(route.keys() & {"refuse", *_LOGINS} for route in server)
@@ -84,7 +91,7 @@ def _prefixes(moving: Options, rewrites: Sequence[Directive]) -> tuple[str, str]
 def _refusals(
     moving: Options, owner: HostObject, rewrites: Sequence[Directive], routes: Sequence[RouteDraft]
 ) -> Iterator[Options | None]:
-    """Yield a refusal for each rule that the route `moving` bypasses; None if it is not exact."""
+    """Yield a route for each rule that the route `moving` bypasses; None if it is not exact."""
     old, new = _prefixes(moving, rewrites)
     own_paths = {*map(_path_of, owner.snippets[snippets.LOCATION])}
     served: list[tuple[str, Options | None]] = []
@@ -100,6 +107,8 @@ def _refusals(
             place = None
         elif stem.startswith(new):
             place = {"path": old + path.removeprefix(new), "exact": route.get("exact", False)}
+            if fault_of(RouteSettings, "path", place["path"]):
+                place = None
         further = {key: route[key] for key in FURTHER_CONDITIONS if route.get(key)}
         is_guard = "refuse" in route or any(
             route[e] != moving.get(e) for e in {*_LOGINS} & {*route}
@@ -108,14 +117,34 @@ def _refusals(
             is_guard &= _path_of(route) not in {*own_paths, _path_of(location.match)}
         if is_guard:
             exceptions = [each for at, each in served if at.startswith(stem) or stem.startswith(at)]
-            conditions = {key: moving[key] for key in CONDITIONS if key in moving}
-            if place is None or None in exceptions or conditions.keys() & {*further, "unless"}:
+            is_foreign = draft.owner.namespace != owner.name.namespace
+            if (
+                place is None
+                or None in exceptions
+                or len(exceptions) > EXCEPTIONS_MAX
+                or is_foreign
+            ):
                 yield None
             else:
-                refusal = {**further, "unless": exceptions, "refuse": route.get("refuse", 403)}
-                yield snippets.with_condition(conditions | refusal, place)
+                yield _repeated(route, moving, {**further, "unless": exceptions}, place)
         elif route.keys() & {"pool", "split"} and route is not moving:
             served.append((stem, None if further else place))
+
+
+def _repeated(
+    rule: Options, moving: Options, conditions: Options, place: Options
+) -> Options | None:
+    """Return a route that applies `rule` at `place` of `moving`; None if one route cannot."""
+    if moving.keys() & conditions.keys():
+        return None
+    if "refuse" in rule:
+        route = {key: moving[key] for key in CONDITIONS if key in moving}
+        route["refuse"] = rule["refuse"]
+    elif moving.keys() & _LOGINS:
+        return None  # A route has only one login.
+    else:
+        route = moving | {key: rule[key] for key in (*_LOGINS, "realm") if key in rule}
+    return snippets.with_condition(route | conditions, place)
 
 
 def _path_of(route: Options) -> str:

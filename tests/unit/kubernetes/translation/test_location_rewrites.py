@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshlb.kubernetes.translation.location_rewrites import COMPARISONS_MAX
+from meshlb.kubernetes.translation.location_rewrites import COMPARISONS_MAX, EXCEPTIONS_MAX
 from tests.unit.kubernetes.translation.cluster import (
     LOGIN,
     OFFICE,
@@ -48,7 +48,6 @@ def test_a_rule_of_the_server_is_applied_or_reported(own, server, expected, warn
     assert ("may bypass" in told(made).get("web", "")) == warns
 
 
-@pytest.mark.parametrize("rule", [OFFICE, LOGIN])
 @pytest.mark.parametrize(
     ("own", "paths", "expected"),
     [
@@ -57,9 +56,9 @@ def test_a_rule_of_the_server_is_applied_or_reported(own, server, expected, warn
         (LOST, "/", "503 503 503"),
     ],
 )
-def test_a_rewrite_does_not_bypass_another_ingress(rule, own, paths, expected) -> None:
+def test_a_rewrite_does_not_bypass_another_ingress(own, paths, expected) -> None:
     web = ingress("web", paths, {"configuration-snippet": own})
-    made = translated(web, ingress("admin", "/a1", rule), allows_snippets=True)
+    made = translated(web, ingress("admin", "/a1", OFFICE), allows_snippets=True)
     found = answers(made, "/old/a1x", "/old/a1/x", "/old/a1/up")
     assert [each.partition(":")[0] for each in found] == expected.split()
 
@@ -75,3 +74,39 @@ def test_an_allow_list_keeps_its_networks_at_the_old_path() -> None:
     made = translated(web, ingress("admin", "/a1", OFFICE), allows_snippets=True)
     direct, repeated = (each for each in made.plain if each.refuse)
     assert repeated.not_from == direct.not_from
+
+
+def test_the_old_path_asks_for_the_login_of_the_new_one() -> None:
+    web = ingress("web", "/", {"configuration-snippet": OLD})
+    made = translated(web, ingress("admin", "/a1", LOGIN), allows_snippets=True)
+    direct, repeated = (each for each in made.plain if each.auth)
+    assert (repeated.auth, repeated.also[-1].path) == (direct.auth, "/old/a1")
+    assert not any(each.pool == repeated.pool for each in made.plain[: made.plain.index(repeated)])
+    assert answers(made, "/old/a1") == ["web:/a1"]
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        [ingress("other/admin", "/a1", OFFICE)],
+        [ingress("admin", "/" + "a" * 1_022, OFFICE)],
+        [ingress("admin", "/a1", {"auth-url": "http://other.test/"})],
+        [
+            ingress("admin", "/a1", OFFICE),
+            ingress("open", " ".join(f"/a1/{n}" for n in range(EXCEPTIONS_MAX + 1))),
+        ],
+    ],
+    ids=["another namespace", "too long", "a second login", "many exceptions"],
+)
+def test_a_rule_that_cannot_be_repeated_closes_nothing(others) -> None:
+    web = ingress("web", "/", {"configuration-snippet": OLD, **LOGIN})
+    made = translated(web, *others, allows_snippets=True)
+    assert answers(made, "/old/a1") == ["web:/a1"]
+    assert "may bypass" in told(made)["web"]
+
+
+def test_a_lost_rule_of_a_second_server_snippet_rejects_its_ingress() -> None:
+    lost = "location ~ ^/b[0-9]+ { auth_jwt a; proxy_pass http://b.example; }"
+    first = ingress("web", "/", {"server-snippet": DENY})
+    made = translated(first, ingress("b", "/b1", {"server-snippet": lost}), allows_snippets=True)
+    assert answers(made, "/b1") == ["503"]
