@@ -52,7 +52,10 @@ class StreamBackends:
     async def listen_for_calls(self, door: Door, certificate: Files | None) -> None:
         methods = {framing.RPC_METHOD: grpc.stream_stream_rpc_method_handler(self._serve_call)}
         handler = grpc.method_handlers_generic_handler(framing.RPC_SERVICE, methods)
-        options = [("grpc.keepalive_timeout_ms", 180_000)]  # It is also its TCP_USER_TIMEOUT.
+        options = [
+            ("grpc.keepalive_timeout_ms", 180_000),  # It is also its TCP_USER_TIMEOUT.
+            ("grpc.http2.ping_timeout_ms", 180_000),  # By default, a ping may take only 60 s.
+        ]
         server, address = (
             grpc.aio.server(handlers=[handler], options=options),
             "{}:{}".format(*door),
