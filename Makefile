@@ -200,8 +200,12 @@ endif
 outages: $(STAMP) ## cause sixty outages, and show how soon each is reported: ONLY=tcp. HEALTHY=30: count false alarms for that many minutes
 	$(BIN)/python -m tests.peers.outages $(ONLY) $(if $(HEALTHY),--healthy $(HEALTHY))
 
-sick: $(STAMP) ## make one machine fail in part, and compare with switching it off and with moving no duty; as root: ONLY=pair/disk
+sick: $(STAMP) ## make one machine fail in part, and compare with switching it off and with moving no duty; as root: ONLY=pair/disk. RELEASE='0.6.0 0.7.0': compare the checkout, or the release NEW, with these on ordinary events
+ifneq ($(RELEASE)$(NEW),)
+	$(BIN)/python -m tests.peers.sick.releases $(ONLY) $(if $(NEW),--new $(NEW)) --old $(RELEASE)
+else
 	$(BIN)/python -m tests.peers.sick $(ONLY)
+endif
 
 protocols: $(STAMP) ## check each feature with each protocol, in twelve variants of a node: ONLY=udp
 	$(BIN)/python -m tests.peers.protocols '$(ONLY)'

@@ -62,6 +62,8 @@ class Child:
         self.name = name
         self.place = place
         self.cwd = REPOSITORY
+        self.loader: Loader | None = None
+        """The loader that forks it; None: a shared one is chosen at each start."""
         self.mounts: str | None = None
         """Where its mount namespace is, from its next start on; None: it has that of the tests."""
         self.is_shared = False
@@ -103,7 +105,7 @@ class Child:
         return loader
 
     def _begin(self, output: IO[bytes]) -> "subprocess.Popen[bytes] | Forked":
-        if loader := self._loader():
+        if loader := self.loader or self._loader():
             with self._namespaces() as namespaces, open(os.devnull, "rb") as nothing:
                 streams = (nothing, output, output)
                 return loader.start(

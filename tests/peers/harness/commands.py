@@ -18,11 +18,16 @@ def meshlb(
 ) -> subprocess.CompletedProcess[str]:
     """A command that an operator gives a node, on its machine."""
     admin = f"http://127.0.0.1:{node.admin_port}"
-    return command(*words, "--admin", admin, place=node.place, given=given, patience_s=patience_s)
+    words = (*words, "--admin", admin)
+    return command(*words, place=node.place, given=given, patience_s=patience_s, loader=node.loader)
 
 
 def command(
-    *words: str, place: Place = LOOPBACK, given: str = "", patience_s: float = PATIENCE_S
+    *words: str,
+    place: Place = LOOPBACK,
+    given: str = "",
+    patience_s: float = PATIENCE_S,
+    loader: Loader | None = None,
 ) -> subprocess.CompletedProcess[str]:
     """`meshlb *words`, said somewhere; `given` is its standard input."""
     namespaces = [] if place.descriptor is None else [place.descriptor]
@@ -31,7 +36,7 @@ def command(
         stdin.seek(0)
         argv = ["-m", "meshlb", *words]
         streams = (stdin, stdout, stderr)
-        loader = Child.loaders[0] if Child.loaders else _loader()
+        loader = loader or (Child.loaders[0] if Child.loaders else _loader())
         process = loader.start(argv, streams, env={}, namespaces=namespaces)
         status = process.wait(patience_s)
         said = []

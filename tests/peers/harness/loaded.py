@@ -83,8 +83,15 @@ def can_fork(argv: Sequence[str]) -> bool:
 class Loader:
     """A process that has loaded the program, and forks when told to; it ends with this one."""
 
-    def __init__(self, folder: Path, env: Mapping[str, str] | None = None) -> None:
-        """Start it with more variables; it loads the meshlb in `folder`, and runs there."""
+    def __init__(
+        self, folder: Path, env: Mapping[str, str] | None = None, *, new_sessions: bool = False
+    ) -> None:
+        """Start it with more variables; it loads the meshlb in `folder`, and runs there.
+
+        With `new_sessions`, each program gets its own session, as under systemd. Otherwise a kernel
+        with autogroups gives all of them together only one share of the CPU.
+        """
+        self._new_sessions = new_sessions
         self._programs: list[Forked] = []
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._lock = threading.Lock()
@@ -112,6 +119,7 @@ class Loader:
         `streams` are its input, its output and its errors.
         """
         order = {"argv": [sys.executable, *argv], "env": dict(env), "core": core}
+        order["new_session"] = self._new_sessions
         files = [*(stream.fileno() for stream in streams), *namespaces]
         self._programs.append(program := Forked(self, int(self.ask(order, files))))
         return program
@@ -200,6 +208,8 @@ def next_program(sock: socket.socket) -> list[str]:
                 sock.close()
                 become(parent, files[:3], files[3:])
                 os.environ |= order["env"]
+                if order["new_session"]:
+                    os.setsid()
                 if order["core"] is not None:
                     os.sched_setaffinity(0, {order["core"]})
                 return list(order["argv"])

@@ -5,6 +5,7 @@ import signal
 import socket
 import time
 from contextlib import ExitStack
+from copy import copy
 
 from tests.bench.usage import family
 from tests.peers.harness import backends
@@ -13,20 +14,25 @@ from tests.peers.sick.faults import Fault, Proof
 from tests.peers.sick.site import FLOATING, TOOL_PORT, WEB_PORT, SickSite
 from tests.peers.site.machines import Cable
 
-RESTART_S = BUSY_S = 6.0
+RESTART_S = 6.0
 DOWNLOADS, CROWD = 8, 200
 
 
-def snapshot(site: SickSite) -> Proof:
-    """Freeze the file system for some seconds."""
-    lasting = site.stack
-    try:
-        with ExitStack() as site.stack:
-            proof = faults.frozen_disk(site)()
-            time.sleep(BUSY_S)
-    finally:
-        site.stack = lasting
-    return lambda: proof
+def stalled_disk(for_s: float, *, all_nodes: bool = False) -> Fault:
+    """Freeze the file system for a while, as a snapshot or the failover of a SAN does."""
+
+    def cause(site: SickSite) -> Proof:
+        with ExitStack() as stall:
+            for node in site.nodes if all_nodes else [site.sick]:
+                view = copy(site)
+                view.sick = node
+                view.stack = stall
+                proof = faults.frozen_disk(view)
+            effect = proof()
+            time.sleep(for_s)
+        return lambda: effect
+
+    return cause
 
 
 def restarts(count: int) -> Fault:

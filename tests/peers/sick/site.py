@@ -10,7 +10,7 @@ from tests.fakes.name_server import NameServer
 from tests.peers.harness import backends
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.disk import SmallDisk
-from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret
+from tests.peers.harness.mesh import HEADER, WORKERS, Mesh, Node, Plan, new_secret
 from tests.peers.site.crowd import StreamCrowd
 from tests.peers.site.machines import BACKEND_HOSTS, SWITCH, Cable, MachineNetwork
 
@@ -59,6 +59,10 @@ class Setup:
     """Whether the clients are behind the gateway."""
     has_tool: bool = False
     rests_backends: bool = False
+    mode: str = "available"
+    workers: int = WORKERS
+    tables: str = ""
+    """More listeners and pools."""
 
 
 class SickSite(MachineNetwork):
@@ -83,10 +87,12 @@ class SickSite(MachineNetwork):
         self.crowd.start(self.crowd.backends.listen(("0.0.0.0", CHAT_PORT))).result()
         tables = self._tables(setup)
         plan = Plan(
-            tables=lambda _: tables,
+            tables=lambda _: tables + setup.tables,
             secret=new_secret(),
             addresses=[f"{FLOATING}/24"],
             witness=witness,
+            mode=setup.mode,
+            workers=setup.workers,
             in_cluster=f'on_sickness = "{on_sickness}"',
         )
         machines = [
@@ -100,7 +106,7 @@ class SickSite(MachineNetwork):
                 f"address add {FAR_CLIENT} dev lo",
                 f"route replace {Cable.CLIENTS.address(0)}/24 dev {Cable.CLIENTS} src {FAR_CLIENT}",
             )
-        mesh.start_voting()
+        self._start_nodes(mesh)
         serving = [node for node in self.nodes if node.name != witness]
         holder = None
 
@@ -118,6 +124,9 @@ class SickSite(MachineNetwork):
     def publish_backends(self, address: str) -> None:
         targets = [(f"{name}.app.test", address, port) for name, port in BACKEND_PORTS.items()]
         self.name_server.lead(SERVICE, targets)
+
+    def _start_nodes(self, mesh: Mesh) -> None:
+        mesh.start_voting()
 
     def _mount(self, node: Node, kind: str) -> SmallDisk:
         disk = SmallDisk(node.folder / "state", size="256M", kind=kind)

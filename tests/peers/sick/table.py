@@ -63,7 +63,7 @@ ROWS = [
     ALL_STARVED,
     Row("event-busy-disk", faults.slow_disk(bytes_per_s=50_000, for_s=6), setup=EXT4),
     # A frozen file system stops the whole process, so its leases end.
-    Row("event-snapshot", events.snapshot, setup=EXT4, address=""),
+    Row("event-snapshot", events.stalled_disk(6), setup=EXT4, address=""),
     Row("event-restart", events.restarts(1), setup=Setup(rests_backends=True)),
     Row("event-rollout", events.restarts(2), setup=Setup(rests_backends=True)),
     Row("event-tool", events.tool_on_another_machine, setup=Setup(has_tool=True)),

@@ -1,0 +1,47 @@
+"""Runs one row at one version."""
+
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.peers.sick.releases.site import Program, ReleaseSite
+from tests.peers.sick.releases.table import EventRow
+from tests.peers.sick.releases.verdicts import Figures
+
+CALM_S = 10.0
+"""How long users run before the event, so that the nodes learn what is usual."""
+AFTERMATH_S_MIN = 5.0
+LAG_S_MAX = 1.5
+"""A run whose users had to wait longer for a CPU is void: its failures could hide a difference."""
+
+
+def run(row: EventRow, program: Program, folder: Path) -> Figures:
+    """Return the harm of the event, and list it in the file `harms`.
+
+    Raises:
+        AssertionError: if the site did not work before the event, the event did not happen,
+            or the machine was too busy.
+    """
+    with ExitStack() as stack:
+        site = ReleaseSite(program, row.shape, folder, stack, row.setup)
+        users = site.users
+        site.crowd.start(users.begin(held=row.held, pause_s=row.pause_s)).result()
+        time.sleep(CALM_S)
+        assert not users.harms, f"users are harmed before the event: {users.harms[0][2]}"
+        assert all(each.down.received_bytes for each in [*site.crowd.streams.values()]), (
+            "a long-lived connection does not open"
+        )
+        began_at = time.time()
+        proof = row.event(site)
+        time.sleep(max(AFTERMATH_S_MIN, began_at + row.watched_s - time.time()))
+        figures = site.crowd.start(users.finish()).result()
+        lines = [
+            f"{time.strftime('%T UTC', time.gmtime(began_at))}: {site.sick.name} had the address"
+        ]
+        lines += [f"{at - began_at:5.1f} s {figure}: {text}" for at, figure, text in users.harms]
+        for node, service in site.services.items():
+            lines += [f"{node.name} was restarted: {reason}" for reason in service.restarts]
+        (folder / "harms").write_text("\n".join(lines) + "\n")
+        assert users.lag_s < LAG_S_MAX, f"the machine is too busy: users lag {users.lag_s:.1f} s"
+        assert proof(), "the event had no effect"
+        return figures

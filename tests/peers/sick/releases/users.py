@@ -1,0 +1,222 @@
+"""The users of a site, who count the harm that an event does to them.
+
+Requests begin at a fixed rate, however long they take, so all versions get the same number. They go
+to the floating address and to each node's own address. None is retried. A failure at a node's own
+address counts only if that node passes `/readyz` before and after it.
+"""
+
+import asyncio
+import math
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from contextlib import closing, suppress
+from itertools import count
+from typing import Any
+
+from tests.peers.harness.mesh import Node
+from tests.peers.sick.releases.verdicts import Figures
+from tests.peers.sick.site import FLOATING, PASSWORD, REDIS_PORT, WEB_PORT, SickSite
+from tests.peers.site.machines import Cable
+from tests.peers.site.stream import Habit, Stream
+from tests.peers.site.stream_clients import StreamTarget
+from tests.peers.twins.http1 import Streams, read_head, written_head
+
+TIMEOUT_S = 3.0
+LAST_BYTES_S = 8.0
+"""In the end, a connection that cannot deliver its last bytes within this time counts as cut."""
+KNOWN_SESSIONS = 10
+HELD_AT_EACH_NODE = 4
+HELD_KINDS = ("WebSocket", "WebSocket", "WebSocket", "download")
+OPENING_GAP_S = 0.05
+CLOSED_PORT = 9
+"""A refusal from this port shows that clients reach a machine, and its node sees no visitor."""
+FAILURES = (OSError, EOFError)
+
+Work = Coroutine[Any, Any, object]
+
+
+class Users:
+    """Visitors, an application that writes to Redis, and long-lived connections.
+
+    Their coroutines run in the thread of the site's crowd.
+
+    Attributes:
+        are_asleep: whether only the long-lived connections are in use.
+        lost_backends: the backends that sessions may leave.
+        harms: the time, the figure and a description of everything that was counted.
+        lag_s: the longest time by which a request began late, because the machine was busy.
+    """
+
+    def __init__(self, site: SickSite) -> None:
+        self.are_asleep = False
+        self.lost_backends: set[str] = set()
+        self.harms: list[tuple[float, str, str]] = []
+        self.lag_s = 0.0
+        self._crowd = site.crowd
+        serving = sorted([site.sick, *site.healthy], key=lambda node: node.name)
+        self._nodes = {site.address(node.place, Cable.CLIENTS): node for node in serving}
+        self._ready = set(self._nodes)
+        self._backends: dict[str, str] = {}
+        self._split: set[str] = set()
+        self._idle_redis: list[Streams] = []
+        self._tasks: list[asyncio.Task[object]] = []
+        self._is_over = False
+
+    async def begin(self, *, held: int, pause_s: float) -> None:
+        """Open `held` connections at the floating address, and send visitors every `pause_s`."""
+        for number in range(KNOWN_SESSIONS):
+            await self._come_back(number)
+        hosts = [FLOATING] * held + sorted([*self._nodes] * HELD_AT_EACH_NODE)
+        for number, host in enumerate(hosts):
+            self.spawn(self._hold(host, number))
+            await asyncio.sleep(OPENING_GAP_S)
+        for action in (self._log_in, self._come_back, self._write):
+            self.spawn(self.repeat(action, pause_s))
+        self.spawn(self.repeat(self._check_readiness, 1, at_night=True))
+
+    async def finish(self) -> Figures:
+        self._is_over = True
+        await self._crowd.finish()
+        await asyncio.gather(*self._tasks)
+        for _, writer in self._idle_redis:
+            writer.close()
+        return Figures(**Counter(figure for _, figure, _ in self.harms))
+
+    def spawn(self, work: Work) -> None:
+        """Begin work that `finish` waits for."""
+        self._tasks.append(asyncio.create_task(work))
+
+    async def repeat(
+        self, action: Callable[[int], Work], pause_s: float, *, at_night: bool = False
+    ) -> None:
+        began_at = time.monotonic()
+        for number in count():
+            due_at = began_at + number * pause_s
+            await asyncio.sleep(due_at - time.monotonic())
+            self.lag_s = max(self.lag_s, time.monotonic() - due_at)
+            if self._is_over:
+                return
+            if at_night or not self.are_asleep:
+                self.spawn(action(number))
+
+    async def get(
+        self,
+        host: str,
+        session: str,
+        *,
+        port: int = WEB_PORT,
+        timeout_s: float = TIMEOUT_S,
+        is_user: bool = True,
+    ) -> str | None:
+        """Return the name of the backend that answers; None if the request fails."""
+        was_ready = host in self._ready
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await _request(await asyncio.open_connection(host, port), "/", session)
+        except FAILURES as error:
+            must_serve = host == FLOATING or (was_ready and host in self._ready)
+            if must_serve and is_user:
+                self._count("failed", f"{session} at {host}:{port}: {error!r}")
+            return None
+
+    async def visit(self, host: str, session: str) -> None:
+        if not (backend := await self.get(host, session)):
+            return
+        before = self._backends.get(session, backend)
+        self._backends[session] = backend
+        if before not in (backend, *self.lost_backends) and session not in self._split:
+            self._split.add(session)
+            self._count("split", f"{session} had {before}, and has {backend} at {host}")
+
+    def _count(self, figure: str, description: str) -> None:
+        self.harms.append((time.time(), figure, description))
+
+    async def _log_in(self, number: int) -> None:
+        """Take a new session to all addresses, as DNS round robin may."""
+        hosts = [FLOATING, *self._nodes]
+        for step in range(len(hosts)):
+            await self.visit(hosts[(number + step) % len(hosts)], f"new-{number}")
+            await asyncio.sleep(0.2)
+
+    async def _come_back(self, number: int) -> None:
+        await self.visit(FLOATING, f"known-{number % KNOWN_SESSIONS}")
+
+    async def _write(self, number: int) -> None:
+        """Store a value over a pooled connection, as an application does."""
+        connection = None
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                if self._idle_redis:
+                    connection = self._idle_redis.pop()
+                else:
+                    connection = await asyncio.open_connection(FLOATING, REDIS_PORT)
+                    await _command(connection, f"AUTH {PASSWORD}")
+                await _command(connection, f"SET cart-{number} full")
+            self._idle_redis.append(connection)
+        except FAILURES as error:
+            self._count("failed", f"Redis: {error!r}")
+            if connection:
+                connection[1].close()
+
+    async def _hold(self, host: str, number: int) -> None:
+        """Keep a connection open, and open another after each cut. A pause is not a cut."""
+        kind = HELD_KINDS[number % len(HELD_KINDS)]
+        target = StreamTarget({"http": (host, WEB_PORT)})
+        while not self._is_over:
+            stream = Stream(kind, host, Habit.CHATTY, has_tls=False, lasts_s=math.inf, seed=number)
+            task = asyncio.create_task(self._crowd.carry(stream, target, silent_s_max=math.inf))
+            while not (stream.errors or self._is_over):  # noqa: ASYNC110 - errors have no event
+                await asyncio.sleep(1)
+            if not stream.down.received_bytes:
+                continue
+            if not stream.errors:
+                stream.must_end.set()
+                await asyncio.wait([task], timeout=LAST_BYTES_S)
+            if stream.errors or not task.done():
+                self._count("cut", f"{stream} at {host}: {stream.errors or 'silent'}")
+
+    async def _check_readiness(self, _: int) -> None:
+        if not any(await asyncio.gather(*map(self._is_ready, self._nodes))):
+            self._count("unready", "clients reach no ready node")
+
+    async def _is_ready(self, host: str) -> bool:
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                with suppress(ConnectionRefusedError):
+                    await asyncio.open_connection(host, CLOSED_PORT)
+                await _request(await _connect_to_admin(self._nodes[host]), "/readyz", "")
+        except FAILURES:
+            self._ready.discard(host)
+            return False
+        self._ready.add(host)
+        return True
+
+
+async def _connect_to_admin(node: Node) -> Streams:
+    with node.place.entered():
+        sock = socket.socket()
+    with sock:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, ("127.0.0.1", node.admin_port))
+        return await asyncio.open_connection(sock=sock.dup())
+
+
+async def _request(connection: Streams, path: str, session: str) -> str:
+    reader, writer = connection
+    with closing(writer):
+        fields = [("host", "localhost"), ("x-session", session)]
+        writer.write(written_head(f"GET {path} HTTP/1.1", fields))
+        head = await read_head(reader)
+        if head.start != "200":
+            raise ConnectionError(f"status {head.start}")
+        await reader.readexactly(int(head.get("content-length") or 0))
+        return head.get("x-backend")
+
+
+async def _command(connection: Streams, line: str) -> None:
+    reader, writer = connection
+    writer.write(f"{line}\r\n".encode())
+    if (reply := await reader.readline()) != b"+OK\r\n":
+        raise ConnectionError(reply)
