@@ -42,6 +42,7 @@ HARMLESS = [
         stalled_disk(55, all_nodes=True),
         Setup(disk="ext4", workers=2),
         watched_s=70,
+        held=0,  # Chance decides which node has the address afterwards.
     ),
     EventRow("slow-snapshot", "witness", stalled_disk(10), EXT4),
     EventRow("busy-disk", "pair", faults.slow_disk(bytes_per_s=50_000, for_s=6), EXT4),
