@@ -65,17 +65,20 @@ class Readiness:
 
     def count_pools(self) -> int:
         """Return the number of pools that have a healthy backend; 0 if no clients come here."""
-        fitness = self.mesh.fitness
-        # A tie that is decided again loses pins, so the restart of a network must not cause that.
-        lasting = {each.check for each in fitness.diagnoses() if each.members == (self.mesh.name,)}
-        is_unreachable = any(
-            each.check in CLIENT_PATH_CHECKS & lasting and each.costs
-            for each in fitness.own_troubles()
-        )
-        if is_unreachable or self.addresses.is_away:
+        if self._has_lost_clients() or self.addresses.is_away:
             return 0
         pools = self.serving.plane.pools.values()
         return sum(any(b.healthy and b.is_sticky for b in each.backends.values()) for each in pools)
+
+    def _has_lost_clients(self) -> bool:
+        """Return whether the gateway or the clients' network has failed, enough to lose a tie."""
+        fitness = self.mesh.fitness
+        troubles = [each for each in fitness.own_troubles() if each.check in CLIENT_PATH_CHECKS]
+        if not self.mesh.membership.ownership.other_side:
+            return bool(troubles)  # One side has to lose anyway.
+        # A tie that is decided again loses pins, so the restart of a network must not cause that.
+        lasting = {each.check for each in fitness.diagnoses() if each.members == (self.mesh.name,)}
+        return any(each.costs and each.check in lasting for each in troubles)
 
     def explain(self) -> str:
         """Return `why_not_ready` for operators, or its cause if the node waits for Kubernetes."""
