@@ -43,6 +43,8 @@ START_GAP_S = 2.0
 """Sites start one after another, so that their busy phases do not coincide."""
 TRIES = 3
 """A busy machine can spoil a run."""
+ERRORS_MAX = 2
+"""Any other error may be the version's fault, so the second one fails the row."""
 
 
 class Comparison:
@@ -62,6 +64,7 @@ class Comparison:
 
     def _run(self, row: EventRow, version: str) -> Figures | None:
         runs = self._folder / row.name / version
+        errors = 0
         for _ in range(TRIES):
             folder = runs / str(1 + len([*runs.glob("*")]))
             folder.mkdir(parents=True)
@@ -72,6 +75,10 @@ class Comparison:
             except (Exception, pytest.skip.Exception) as error:
                 (folder / "error").write_text(traceback.format_exc())
                 print(f"({row.name} could not be run at {version}: {error!r:.200})")
+                if not isinstance(error, trial.BusyMachineError):
+                    errors += 1
+                if errors == ERRORS_MAX:
+                    break
         return None
 
 

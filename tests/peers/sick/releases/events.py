@@ -154,6 +154,8 @@ def backend_restart(site: ReleaseSite) -> Proof:
 
 def night(site: ReleaseSite) -> Proof:
     site.users.are_asleep = True
+    time.sleep(30)
+    site.users.are_asleep = False
     return lambda: "no visitors"
 
 

@@ -47,7 +47,7 @@ HARMLESS = [
     EventRow("slow-snapshot", "witness", stalled_disk(10), EXT4),
     EventRow("busy-disk", "pair", faults.slow_disk(bytes_per_s=50_000, for_s=6), EXT4),
     EventRow("nothing", "three", faults.nothing),
-    EventRow("quiet-night", "pair", events.night),
+    EventRow("quiet-night", "pair", events.night, watched_s=40),
     EventRow("burst", "pair", events.burst),
     EventRow("firewall-by-the-manual", "pair", firewall(BY_THE_MANUAL)),
     EventRow("firewall-at-all-nodes", "three", firewall(BY_THE_MANUAL, all_nodes=True)),

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.peers.sick.releases.site import Program, ReleaseSite
-from tests.peers.sick.releases.table import EventRow
+from tests.peers.sick.releases.table import HARMLESS, EventRow
 from tests.peers.sick.releases.verdicts import Figures
 
 CALM_S = 10.0
@@ -15,12 +15,17 @@ LAG_S_MAX = 1.5
 """A run whose users had to wait longer for a CPU is void: its failures could hide a difference."""
 
 
+class BusyMachineError(Exception):
+    """The run is void, through no fault of the version."""
+
+
 def run(row: EventRow, program: Program, folder: Path) -> Figures:
     """Return the harm of the event, and list it in the file `harms`.
 
     Raises:
         AssertionError: if the site did not work before the event, the event did not happen,
-            or the machine was too busy.
+            or a harmless event ended the witness, which no user notices.
+        BusyMachineError: if the users had to wait for a CPU.
     """
     with ExitStack() as stack:
         site = ReleaseSite(program, row.shape, folder, stack, row.setup)
@@ -42,6 +47,9 @@ def run(row: EventRow, program: Program, folder: Path) -> Figures:
         for node, service in site.services.items():
             lines += [f"{node.name} was restarted: {reason}" for reason in service.restarts]
         (folder / "harms").write_text("\n".join(lines) + "\n")
-        assert users.lag_s < LAG_S_MAX, f"the machine is too busy: users lag {users.lag_s:.1f} s"
+        if users.lag_s >= LAG_S_MAX:
+            raise BusyMachineError(f"users lag {users.lag_s:.1f} s")
+        if row in HARMLESS and row.shape == "witness":
+            assert not site.services[site.nodes[-1]].restarts, "the witness has crashed"
         assert proof(), "the event had no effect"
         return figures

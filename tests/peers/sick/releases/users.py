@@ -164,18 +164,23 @@ class Users:
         """Keep a connection open, and open another after each cut. A pause is not a cut."""
         kind = HELD_KINDS[number % len(HELD_KINDS)]
         target = StreamTarget({"http": (host, WEB_PORT)})
+        failed_tries = 0
         while not self._is_over:
             stream = Stream(kind, host, Habit.CHATTY, has_tls=False, lasts_s=math.inf, seed=number)
             task = asyncio.create_task(self._crowd.carry(stream, target, silent_s_max=math.inf))
             while not (stream.errors or self._is_over):  # noqa: ASYNC110 - errors have no event
                 await asyncio.sleep(1)
             if not stream.down.received_bytes:
+                failed_tries += 1
                 continue
+            failed_tries = 0
             if not stream.errors:
                 stream.must_end.set()
                 await asyncio.wait([task], timeout=LAST_BYTES_S)
             if stream.errors or not task.done():
                 self._count("cut", f"{stream} at {host}: {stream.errors or 'silent'}")
+        if host == FLOATING and failed_tries > 1:  # The last try may have had no time.
+            self._count("failed", f"a {kind} could not be opened again at {host}")
 
     async def _check_readiness(self, _: int) -> None:
         if not any(await asyncio.gather(*map(self._is_ready, self._nodes))):
