@@ -109,26 +109,38 @@ def _refusals(
             place = {"path": old + path.removeprefix(new), "exact": route.get("exact", False)}
             if fault_of(RouteSettings, "path", place["path"]):
                 place = None
-        further = {key: route[key] for key in FURTHER_CONDITIONS if route.get(key)}
+        further = {key: route[key] for key in ("host", *FURTHER_CONDITIONS) if route.get(key)}
         is_guard = "refuse" in route or any(
             route[e] != moving.get(e) for e in {*_LOGINS} & {*route}
         )
         if location and location.owner is owner:  # The route has these rules already.
             is_guard &= _path_of(route) not in {*own_paths, _path_of(location.match)}
+        repeated = None
         if is_guard:
             exceptions = [each for at, each in served if at.startswith(stem) or stem.startswith(at)]
-            is_foreign = draft.owner.namespace != owner.name.namespace
-            if (
-                place is None
-                or None in exceptions
-                or len(exceptions) > EXCEPTIONS_MAX
-                or is_foreign
-            ):
-                yield None
-            else:
-                yield _repeated(route, moving, {**further, "unless": exceptions}, place)
-        elif route.keys() & {"pool", "split"} and route is not moving:
+            are_known = None not in exceptions and len(exceptions) <= EXCEPTIONS_MAX
+            if place is not None and are_known and _may_repeat(draft, owner):
+                repeated = _repeated(route, moving, {**further, "unless": exceptions}, place)
+            yield repeated
+        if repeated is None and route.keys() & {"pool", "split"} and route is not moving:
             served.append((stem, None if further else place))
+
+
+def _may_repeat(rule: RouteDraft, owner: HostObject) -> bool:
+    """Return whether `rule` may be applied to paths of `owner`."""
+    if rule.owner.namespace != owner.name.namespace:
+        return False
+    if rule.location is None:
+        return True
+    other = rule.location.owner
+    if other.rejected is not None:
+        return other.guards
+    if "refuse" in rule.options or owner.policy.forces_https:
+        return True
+    # A login that needs HTTPS must not be asked for in plain text.
+    if other.policy.forces_https:
+        return False
+    return owner.policy.wants_https or not other.policy.wants_https
 
 
 def _repeated(

@@ -89,6 +89,7 @@ def test_the_old_path_asks_for_the_login_of_the_new_one() -> None:
     "others",
     [
         [ingress("other/admin", "/a1", OFFICE)],
+        [ingress("admin", "/a1", {"permanent-redirect": "$"})],
         [ingress("admin", "/" + "a" * 1_022, OFFICE)],
         [ingress("admin", "/a1", {"auth-url": "http://other.test/"})],
         [
@@ -96,7 +97,7 @@ def test_the_old_path_asks_for_the_login_of_the_new_one() -> None:
             ingress("open", " ".join(f"/a1/{n}" for n in range(EXCEPTIONS_MAX + 1))),
         ],
     ],
-    ids=["another namespace", "too long", "a second login", "many exceptions"],
+    ids=["another namespace", "rejected", "too long", "a second login", "many exceptions"],
 )
 def test_a_rule_that_cannot_be_repeated_closes_nothing(others) -> None:
     web = ingress("web", "/", {"configuration-snippet": OLD, **LOGIN})
@@ -110,3 +111,18 @@ def test_a_lost_rule_of_a_second_server_snippet_rejects_its_ingress() -> None:
     first = ingress("web", "/", {"server-snippet": DENY})
     made = translated(first, ingress("b", "/b1", {"server-snippet": lost}), allows_snippets=True)
     assert answers(made, "/b1") == ["503"]
+
+
+def test_a_login_that_needs_https_is_not_asked_for_without_it() -> None:
+    web = ingress("web", "/", {"configuration-snippet": OLD, "ssl-redirect": "false"})
+    others = ingress("admin", "/a1", OFFICE), ingress("users", "/a1/pub", LOGIN)
+    made = translated(web, *others, allows_snippets=True)
+    assert sum(bool(each.auth) for each in made.plain) == 1
+    assert answers(made, "/old/a1", "/old/a1/pub") == ["403", "web:/a1/pub"]
+    assert "may bypass" in told(made)["web"]
+
+
+def test_a_refusal_of_another_host_closes_no_rewritten_path() -> None:
+    says = {"configuration-snippet": OLD, "server-snippet": "if ($host = b.test) { return 403; }"}
+    made = translated(ingress("web", "/", says), allows_snippets=True)
+    assert answers(made, "/old/a1") == ["web:/a1"]
