@@ -96,10 +96,6 @@ UNMIRRORED = {
     "meshlb/proxy/data_plane/cutting_off.py": "tests/runtime/proxy/upstream/test_failover.py",
     "meshlb/upstream/failover.py": "tests/runtime/proxy/upstream/test_failover.py",
     "meshlb/upstream/health/panic.py": "tests/runtime/proxy/upstream/test_expectations.py",
-    "meshlb/proxy/listeners/http_opening.py": (
-        "tests/runtime/proxy/fast_path/test_owned_http_clients.py"
-    ),
-    "meshlb/proxy/http1/websocket_in_c.py": "tests/runtime/proxy/fast_path/test_websockets_in_c.py",
     "meshlb/outcomes.py": "tests/runtime/proxy/logs/test_outcomes.py",
     "meshlb/tunnel/opening.py": "tests/runtime/proxy/logs/test_outcomes.py",
     "meshlb/proxy/context/request_recorder.py": "tests/runtime/proxy/logs/test_outcomes.py",

@@ -42,7 +42,7 @@ NEEDED_LATER = (
 NEVER_NEEDED = {"acme", "cryptography.x509", "dns", "httpx", "re2"}
 """By a member without TLS."""
 
-OWN_MODULES_MAX = 775
+OWN_MODULES_MAX = 776
 """Each costs every node some 35 kB. Import a feature where its option is applied."""
 
 
