@@ -171,7 +171,7 @@ class BindReader:
         if (most := parse_number(options.pop("maxconn", ""))) is not None and most > 0:
             listener.options["max_connections"] = most
         self._read_tls(line, listener, options)
-        if self._is_http and options.pop("strict-sni", None) is not None:
+        if self._is_http and has_tls and options.pop("strict-sni", None) is not None:
             places = [Requests(listener, each) for each in hosts_without_certificate(certificates)]
             what = f"bind {line.value} strict-sni"
             title = "strict-sni: refuse hosts without a certificate"
