@@ -1,6 +1,7 @@
 """Answers that are this node's own; `runtime/redis/test_like_redis.py` has those of Redis."""
 
 import pytest
+import trio
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.answering import answer, call_of
@@ -13,6 +14,8 @@ from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_BYTES
 class LocalClient:
     def __init__(self, hub: Hub | None = None) -> None:
         self.hub = hub or Hub(lambda topic, *payloads, to=None: None)
+        if hub is None:  # A publication that outlasts its time slice needs this task.
+            trio.lowlevel.spawn_system_task(self.hub.turns.run)
         self.client = ClientState(self.hub, number=7, password=None, send=lambda encoded: None)
 
     async def ask(self, *request: bytes) -> bytes:
