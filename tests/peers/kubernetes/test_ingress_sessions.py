@@ -35,8 +35,9 @@ from tests.peers.harness.workloads import (
 SESSIONS = 9
 """How many there are of each kind."""
 
-NEW_SESSIONS = 150
-"""How many begin at each step of a canary."""
+NEW_SESSIONS = 432
+"""How many begin at each step of a canary. Each of four processes has its own draws, which may be
+off by two or three sessions; with this many, they stay within 2 % together."""
 
 _numbers = count(1)
 
