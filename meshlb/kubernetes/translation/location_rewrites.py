@@ -60,7 +60,7 @@ def add_refusals(host: Host, steps: Sequence[list[RouteDraft]]) -> None:
     for step, route, owner in moving:
         found: list[Options | None] = [None]
         if len(moving) * len(routes) <= COMPARISONS_MAX:
-            found = [*_refusals(route.options, owner, rewrites[owner], routes)]
+            found = [*_refusals(host, route.options, owner, rewrites[owner], routes)]
         if None in found:
             owner.annotations.add(Finding(snippets.LOCATION, f"rewrite: {_BYPASSES}"))
         for options in filter(None, found):
@@ -89,7 +89,11 @@ def _prefixes(moving: Options, rewrites: Sequence[Directive]) -> tuple[str, str]
 
 
 def _refusals(
-    moving: Options, owner: HostObject, rewrites: Sequence[Directive], routes: Sequence[RouteDraft]
+    host: Host,
+    moving: Options,
+    owner: HostObject,
+    rewrites: Sequence[Directive],
+    routes: Sequence[RouteDraft],
 ) -> Iterator[Options | None]:
     """Yield a route for each rule that the route `moving` bypasses; None if it is not exact."""
     old, new = _prefixes(moving, rewrites)
@@ -119,14 +123,14 @@ def _refusals(
         if is_guard:
             exceptions = [each for at, each in served if at.startswith(stem) or stem.startswith(at)]
             are_known = None not in exceptions and len(exceptions) <= EXCEPTIONS_MAX
-            if place is not None and are_known and _may_repeat(draft, owner):
+            if place is not None and are_known and _may_repeat(host, draft, owner):
                 repeated = _repeated(route, moving, {**further, "unless": exceptions}, place)
             yield repeated
         if repeated is None and route.keys() & {"pool", "split"} and route is not moving:
             served.append((stem, None if further else place))
 
 
-def _may_repeat(rule: RouteDraft, owner: HostObject) -> bool:
+def _may_repeat(host: Host, rule: RouteDraft, owner: HostObject) -> bool:
     """Return whether `rule` may be applied to paths of `owner`."""
     if rule.owner.namespace != owner.name.namespace:
         return False
@@ -135,12 +139,12 @@ def _may_repeat(rule: RouteDraft, owner: HostObject) -> bool:
     other = rule.location.owner
     if other.rejected is not None:
         return other.guards
-    if "refuse" in rule.options or owner.policy.forces_https:
-        return True
     # A login that needs HTTPS must not be asked for in plain text.
-    if other.policy.forces_https:
-        return False
-    return owner.policy.wants_https or not other.policy.wants_https
+    return "refuse" in rule.options or _needs_https(host, owner) or not _needs_https(host, other)
+
+
+def _needs_https(host: Host, owner: HostObject) -> bool:
+    return owner.policy.forces_https or (owner.policy.wants_https and host.draft.has_tls)
 
 
 def _repeated(

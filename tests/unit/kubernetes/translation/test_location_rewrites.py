@@ -6,6 +6,7 @@ from meshlb.kubernetes.translation.location_rewrites import COMPARISONS_MAX, EXC
 from tests.unit.kubernetes.translation.cluster import (
     LOGIN,
     OFFICE,
+    TLS,
     answers,
     ingress,
     told,
@@ -13,6 +14,7 @@ from tests.unit.kubernetes.translation.cluster import (
 )
 
 OLD = "rewrite ^/old/(.*) /$1;"
+SECURE_LOGIN = LOGIN | {"force-ssl-redirect": "true"}
 DENY = "location /a1 { deny all; }"
 LOST = OLD + "rewrite ^/v1/(.*) /a1/$1; location /metrics { deny all; }"
 MANY = "".join(f"rewrite ^/{n}/(.*) /$1;" for n in range(int(COMPARISONS_MAX**0.5)))
@@ -115,9 +117,9 @@ def test_a_lost_rule_of_a_second_server_snippet_rejects_its_ingress() -> None:
 
 def test_a_login_that_needs_https_is_not_asked_for_without_it() -> None:
     web = ingress("web", "/", {"configuration-snippet": OLD, "ssl-redirect": "false"})
-    others = ingress("admin", "/a1", OFFICE), ingress("users", "/a1/pub", LOGIN)
+    others = ingress("admin", "/a1", OFFICE), ingress("users", "/a1/pub", SECURE_LOGIN)
     made = translated(web, *others, allows_snippets=True)
-    assert sum(bool(each.auth) for each in made.plain) == 1
+    assert not any(each.auth for each in made.plain)
     assert answers(made, "/old/a1", "/old/a1/pub") == ["403", "web:/a1/pub"]
     assert "may bypass" in told(made)["web"]
 
@@ -126,3 +128,12 @@ def test_a_refusal_of_another_host_closes_no_rewritten_path() -> None:
     says = {"configuration-snippet": OLD, "server-snippet": "if ($host = b.test) { return 403; }"}
     made = translated(ingress("web", "/", says), allows_snippets=True)
     assert answers(made, "/old/a1") == ["web:/a1"]
+
+
+@pytest.mark.parametrize(
+    ("redirects", "login", "tls"), [("true", SECURE_LOGIN, TLS), ("false", LOGIN, [])]
+)
+def test_a_login_is_repeated_if_both_paths_have_the_same_scheme(redirects, login, tls) -> None:
+    web = ingress("web", "/", {"configuration-snippet": OLD, "ssl-redirect": redirects}, tls=tls)
+    made = translated(web, ingress("admin", "/a1", login), allows_snippets=True)
+    assert sum(bool(each.auth) for each in made.secure) == 2
