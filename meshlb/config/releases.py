@@ -53,6 +53,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.6.0": _SINCE_0_6_1,
     "0.6.1": _SINCE_0_6_1,
     "0.7.0": (),
+    "0.7.1": (),
 }
 
 
