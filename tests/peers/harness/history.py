@@ -33,6 +33,7 @@ RELEASES = {
     "0.6.0": "d52689c0",
     "0.6.1": "3ed66ea4",
     "0.7.0": "d840cd79",
+    "0.7.1": "5a16c957",
 }
 """The commit of each release that has a number."""
 
