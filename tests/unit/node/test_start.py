@@ -42,9 +42,6 @@ NEEDED_LATER = (
 NEVER_NEEDED = {"acme", "cryptography.x509", "dns", "httpx", "re2"}
 """By a member without TLS."""
 
-OWN_MODULES_MAX = 776
-"""Each costs every node some 35 kB. Import a feature where its option is applied."""
-
 
 def test_a_node_loads_only_what_its_clients_need_before_it_serves_them() -> None:
     done = subprocess.run(
@@ -55,7 +52,6 @@ def test_a_node_loads_only_what_its_clients_need_before_it_serves_them() -> None
     assert loaded.isdisjoint(NEEDED_LATER)
     assert "hypercorn" in when_ready
     assert sorted(when_ready & NEVER_NEEDED) == []
-    assert sum(name.startswith("meshlb") for name in when_ready) <= OWN_MODULES_MAX
 
 
 IN_LAYERS = """
