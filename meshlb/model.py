@@ -146,7 +146,7 @@ class KeySource(enum.StrEnum):
 
 
 class StickyBy(enum.StrEnum):
-    """The `by` of the configuration: a `KeySource`, or one that pins record as another."""
+    """The `by` of the configuration: each has a row in `core.affinity.key_kinds`."""
 
     COOKIE = "cookie"
     APP_COOKIE = "app-cookie"

@@ -27,11 +27,12 @@ from meshlb.config.faults.origins import with_file
 from meshlb.config.schema import ClusterSettings, Settings
 from meshlb.config.values.log_destinations import looks_foreign
 from meshlb.core.access.destinations import ANY
+from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.protocols.tls.certificate_patterns import (
     expected_of_expression,
     expected_of_pattern,
 )
-from meshlb.model import Address, PoolName, StickyBy, UnixAddress
+from meshlb.model import Address, PoolName, UnixAddress
 
 _THIS_MACHINE: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
 """Addresses of this machine, by the wildcard that a listener is bound to."""
@@ -143,8 +144,10 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
         for name in listener.pools:
             by_bytes.add(name)
             rules = settings.pools[name].sticky
-            working = {StickyBy.SOURCE_IP, *[StickyBy.CERTIFICATE] * (listener.tls is not None)}
-            if rules and working.isdisjoint(rule.source for rule in rules):
+            working = {KeyCarrier.ADDRESS}
+            if listener.tls is not None:
+                working.add(KeyCarrier.CERTIFICATE)
+            if rules and working.isdisjoint(rule.kind.carrier for rule in rules):
                 yield (
                     f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, the only kind '
                     f'that works with `protocol = "{listener.protocol}"`, so the clients of this '
@@ -154,20 +157,20 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
         if name not in by_http - by_bytes:
             continue
         for index, rule in enumerate(pool.sticky[:-1]):
-            if rule.source is StickyBy.SOURCE_IP:
+            if rule.kind.is_always_found:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
                     "matches every client by its address; put that rule last"
                 )
                 break
-            if rule.source is StickyBy.URL_PATH and rule.regex is None:
+            if rule.kind.names_page and rule.regex is None:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
                     "matches every path; give that rule a `regex`, or put it last"
                 )
                 break
-            is_personal = rule.source in (StickyBy.APP_COOKIE, StickyBy.CERTIFICATE)
-            if is_personal and not rule.shared and any(r.shared for r in pool.sticky[index:]):
+            is_personal = rule.kind.is_personal and not rule.shared
+            if is_personal and any(r.shared for r in pool.sticky[index:]):
                 yield (
                     f"pool.{name}.sticky[{index}]: keeps each client at its own backend, so those "
                     "of a `shared` key do not meet; put the `shared` rule first"
@@ -178,9 +181,9 @@ def _splits_before_login(settings: Settings) -> Iterator[str]:
     """Find splits in which a browser has no session until the application gives it a cookie."""
     for split in settings.splits.values():
         pools = [settings.pools[name] for name in split.pools if name in settings.pools]
-        sources = {rule.source for pool in pools for rule in pool.sticky}
-        at_once = {StickyBy.COOKIE, StickyBy.SOURCE_IP, StickyBy.CERTIFICATE}
-        if len(pools) > 1 and StickyBy.APP_COOKIE in sources and sources.isdisjoint(at_once):
+        kinds = [rule.kind for pool in pools for rule in pool.sticky]
+        has_app_cookie = any(kind.carrier is KeyCarrier.COOKIE for kind in kinds)
+        if len(pools) > 1 and has_app_cookie and all(kind.is_text for kind in kinds):
             yield (
                 f"split {split.name}: until the application sets its cookie, a page and its assets"
                 ' may come from different pools; add `{ by = "cookie" }` to `sticky` of each pool'

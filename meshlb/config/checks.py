@@ -17,10 +17,9 @@ from meshlb.config.faults.wording import nearest, show_value
 from meshlb.config.paths import OptionPath
 from meshlb.config.schema import ADMIN_ADDRESS, ListenerSettings, RouteSettings, Settings
 from meshlb.config.schema.declarations import ALL_PROTOCOLS, Declaration, Elsewhere, declarations
-from meshlb.config.schema.pool import StickySettings
 from meshlb.config.schema.probes import status_ranges
 from meshlb.config.schema.route import ACTIONS, FURTHER_CONDITIONS, TARGETS
-from meshlb.core.affinity.session_key import SOURCES
+from meshlb.core.affinity.key_kinds import KINDS, kinds_with
 from meshlb.core.expressions import ExpressionError, path_expression_of
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.core.protocols.http.placeholders import USER
@@ -192,8 +191,9 @@ def _recognized_by(pool: object) -> str:
 def _key_source(rule: Document) -> str:
     if (by := _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))) is None:
         return str(rule.get("by"))
-    name = str(StickySettings.model_construct(by=by, name=rule.get("name")).key_name)
-    return f"{by} {name.lower() if by == 'header' else name}".strip()
+    kind = KINDS[by]
+    name = str(rule.get("name") or kind.default_name or "")
+    return f"{by} {name if kind.has_case else name.lower()}".strip()
 
 
 def _key_form(rule: Document) -> str:
@@ -412,9 +412,6 @@ def _sticky_rules(document: Document) -> Iterator[str]:
             yield from _sticky_name(here, rule.get("by"), rule.get("name"))
             yield from _sticky_times(here, rule)
             yield from _sticky_key(here, rule, [*map(_keys, rules[:index])])
-            for option in ("persistent", "same_site", "secure", "partitioned", "domain", "path"):
-                if option in rule and rule.get("by") != "cookie":
-                    yield f'{paths.show(here, option)}: only for `by = "cookie"`; remove it'
             if "domain" in rule and str(rule.get("name")).lower().startswith("__host-"):
                 shown = paths.show(here, "domain")
                 yield f"{shown}: browsers reject a `__Host-` cookie that has a domain; remove it"
@@ -462,26 +459,26 @@ def _old_proxies(document: Document) -> Iterator[str]:
 
 
 def _sticky_name(place: OptionPath, by: object, name: object) -> Iterator[str]:
-    shown, source = paths.show(place, "name"), SOURCES.get(str(by))
-    if source is None:
+    shown, kind = paths.show(place, "name"), KINDS.get(str(by))
+    if kind is None:
         return
     if name is None:
-        if source.needs_name:
+        if kind.default_name is None:
             yield f"{shown}: required when `by` is {by}: the name to look for"
-    elif source.names is None:
+    elif kind.names is None:
         yield f'{shown}: not used with `by = "{by}"`; remove it'
-    elif not source.names.allow(str(name)):
-        yield f"{shown} = {show_value(name)}: expected {source.names.expected}"
+    elif not kind.names.allow(str(name)):
+        yield f"{shown} = {show_value(name)}: expected {kind.names.expected}"
 
 
 def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> Iterator[str]:
     by, shown = rule.get("by"), paths.show(place)
-    if "regex" in rule and by not in ("url-path", "header", "query"):
-        yield f'{shown}.regex: only for `by = "url-path"`, "header" or "query"; remove it'
-    for option in ("ipv4_prefix", "ipv6_prefix"):
-        if option in rule and by != "source-ip":
-            yield f'{shown}.{option}: only for `by = "source-ip"`; remove it'
-    if rule.get("ignore_case") and by in ("cookie", "source-ip", "certificate"):
+    for option in rule:
+        if (kinds := kinds_with(option)) and by not in kinds:
+            allowed = " or ".join(f'`by = "{each}"`' for each in kinds)
+            yield f"{shown}.{option}: only for {allowed}; remove it"
+    kind = KINDS.get(str(by))
+    if rule.get("ignore_case") and kind is not None and not kind.is_text:
         yield f'{shown}.ignore_case: has no effect with `by = "{by}"`; remove it'
     if any(
         _key_source(r) == _key_source(rule) and _key_form(r) != _key_form(rule) for r in earlier

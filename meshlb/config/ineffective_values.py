@@ -15,8 +15,8 @@ from meshlb.config.schema import HeaderSettings, ListenerSettings, RouteSettings
 from meshlb.config.schema.cors import ANY_ORIGIN
 from meshlb.config.schema.declarations import Elsewhere, declarations, keys_in_use
 from meshlb.config.schema.route import UnlessSettings
+from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, IN_SIGN_IN, USER
-from meshlb.model import StickyBy
 
 Mistakes = Iterator[tuple[OptionPath, str]]
 """The place of each mistake within a table, and what is wrong there."""
@@ -86,7 +86,7 @@ def _of_settings(settings: Settings) -> Mistakes:
             )
     for name, pool in settings.pools.items():
         for index, rule in enumerate(pool.sticky):
-            is_looked_for = rule.source not in (StickyBy.COOKIE, StickyBy.SOAP)
+            is_looked_for = rule.kind.carrier not in (KeyCarrier.LB_COOKIE, KeyCarrier.BODY)
             if is_looked_for and re.search(r"[*=;?&]|\A\$(?:arg|cookie|http)_", rule.name or ""):
                 advice = "is looked for exactly as written; expected only the name, such as `sid`"
                 yield ("pool", name, "sticky", index, "name"), advice

@@ -45,7 +45,7 @@ from meshlb.kubernetes.translation.objects import (
 )
 from meshlb.kubernetes.translation.pools import PAUSE_S
 from meshlb.kubernetes.translation.routes import TO_HTTPS
-from meshlb.model import KeySource, PoolName, UnixAddress
+from meshlb.model import PoolName, StickyBy, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
 from meshlb.records import dataclass
 
@@ -222,7 +222,7 @@ class _NodeSurroundings:
         place, known = Name(ingress.name.namespace, service), ingress.services.get(service, {})
         name, settings = self.pool_for(place, known, port, pool)
         self.pools.append((ingress.name, name, settings))
-        if settings.sticky and (rule := settings.sticky[0]).by is KeySource.COOKIE:
+        if settings.sticky and (rule := settings.sticky[0]).by is StickyBy.COOKIE:
             self.cookies.setdefault((place, spellings_of(known, port)[0]), {})[name] = rule.key_name
         return name
 

@@ -19,7 +19,7 @@ from meshlb.config.schema import PoolSettings
 from meshlb.config.schema.pool import RemotePoolSettings
 from meshlb.config.schema.table import shortened
 from meshlb.kubernetes.kinds import Name
-from meshlb.model import KeySource, PoolName
+from meshlb.model import PoolName, StickyBy
 
 RELATED_MAX: Final = 32
 """The most pools that one pool follows; it tries to open an unknown cookie for each of them.
@@ -43,7 +43,7 @@ def other_names(service: Name, ports: Sequence[str], pool: PoolSettings) -> list
     """Return the names that a sticky pool has with these spellings of its port."""
     rule, key = pool.sticky[0], _key_of(pool)
     # For keys other than cookies, each related pool costs a look-up per new session.
-    protocols = _PROTOCOLS if rule.by is KeySource.COOKIE else [_protocol_of(pool)]
+    protocols = _PROTOCOLS if rule.by is StickyBy.COOKIE else [_protocol_of(pool)]
     return [
         (_joined(*service, port, *key, *protocol), rule.key_name)
         for protocol in protocols
@@ -64,7 +64,7 @@ def related_of(pool: PoolSettings) -> tuple[Related, ...]:
 
 
 def _key_of(pool: PoolSettings) -> list[str]:
-    return [rule.key_name or rule.by.value for rule in pool.sticky[:1]]
+    return [rule.key_name or rule.kind.recorded_as.value for rule in pool.sticky[:1]]
 
 
 def _protocol_of(pool: PoolSettings) -> list[str]:

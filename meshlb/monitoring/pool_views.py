@@ -10,7 +10,7 @@ from typing import Any
 from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import ServicePort
-from meshlb.model import Address, BackendName, KeySource, PoolName
+from meshlb.model import Address, BackendName, PoolName, StickyBy
 from meshlb.monitoring.facts.outage_watch import OutageWatch
 from meshlb.monitoring.facts.pool_states import PoolStates
 from meshlb.monitoring.facts.response_statistics import ResponseStatistics
@@ -124,7 +124,7 @@ class PoolViews:
                 discovery=discovery,
                 unserved=unserved.sentence if unserved and pool.name not in covered else "",
                 has_rooms=pool.has_rooms,
-                cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is KeySource.COOKIE), None),
+                cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
             )
 
         return tuple(map(view, pools))

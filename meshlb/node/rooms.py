@@ -221,7 +221,9 @@ class Rooms:
         if pin is None and rule is not None and rule.is_shared:
             if stored is not None and stored.is_tombstone:
                 return dict(room)
-            self._claim_again(Proposal(key, place.pool, place.backend, rule.by, rule.ttl_s, None))
+            self._claim_again(
+                Proposal(key, place.pool, place.backend, rule.kind.recorded_as, rule.ttl_s, None)
+            )
         elif pin is not None and pin.rank is Rank.PROVISIONAL and pin != stored:
             self._repeat(key)  # A local pin ends without a change in the store.
         return {each: count for each, count in room.items() if self._is_apart(each[1], pin)}

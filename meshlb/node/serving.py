@@ -23,7 +23,7 @@ from meshlb.core.affinity.table import StickTable
 from meshlb.core.configuration.acme_schedule import IssuedCertificates
 from meshlb.core.load.rebalancing import ConnectionKind
 from meshlb.counters import ListenerCounters, WorkerCounters, total
-from meshlb.model import BackendId, BackendName, BackendState, KeySource, PoolName
+from meshlb.model import BackendId, BackendName, BackendState, PoolName, StickyBy
 from meshlb.net.containment import call_each, keep_running, run_once
 from meshlb.net.fd_passing import ParcelService
 from meshlb.net.loop_lag import LoopLag, own_lag
@@ -324,7 +324,7 @@ class Serving:
     def cookie_rules(self) -> list[KeyRule]:
         """The rules of all pools that set a load-balancer cookie."""
         rules = (rule for pool in self.plane.pools.values() for rule in pool.rules)
-        return [rule for rule in rules if rule.by is KeySource.COOKIE]
+        return [rule for rule in rules if rule.by is StickyBy.COOKIE]
 
     @property
     def cookies_last_s(self) -> float:

@@ -13,7 +13,7 @@ import trio
 
 from meshlb.core.affinity.table import StickTable
 from meshlb.core.clock.ticks import next_tick
-from meshlb.model import KeySource, SessionKey
+from meshlb.model import SessionKey, StickyBy
 from meshlb.tunnel.registry import Tunnels
 from meshlb.tunnel.surplus_closing import LOOKS_MAX
 from meshlb.tunnel.tunnel import TunnelTerms
@@ -70,7 +70,7 @@ class RoomCensus:
 
     def _is_counted(self, terms: TunnelTerms) -> bool:
         rule = self._tunnels.rooms.find_rule(terms.backend.pool, terms.rule)
-        return rule is not None and rule.by is not KeySource.COOKIE
+        return rule is not None and rule.by is not StickyBy.COOKIE
 
     def _seems_apart(self, key: SessionKey | None, terms: TunnelTerms) -> bool:
         if key is None:

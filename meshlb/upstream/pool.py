@@ -20,11 +20,11 @@ from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.old_proxy import OldCookie, OldHash, OldServer
 from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.room_names import RoomNames
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.load.rate_limits import LimitSharing
 from meshlb.core.upstream.balancing import HASHED_MAX, FindPlace, Policy, policy_named
 from meshlb.counters import QueueCounters
-from meshlb.model import BackendName, BackendState, KeySource, PoolName
+from meshlb.model import BackendName, BackendState, PoolName, StickyBy
 from meshlb.net.tls.to_backends import ClientTls
 from meshlb.upstream.backend import Backend, DnsPresence
 from meshlb.upstream.connections.connector import Connector, PoolContext
@@ -131,8 +131,8 @@ class Pool:
         self.backends = self._backends(before)
         self.group, self._owner = group, group[0] if group else None
         self.rules = _rules(settings, group and [*dict.fromkeys((*group[:FOLLOWED_MAX], name))])
-        sealed = next((rule for rule in self.rules if rule.by is KeySource.COOKIE), None)
-        self.cookie_name = None if sealed is None or sealed.is_in_header else sealed.name
+        sealed = next((rule for rule in self.rules if rule.by is StickyBy.COOKIE), None)
+        self.cookie_name = None if sealed is None or sealed.cookie.is_in_header else sealed.name
         self._cookie_secrets = context.cookie_secrets
         seals_as = settings.seals_as if isinstance(settings, RemotePoolSettings) else self._owner
         self._sealer = _sealer(seals_as or name, sealed, context)
@@ -152,7 +152,7 @@ class Pool:
             min(settings.response_timeout_s, settings.stream_timeout_s or math.inf),
             min((rule.ttl_s for rule in self.rules), default=math.inf),
             self.cookie_name,
-            tuple(rule.token for rule in self.rules if rule.by is KeySource.APP_COOKIE),
+            tuple(rule.token for rule in self.rules if rule.by is StickyBy.APP_COOKIE),
             bool(self.chooser.soap_names),
         )
 
@@ -483,17 +483,19 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             regex=s.regex,
             ignores_case=s.ignore_case,
             prefixes=s.prefixes,
-            persistent=s.persistent,
-            same_site=s.same_site,
-            partitioned=s.partitioned,
-            domain=s.domain,
-            path=s.path,
-            secure=s.secure,
-            shares_name=remote is not None,
-            begins_sessions=remote is None or remote.begins_sessions,
+            cookie=CookieOptions(
+                persistent=s.persistent,
+                same_site=s.same_site,
+                partitioned=s.partitioned,
+                domain=s.domain,
+                path=s.path,
+                secure=s.secure,
+                shares_name=remote is not None,
+                begins_sessions=remote is None or remote.begins_sessions,
+                is_in_header=isinstance(s, PersistenceSettings) and s.is_in_header,
+                outlives_pin=isinstance(s, PersistenceSettings) and s.outlives_pin,
+            ),
             related=remote.related if remote else tuple((pool, s.key_name) for pool in related),
-            is_in_header=isinstance(s, PersistenceSettings) and s.is_in_header,
-            outlives_pin=isinstance(s, PersistenceSettings) and s.outlives_pin,
             old_key_length=settings.old_proxy.key_length if settings.old_proxy else None,
         )
         for number, s in enumerate(settings.sticky)

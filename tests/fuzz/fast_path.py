@@ -22,7 +22,7 @@ from meshlb.core.protocols.http.websocket import agreed_protocols
 from meshlb.core.protocols.http2.hpack import encode
 from meshlb.core.protocols.http2.translation import field_list
 from meshlb.core.protocols.tls.names_and_tickets import offers_ticket
-from meshlb.model import KeySource
+from meshlb.model import KeySource, StickyBy
 from meshlb.proxy.decision_cache.decisions import packed_names
 from meshlb.proxy.fast_path.session_questions import UnparsedHead
 from meshlb.proxy.logs.access_line import escaped
@@ -45,12 +45,12 @@ COOKIES = (b"LB", b"__Host-B", b"c=")
 
 ADDRESS = b"192.0.2.7"
 SESSION_FACTS = [
-    fact_of_rule(KeyRule(by, "c", 1.0)) for by in KeySource if by is not KeySource.SOAP
+    fact_of_rule(KeyRule(StickyBy(by), "c", 1.0)) for by in KeySource if by is not KeySource.SOAP
 ]
 SESSION_FACTS.append(Piece(Fact.FIELD, b"accept"))
 SESSION_FACTS += [
-    fact_of_rule(KeyRule(KeySource(by), name, 1.0, is_shared=True, regex=regex))
-    for by, name in (("path", ""), ("query", "c"), ("header", "host"))
+    fact_of_rule(KeyRule(StickyBy(by), name, 1.0, is_shared=True, regex=regex))
+    for by, name in (("url-path", ""), ("query", "c"), ("header", "host"))
     for regex in (None, "[^/.]+")
 ]
 

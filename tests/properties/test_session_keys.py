@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
 from meshlb.core.affinity.session_key import KeyRule, extract
 from meshlb.core.protocols.http.request import RequestParser, find_cookie, split_lb_cookies
-from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from meshlb.model import BackendName, PoolName, SessionKey, StickyBy
 from tests.examples import examples
 
 SECRET = b"s" * 32
@@ -20,7 +20,7 @@ parameters = st.lists(st.tuples(words, words), max_size=6)
 names = words.filter(bool)
 
 
-def find(by: KeySource, name: str, target: str, *lines: str) -> bytes | None:
+def find(by: StickyBy, name: str, target: str, *lines: str) -> bytes | None:
     every = (f"GET {target} HTTP/1.1", "Host: a", *lines, "", "")
     head = RequestParser().parse("\r\n".join(every).encode())
     return extract(KeyRule(by, name, ttl_s=1), head, b"")
@@ -34,21 +34,21 @@ def first(pairs: list[tuple[str, str]], name: str) -> bytes | None:
 @given(parameters, names, words)
 def test_a_query_parameter_is_the_first_of_its_name(pairs, name, path):
     query = "&".join(f"{key}={value}" for key, value in pairs)
-    assert find(KeySource.QUERY, name, f"/{path}?{query}") == first(pairs, name)
+    assert find(StickyBy.QUERY, name, f"/{path}?{query}") == first(pairs, name)
 
 
 @examples(100, in_search=200)
 @given(parameters, names, words)
 def test_a_path_parameter_is_the_first_of_its_name(pairs, name, query):
     path = "".join(f";{key}={value}" for key, value in pairs)
-    assert find(KeySource.PATH, name, f"/a{path}?;{name}={query}") == first(pairs, name)
+    assert find(StickyBy.PATH, name, f"/a{path}?;{name}={query}") == first(pairs, name)
 
 
 @examples(100, in_search=200)
 @given(parameters, names)
 def test_an_application_cookie_is_the_first_of_its_name(pairs, name):
     cookie = "; ".join(f"{key}={value}" for key, value in pairs)
-    found = find(KeySource.APP_COOKIE, name, "/", f"Cookie: {cookie}")
+    found = find(StickyBy.APP_COOKIE, name, "/", f"Cookie: {cookie}")
     stated = next((value.encode() for key, value in pairs if key == name and value), None)
     assert found == stated
 

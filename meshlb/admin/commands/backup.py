@@ -15,10 +15,11 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config.credential_files import digest_of
 from meshlb.config.kept_files import OF_NODE, contents_of, proof_of_reading
 from meshlb.config.loader import read_content
+from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.pins.pin import EPOCH_MAX, GRACE_S_MAX, LIFETIME_S_MAX, MS_PER_S, NEVER, Proposal
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.errors import AdminError, StoreError
-from meshlb.model import HashKey, KeySource, NodeName, SessionKey
+from meshlb.model import HashKey, NodeName, SessionKey
 from meshlb.monitoring.facts.client_outcomes import OwnPorts
 from meshlb.net.callbacks import answers_of
 from meshlb.node.config.parts import ConfigParts
@@ -193,9 +194,8 @@ async def load_pins(
 
     The table does not say where a key was found, so it gets a pin for each rule that fits it.
     """
-    rules = [r for r in pool.rules if r.by is not KeySource.COOKIE and not r.is_by_certificate]
-    by_address = [rule for rule in rules if rule.by is KeySource.SOURCE_IP]
-    by_text = [rule for rule in rules if rule not in by_address]
+    by_address = [rule for rule in pool.rules if rule.kind.carrier is KeyCarrier.ADDRESS]
+    by_text = [rule for rule in pool.rules if rule.kind.is_text]
     now, proposals = stores.mesh.clock.now(), []
     for key, backend, remaining_ms in pins:
         fitting = by_address if by_address and parse_address(key) else by_text
@@ -211,7 +211,14 @@ async def load_pins(
                 if session.pin is not None and session.pin.backend == backend:
                     stores.mesh.table.touch(session.key, session.pin, ttl_s)  # It is in use there.
                 proposals.append(
-                    Proposal(session.key, pool.name, backend, rule.by, ttl_s, rule.max_age_s)
+                    Proposal(
+                        session.key,
+                        pool.name,
+                        backend,
+                        rule.kind.recorded_as,
+                        ttl_s,
+                        rule.max_age_s,
+                    )
                 )
     made = await claim_pins(stores, proposals)
     return {"copied": made, "kept": len(proposals) - made}

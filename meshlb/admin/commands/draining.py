@@ -31,6 +31,7 @@ from meshlb.model import (
     KeySource,
     NodeName,
     SessionKey,
+    StickyBy,
     position_of,
 )
 from meshlb.store import LmdbPins
@@ -109,7 +110,7 @@ class DrainCommands:
 
     def _cookies_return_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long the cookies from before the drain stay valid without a pin."""
-        rules = [r for r in pool.rules if r.by is KeySource.COOKIE or pool.chooser.old_cookie]
+        rules = [r for r in pool.rules if r.by is StickyBy.COOKIE or pool.chooser.old_cookie]
         if not rules or not backend.is_sticky:
             return 0.0
         valid_s = max(min(r.ttl_s + r.reseal_s, r.max_age_s or math.inf) for r in rules)
@@ -282,7 +283,7 @@ def _grace_s(rule: KeyRule) -> float:
 
     Not every use of a pin is recorded, and a load-balancer cookie restores its pin.
     """
-    return touch_interval_s(rule.ttl_s) + (rule.reseal_s if rule.by is KeySource.COOKIE else 0.0)
+    return touch_interval_s(rule.ttl_s) + (rule.reseal_s if rule.by is StickyBy.COOKIE else 0.0)
 
 
 def _node_view(name: str, use: BackendUse) -> NodeRemainderView:

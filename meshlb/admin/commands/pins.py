@@ -12,7 +12,7 @@ from meshlb.admin.refusals import pool_named
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.address_pins import FORWARD, code_of, pinned_address
 from meshlb.core.affinity.cookie import LbCookie
-from meshlb.core.affinity.session_key import RECORDED_AS, KeyRule
+from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
@@ -207,8 +207,8 @@ def _rules_of(pool: Pool | None) -> Sequence[KeyRule]:
 
 def _configured_source(recorded: str, rules: Sequence[KeyRule]) -> str:
     """Return a pin's source as the configuration names it, if `rules` leave only one choice."""
-    candidates = {(rule.by, rule.name) for rule in rules if rule.by == recorded}
-    return next((by.value for by, form in RECORDED_AS.items() if candidates == {form}), recorded)
+    candidates = {rule.by for rule in rules if rule.kind.recorded_as == recorded}
+    return candidates.pop().value if len(candidates) == 1 else recorded
 
 
 def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:

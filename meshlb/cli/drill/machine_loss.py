@@ -25,7 +25,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.config import Settings, load
 from meshlb.config.schema import PoolSettings
 from meshlb.errors import ConfigError
-from meshlb.model import Address, KeySource
+from meshlb.model import Address, StickyBy
 from meshlb.net.addresses.namespaces import isolate
 from meshlb.records import dataclass
 from meshlb.testbed.machines import MOVE_S, SAMPLE, DrillMachines, MachinesError, Network
@@ -70,7 +70,7 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
     backends = [str(backend.name) for backend in chosen.backends[:BACKENDS_MAX]]
     sticky = {"by": "cookie"}
     whole = (it for it in chosen.sticky if it.regex is None and it.key_name.lower() != "host")
-    rule = next((rule for rule in whole if rule.source.value in _KNOWN), None)
+    rule = next((rule for rule in whole if rule.by in _KNOWN), None)
     if rule is None:
         remarks.append(
             f"the drill pins the sessions of pool {name} by a cookie, unlike its configuration"
@@ -80,7 +80,7 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
     return DrilledConfig(name, addresses, backends or ["s1", "s2"], sticky, remarks)
 
 
-_KNOWN: Final = (KeySource.COOKIE, KeySource.APP_COOKIE, KeySource.HEADER)
+_KNOWN: Final = (StickyBy.COOKIE, StickyBy.APP_COOKIE, StickyBy.HEADER)
 """The kinds of session keys that the clients of a drill can send."""
 
 
@@ -157,8 +157,8 @@ async def _drill(
         urls=urls,
         addresses=urls,
         backend_header=BACKEND_HEADER,
-        header=name if by == KeySource.HEADER else "",
-        cookie=name if by == KeySource.APP_COOKIE else "",
+        header=name if by == StickyBy.HEADER else "",
+        cookie=name if by == StickyBy.APP_COOKIE else "",
     )
     # The lost node sees all backends as down, which must not excuse a session that moves.
     clients = [AdminClient(f"unix:{m.admin}", token=None) for m in machines.machines if m != lost]
@@ -181,7 +181,7 @@ async def _pool_with_stand_ins(nursery: trio.Nursery, trial: DrilledConfig, host
     rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in trial.sticky.items())
     lines = [f"[pool.{trial.pool}]", f"sticky = [{{ {rule} }}]"]
     lines += [f"[pool.{trial.pool}.health]", 'interval = "500ms"', "rise = 1"]
-    cookie = trial.sticky["name"] if trial.sticky["by"] == KeySource.APP_COOKIE else ""
+    cookie = trial.sticky["name"] if trial.sticky["by"] == StickyBy.APP_COOKIE else ""
     for name in trial.backends:
         listeners = await trio.open_tcp_listeners(0, host=host)
         port = listeners[0].socket.getsockname()[1]

@@ -36,9 +36,9 @@ from meshlb.config.values.kinds import (
     whole,
 )
 from meshlb.core.affinity.key_form import check_expression
-from meshlb.core.affinity.session_key import RECORDED_AS
+from meshlb.core.affinity.key_kinds import KINDS, KeyKind
 from meshlb.core.protocols.proxy_protocol import ProxyVersion
-from meshlb.model import WEIGHT_MAX, Address, BackendName, KeySource, PoolName, StickyBy
+from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName, StickyBy
 
 BACKUPS_MAX: Final = 100
 """The highest `backup`; nobody needs more tiers."""
@@ -78,7 +78,7 @@ class StickySettings(Table):
     Without any rule, requests are balanced and no client is pinned.
     """
 
-    source: StickyBy = Field(alias="by")
+    by: StickyBy
     """Where the session key comes from: meshlb's own encrypted cookie (`cookie`), a cookie of the
     application (`app-cookie`), the client's address (`source-ip`), a header (`header`), a
     query parameter (`query`), the requested path without the query (`url-path`), a path parameter
@@ -193,9 +193,9 @@ class StickySettings(Table):
     those below it, so each other request begins a new session. Only for `by = "cookie"`."""
 
     @property
-    def by(self) -> KeySource:
-        """The source that the rule's pins record."""
-        return RECORDED_AS[self.source][0] if self.source in RECORDED_AS else KeySource(self.source)
+    def kind(self) -> KeyKind:
+        """The description of the rule's `by`."""
+        return KINDS[self.by]
 
     @property
     def prefixes(self) -> tuple[int, int] | None:
@@ -206,13 +206,11 @@ class StickySettings(Table):
     @property
     def key_name(self) -> str:
         """The name to look for; empty for a source that has none."""
-        if self.source in RECORDED_AS:
-            return RECORDED_AS[self.source][1]
-        return self.name or ("MESHLB" if self.by is KeySource.COOKIE else "")
+        return self.name or self.kind.default_name or ""
 
 
 class PersistenceSettings(StickySettings):
-    """A rule for the Gateway API's `sessionPersistence`; see `KeyRule` for the fields."""
+    """A rule for the Gateway API's `sessionPersistence`; see `CookieOptions` for the fields."""
 
     is_in_header: bool = False
     outlives_pin: bool = False
@@ -648,7 +646,7 @@ class RemotePoolSettings(PoolSettings):
     allows_loopback: ClassVar[bool] = False
 
     begins_sessions: bool = option_for(WITH_POOLS, default=True)
-    """See `KeyRule.begins_sessions`."""
+    """See `CookieOptions.begins_sessions`."""
 
     related: tuple[tuple[PoolName, str], ...] = option_for(WITH_POOLS, default=())
     """See `KeyRule.related`."""

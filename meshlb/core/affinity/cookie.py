@@ -7,7 +7,7 @@ node does with an opened cookie is up to `meshlb.core.affinity.backend_chooser`.
 Browsers keep one cookie per name and host, whatever the port. So if another pool of the host may
 use the same name, the cookie gets a longer one: `NAME+POOL` if another pool has `NAME`, and
 `NAME+POOL+http` without TLS, where a browser neither sends nor replaces the `NAME` that it received
-over TLS (RFC 6265bis 5.7, step 16). With `KeyRule.shares_name`, a new session gets both `NAME` and
+over TLS (RFC 6265bis 5.7, step 16). With `shares_name`, a new session gets both `NAME` and
 the longer name, so that it survives if somebody else replaces `NAME`.
 
 The cookie is set again when the pin has moved, after a quarter of the `ttl`, and if an older secret
@@ -233,13 +233,17 @@ def around_value(
 ) -> list[bytes]:
     """Return the text before, between and after the values, which is the same for all clients."""
     name = rule.name.encode()
-    if rule.is_in_header:
+    if rule.cookie.is_in_header:
         # A shared cache would give the field, and so the session, to all of its users.
         return [name + b": ", b"\r\nCache-Control: private\r\n"]
     plain = plain_name(name)
-    needs_tls = rule.same_site == "none" or plain != name  # browsers reject it otherwise
+    needs_tls = rule.cookie.same_site == "none" or plain != name  # browsers reject it otherwise
     apart = SUFFIX_SEPARATOR + pool.encode()
-    lines, secure, needs_suffix = b"", secure or rule.secure, is_taken or rule.shares_name
+    lines, secure, needs_suffix = (
+        b"",
+        secure or rule.cookie.secure,
+        is_taken or rule.cookie.shares_name,
+    )
     if not is_taken:
         lines = _line(rule, name, secure=secure or needs_tls)
     if secure and needs_suffix:
@@ -265,18 +269,18 @@ def without_replacing(own: bytes, lines: bytes) -> bytes:
 
 def _line(rule: KeyRule, name: bytes, *, secure: bool) -> bytes:
     """Return a Set-Cookie line with `_VALUE` in place of the value."""
-    path, attributes = rule.path.encode(), b""
-    if rule.same_site is not None and (secure or rule.same_site != "none"):
-        attributes = b"; SameSite=" + rule.same_site.capitalize().encode()
-    if rule.domain is not None:
-        attributes += b"; Domain=" + rule.domain.encode()
-    if rule.persistent and rule.outlives_pin and rule.max_age_s is not None:
+    path, attributes = rule.cookie.path.encode(), b""
+    if rule.cookie.same_site is not None and (secure or rule.cookie.same_site != "none"):
+        attributes = b"; SameSite=" + rule.cookie.same_site.capitalize().encode()
+    if rule.cookie.domain is not None:
+        attributes += b"; Domain=" + rule.cookie.domain.encode()
+    if rule.cookie.persistent and rule.cookie.outlives_pin and rule.max_age_s is not None:
         attributes += b"; Max-Age=%d" % rule.max_age_s
-    elif rule.persistent:
+    elif rule.cookie.persistent:
         # The cookie is not sealed again at every use, but has to outlive the last use by the ttl.
         attributes += b"; Max-Age=%d" % (rule.ttl_s + rule.reseal_s)
     if secure:
-        attributes += b"; Secure; Partitioned" if rule.partitioned else b"; Secure"
+        attributes += b"; Secure; Partitioned" if rule.cookie.partitioned else b"; Secure"
     return b"Set-Cookie: %b=%b; Path=%b; HttpOnly%b\r\n" % (name, _VALUE, path, attributes)
 
 

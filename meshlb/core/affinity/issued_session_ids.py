@@ -23,7 +23,7 @@ from urllib.parse import quote
 from meshlb.core.protocols.http.envelope import Envelope, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 
 ANSWER_BYTES_MAX: Final = 4 << 10
 """How many bytes at the start of a body are searched for the id; such responses have a few hundred.
@@ -90,13 +90,13 @@ ENDPOINT_PARAMETERS: Final = ("sessionId", "session_id", "sessionid")
 event. The specification leaves that to them."""
 
 PLACES: Final = (
-    *((KeySource.QUERY, protocol.parameter) for protocol in PROTOCOLS),
-    *((KeySource.QUERY, parameter) for parameter in ENDPOINT_PARAMETERS),
-    (KeySource.HEADER, _MCP_FIELD.decode()),
+    *((StickyBy.QUERY, protocol.parameter) for protocol in PROTOCOLS),
+    *((StickyBy.QUERY, parameter) for parameter in ENDPOINT_PARAMETERS),
+    (StickyBy.HEADER, _MCP_FIELD.decode()),
 )
 """Where clients send issued ids, as (source, name): for example (QUERY, "sid")."""
 
-ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is KeySource.QUERY)
+ID_PARAMETERS: Final = tuple(b"%b=" % name.encode() for by, name in PLACES if by is StickyBy.QUERY)
 """The query parameters among them, written as `sid=`."""
 
 has_id_parameter: Final = re.compile(rb"[?&](?:%b)" % b"|".join(ID_PARAMETERS)).search

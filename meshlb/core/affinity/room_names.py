@@ -58,7 +58,8 @@ class RoomNames:
 
 
 def _form_of(rule: KeyRule) -> NameForm:
-    return NameForm(rule.by, rule.token.decode(), rule.ignores_case, rule.by is KeySource.QUERY)
+    source = rule.kind.recorded_as
+    return NameForm(source, rule.token.decode(), rule.ignores_case, source is KeySource.QUERY)
 
 
 def target_of(location: bytes, asked: bytes) -> bytes:

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 from meshlb.bounded import cache_key, keep_newest
 from meshlb.core.affinity.samples import KeyCookie, RuleFlaw, SessionCookie, SessionSample
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import KeySource
+from meshlb.model import KeySource, StickyBy
 
 FOLLOWED_MAX: Final = 256
 """The most cookies, and the most addresses, that are remembered; the oldest ones are forgotten."""
@@ -90,8 +90,10 @@ class RuleCheck:
     ) -> None:
         """Begin without evidence; `fault` is one that an earlier process has found."""
         self.rules, self.fault, self.sampled_at = rules, fault, now
-        self._app_cookies = {rule.name for rule in rules if rule.by is KeySource.APP_COOKIE}
-        self._room_sources: set[KeySource | None] = {r.by for r in rules if not r.identifies_client}
+        self._app_cookies = {rule.name for rule in rules if rule.by is StickyBy.APP_COOKIE}
+        self._room_sources: set[KeySource | None] = {
+            r.kind.recorded_as for r in rules if not r.identifies_client
+        }
         """The sources of keys for rooms or pages, of which a client may use many, or none."""
         if rules and not any(rule.identifies_client for rule in rules):
             self._room_sources.add(None)

@@ -11,7 +11,7 @@ from itertools import dropwhile, takewhile
 
 from meshlb.core.affinity import issued_session_ids
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 
 
 def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> KeyRule | None:
@@ -20,21 +20,21 @@ def rule_without_keys(rules: Sequence[KeyRule], *, takes_connections: bool) -> K
     It does not if a `source-ip` rule applies, because every request has an address.
     """
     later = (rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections))
-    earlier = takewhile(lambda rule: rule.by is not KeySource.COOKIE, rules)
-    if any(rule.by is KeySource.SOURCE_IP for rule in (*earlier, *later)):
+    earlier = takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
+    if any(rule.kind.is_always_found for rule in (*earlier, *later)):
         return None
-    return next((r for r in rules if r.by is KeySource.COOKIE and r.begins_sessions), None)
+    return next((r for r in rules if r.by is StickyBy.COOKIE and r.cookie.begins_sessions), None)
 
 
 def rules_of_first_visits(
     rules: Sequence[KeyRule], *, takes_connections: bool
 ) -> Iterator[tuple[KeyRule, KeyRule]]:
     """Yield each rule after the `cookie` rule, and the cookie rule with that rule's lifetime."""
-    asked = dropwhile(lambda rule: rule.by is not KeySource.COOKIE, rules)
+    asked = dropwhile(lambda rule: rule.by is not StickyBy.COOKIE, rules)
     cookie = next(asked, None)
     if cookie is not None:
         for rule in asked:
-            if rule.by is KeySource.SOURCE_IP and takes_connections:
+            if rule.kind.is_always_found and takes_connections:
                 return
             yield rule, replace(cookie, ttl_s=rule.ttl_s, max_age_s=rule.max_age_s)
 
@@ -42,23 +42,23 @@ def rules_of_first_visits(
 def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterator[KeyRule]:
     """Yield the rules that can route an HTTP request, up to `source-ip`, which always matches."""
     later = [rule for rule, _ in rules_of_first_visits(rules, takes_connections=takes_connections)]
-    earlier = list(takewhile(lambda rule: rule.by is not KeySource.COOKIE, rules))
+    earlier = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
     for rule in (*rules[: len(earlier) + 1], *later):
         yield rule
-        if rule.by is KeySource.SOURCE_IP:
+        if rule.kind.is_always_found:
             return
 
 
 def given_by_applications(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Return the rules that can be reached and whose keys a response can issue."""
-    asked = takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules)
-    return (rule for rule in asked if rule.source.given is not None)
+    asked = takewhile(lambda rule: not rule.kind.is_always_found, rules)
+    return (rule for rule in asked if rule.kind.given is not None)
 
 
 def rules_handed_out(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
     """Yield the rules for issued session ids; implicit rules get the cookie's lifetime."""
-    stated = list(takewhile(lambda rule: rule.by is not KeySource.SOURCE_IP, rules))
-    cookie = next((rule for rule in stated if rule.by is KeySource.COOKIE), None)
+    stated = list(takewhile(lambda rule: not rule.kind.is_always_found, rules))
+    cookie = next((rule for rule in stated if rule.by is StickyBy.COOKIE), None)
     known = {(rule.by, rule.token): rule for rule in stated}
     for by, name in issued_session_ids.PLACES:
         rule = known.get((by, KeyRule(by, name, 0.0).token))
@@ -73,6 +73,6 @@ def rules_before_cookies(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
 
     Only a pool with a `cookie` rule has them. A rule that is written before it keeps its place.
     """
-    earlier = list(takewhile(lambda rule: rule.by is not KeySource.COOKIE, rules))
+    earlier = list(takewhile(lambda rule: rule.by is not StickyBy.COOKIE, rules))
     if len(earlier) < len(rules):
         yield from (rule for rule in rules_handed_out(rules) if rule not in earlier)

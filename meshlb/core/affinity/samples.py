@@ -20,7 +20,7 @@ from meshlb.core.protocols.http.request import (
     plain_name,
 )
 from meshlb.core.protocols.http.set_cookie import SetCookie
-from meshlb.model import KeySource
+from meshlb.model import KeySource, StickyBy
 
 SENT_COOKIES_MAX: Final = 64
 GIVEN_COOKIES_MAX: Final = 4
@@ -171,11 +171,11 @@ class SampledExchange(NamedTuple):
 
     def _is_own(self, name: bytes) -> bool:
         plain = plain_name(name).partition(SUFFIX_SEPARATOR)[0]
-        return any(r.by is KeySource.COOKIE and plain_name(r.token) == plain for r in self.rules)
+        return any(r.by is StickyBy.COOKIE and plain_name(r.token) == plain for r in self.rules)
 
     def _key_cookies(self) -> Iterable[KeyCookie]:
         for it in self.cookies:
-            names = (rule.token for rule in self.rules if rule.by is KeySource.APP_COOKIE)
+            names = (rule.token for rule in self.rules if rule.by is StickyBy.APP_COOKIE)
             if it.value and (it.name in names or self._is_own(it.name)):
                 attributes = b"%b;%b;%b;%d" % (it.domain, it.path, it.same_site, it.is_secure)
                 if self._can_judge(it):

@@ -13,27 +13,28 @@ from typing import Final
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
 from meshlb.core.affinity.issued_session_ids import has_id_parameter, looks_issued
+from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.affinity.rule_order import (
     rules_asked,
     rules_before_cookies,
     rules_handed_out,
     rules_of_first_visits,
 )
-from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.core.affinity.session_key import KeyRule, extract, key_in_target
 from meshlb.core.affinity.table import StickTable, moves_of
 from meshlb.core.pins.pin import Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
 from meshlb.core.upstream.balancing import Routable
-from meshlb.model import KeySource, PoolName, SessionKey
+from meshlb.model import PoolName, SessionKey, StickyBy
 from meshlb.records import dataclass
 
 COOKIES_TRIED_MAX: Final = 180
 """The most cookies of one name whose pins are looked up; further ones are ignored. Chromium and
 Firefox keep no more for a whole domain."""
 
-_COOKIE: Final[KeySource] = KeySource.COOKIE
-_APP_COOKIE: Final[KeySource] = KeySource.APP_COOKIE
+_COOKIE: Final[StickyBy] = StickyBy.COOKIE
+_APP_COOKIE: Final[StickyBy] = StickyBy.APP_COOKIE
 """Module-level aliases, because looking up an enum member in its class costs ten times as much."""
 
 
@@ -65,7 +66,7 @@ class FoundSession:
         """Whether an id that a backend has issued may outrank this key."""
         if self.rule.is_shared:
             return False
-        return self.rule.by in (_COOKIE, _APP_COOKIE) or self.cookie_rule is not None
+        return self.rule.kind.yields_to_ids or self.cookie_rule is not None
 
 
 class SessionFinder:
@@ -93,10 +94,10 @@ class SessionFinder:
         later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
         asked = rules_asked(rules, takes_connections=takes_connections)
         self._asked = tuple((place, rule, later.get(rule)) for place, rule in enumerate(asked))
-        self._soap_place = next((at for at, r, _ in self._asked if r.by is KeySource.SOAP), None)
+        self._soap_place = next((at for at, r, _ in self._asked if r.by is StickyBy.SOAP), None)
         self.id_rules = tuple(rules_before_cookies(rules))
-        self._id_fields = tuple(r for r in self.id_rules if r.by is KeySource.HEADER)
-        self._id_parameters = tuple(r for r in self.id_rules if r.by is KeySource.QUERY)
+        self._id_fields = tuple(r for r in self.id_rules if r.by is StickyBy.HEADER)
+        self._id_parameters = tuple(r for r in self.id_rules if r.by is StickyBy.QUERY)
         self._searched: tuple[bytes, tuple[tuple[KeyRule, bytes], ...]] = b"", ()
         """The latest target with an id parameter, and its ids; a decision needs them four times."""
 
@@ -133,7 +134,9 @@ class SessionFinder:
             return None
         for place, rule, cookie_rule in self._asked:
             if rule.by is _COOKIE:
-                values = _in_header(rule, request) if rule.is_in_header else request.lb_cookies
+                values = (
+                    _in_header(rule, request) if rule.cookie.is_in_header else request.lb_cookies
+                )
                 if (session := self._of_cookies(rule, values, now)) is None:
                     continue
             elif (value := extract(rule, request, client)) is not None:
@@ -154,17 +157,18 @@ class SessionFinder:
         `may_be_target`, a `url-path` rule also takes a whole path, with or without a query.
         """
         sessions: list[FoundSession | None] = []
+        is_target = may_be_target and text.startswith(b"/")
         for rule in dict.fromkeys((*self._rules, *rules_handed_out(self._rules))):
             session = self._of_value(rule, rule.form.normalize(text), now)
             if rule.by is _COOKIE:
                 sessions.append(self._of_cookies(rule, [text], now))
             elif rule.by is _APP_COOKIE:
                 sessions.append(self._among_cookies(session, [], now))
-            elif rule.by is KeySource.SOURCE_IP and (address := parse_address(text)) is not None:
+            elif rule.kind.carrier is KeyCarrier.ADDRESS and (address := parse_address(text)):
                 value = extract(rule, None, str(address).encode()) or text
                 sessions.append(self._of_value(rule, value, now))
-            elif rule.is_by_url_path and may_be_target and text[:1] == b"/" and session.pin is None:
-                value = rule.form.key_in(text.partition(b"?")[0])
+            elif rule.kind.names_page and is_target and session.pin is None:
+                value = key_in_target(rule, text)
                 sessions.append(self._of_value(rule, value, now) if value else session)
             else:
                 sessions.append(session)
@@ -270,7 +274,9 @@ class SessionFinder:
         """Return the session of an id that `ids_in` has found, if a backend has issued that id."""
         session = self._of_value(rule, value, now)
         # A pin of another source comes from a request, not from a backend's response.
-        return session if session.pin is not None and session.pin.by is rule.by else None
+        return (
+            session if session.pin is not None and session.pin.by is rule.kind.recorded_as else None
+        )
 
     def _outranks(self, issued: FoundSession, by_cookie: FoundSession) -> bool:
         """Return whether the request has to follow `issued` instead of its cookie.
@@ -326,14 +332,18 @@ class SessionFinder:
         """Do as `may_have_issued_id`, for an id in the query."""
         for rule, value in self._ids_in_query(target):
             pin = self._table.look_up(self._hash(rule, value, None), now)
-            if looks_issued(rule.name, method, target) if pin is None else pin.by is rule.by:
+            if (
+                looks_issued(rule.name, method, target)
+                if pin is None
+                else pin.by is rule.kind.recorded_as
+            ):
                 return True
         return False
 
 
 def is_over(rule: KeyRule, cookie: LbCookie, now: float) -> bool:
     """Return whether the session of `cookie` has been idle for too long, judging by the cookie."""
-    return not rule.outlives_pin and now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
+    return not rule.cookie.outlives_pin and now > cookie.refreshed_at + rule.ttl_s + rule.reseal_s
 
 
 def _renews(new: LbCookie, old: LbCookie) -> bool:

@@ -266,7 +266,7 @@ class Split(Generic[V]):
                 if pool.chooser.sessions.issued(rule, value, now) is not None:
                     return None if pool in failed or self.loses_sessions(pool) else pool
             pin = self._shared.table.look_up(first.hash_in(self.name, rule, value), now)
-            if pin is not None and pin.by is rule.by:
+            if pin is not None and pin.by is rule.kind.recorded_as:
                 return self._named_by(pin.backend, failed)
         return None
 
@@ -323,7 +323,7 @@ class Split(Generic[V]):
             key,
             pool.name,
             name,
-            rule.by,
+            rule.kind.recorded_as,
             ttl_s,
             None,
             session.backend,
@@ -360,7 +360,9 @@ def _confirmation(session: PoolSession, pool: Version) -> Proposal | None:
     rule, key = session.found.rule, session.found.key
     if not rule.is_shared:
         return None
-    return Proposal(key, pool.name, session.backend, rule.by, rule.ttl_s, None, is_shared=True)
+    return Proposal(
+        key, pool.name, session.backend, rule.kind.recorded_as, rule.ttl_s, None, is_shared=True
+    )
 
 
 def _precedence(found: tuple[PoolSession, Version]) -> tuple[object, ...]:

@@ -45,7 +45,7 @@ def first_version_pin(
         key,
         pool,
         version_name(pool),
-        rule.by,
+        rule.kind.recorded_as,
         ttl_s,
         None,
         left,

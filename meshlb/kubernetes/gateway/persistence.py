@@ -17,7 +17,7 @@ from meshlb.config.schema import PoolSettings
 from meshlb.config.schema.pool import StickySettings
 from meshlb.config.values.kinds import show_duration
 from meshlb.core.affinity.issued_session_ids import PLACES
-from meshlb.core.affinity.session_key import SOURCES
+from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.gateway.objects import Fault, Lookup, PolicyFindings
 from meshlb.kubernetes.gateway.policies import conflicted, policies_for
@@ -25,7 +25,7 @@ from meshlb.kubernetes.gateway.rules import duration_ms
 from meshlb.kubernetes.gateway.values import UnsupportedError, fields_of, unexpected
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation.objects import Options, fault_of, kind_of
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 
 FEATURES: Final = (
     "GRPCRouteSessionPersistence",
@@ -119,7 +119,7 @@ def sticky_rules(raw: object, where: str) -> StickyRules:
     for part, names in _PARTS.items():
         own |= fields_of(asked.get(part, {}), f"{where}.{part}", **dict.fromkeys(names, str))
     name, times = own.get("name") or asked.get("sessionName", ""), _times(asked, where)
-    syntax = SOURCES[KeySource.COOKIE].names
+    syntax = KINDS[StickyBy.COOKIE].names
     assert syntax is not None
     if name and (fault_of(PoolSettings, "sticky.*.name", name) or not syntax.allow(name)):
         raise unexpected(where, f"as the name {syntax.expected}", name)
@@ -130,7 +130,7 @@ def sticky_rules(raw: object, where: str) -> StickyRules:
     if name in _RESERVED_HEADERS or name.startswith(_RESERVED_PREFIXES):
         raise unexpected(where, "a header without another meaning, such as X-Session", name)
     as_key = {"by": "header", "name": name, **times}  # Clients may also choose their own values.
-    if (KeySource.HEADER, name) in PLACES:  # Its protocol lets only the pod issue it.
+    if (StickyBy.HEADER, name) in PLACES:  # Its protocol lets only the pod issue it.
         return (as_key,)
     return sealed | {"name": name, "is_in_header": True}, as_key
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
-from meshlb.core.affinity.session_key import SOURCES
+from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.foreign_config.draft import HASHED_TTL_S
 from meshlb.foreign_config.nginx.key_variables import RequestVariables
 from meshlb.foreign_config.notes import NOT_STICKY
@@ -165,7 +165,7 @@ def _note_moves(asked: Annotations) -> None:
 
 
 def _is_valid_name(by: str, name: str | None) -> bool:
-    names = SOURCES[by].names
+    names = KINDS[by].names
     if name is None or names is None:
         return True
     return not fault_of(PoolSettings, "sticky.*.name", name) and bool(names.allow(name))

@@ -9,7 +9,7 @@ import tomllib
 from typing import Final
 
 from meshlb.config.schema import PoolSettings
-from meshlb.core.affinity.session_key import SOURCES
+from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.kubernetes.translation.annotations import SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import Options, fault_of
 
@@ -49,6 +49,6 @@ def _fault_in(rule: Options) -> str:
     for option in _OPTIONS:
         if option in rule and (fault := fault_of(PoolSettings, f"sticky.*.{option}", rule[option])):
             return f"`{option}`: {fault}"
-    if (names := SOURCES[rule["by"]].names) is None:
+    if (names := KINDS[rule["by"]].names) is None:
         return "expected no `name` for a path" if "name" in rule else ""
     return "" if "name" in rule and names.allow(rule["name"]) else "expected a valid `name`"

@@ -119,7 +119,7 @@ class RuleChecks:
         sampled = set()
         for sample in samples:
             pool = pools.get(PoolName(sample.pool))
-            if pool is not None and any(rule.begins_sessions for rule in pool.rules):
+            if pool is not None and any(rule.cookie.begins_sessions for rule in pool.rules):
                 self._check_of(pool, now).add(sample)
                 sampled.add(sample.pool)
         for name, check in list(self._checks.items()):

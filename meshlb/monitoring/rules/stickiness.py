@@ -6,7 +6,6 @@ from typing import Final
 from meshlb.core.affinity.rule_check import RuleCheck
 from meshlb.core.affinity.samples import RuleFlaw
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import KeySource
 from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
 
 _DETAILS: Final = {
@@ -64,7 +63,7 @@ def of_split_rooms(apart: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Findin
     for pool, rule, count in apart:
         if rule.is_shared:
             found[pool] = NOT_CLOSED(pool=pool, count=count, after_s=NOT_CLOSED_S)
-        elif not (rule.by in (KeySource.APP_COOKIE, KeySource.SOURCE_IP) or rule.is_by_certificate):
+        elif not rule.kind.is_personal:
             found[pool] = SPLIT(pool=pool, count=count, key=_key_of(rule), after_s=SPLIT_S)
     yield from found.values()
 
@@ -78,8 +77,4 @@ def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
 
 
 def _key_of(rule: KeyRule) -> str:
-    if rule.is_by_url_path:
-        return "the path"
-    if rule.is_by_certificate:
-        return "the client's certificate"
-    return "the client's address" if rule.by is KeySource.SOURCE_IP else rule.name
+    return rule.kind.described_as or rule.name

@@ -107,7 +107,7 @@ def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) 
     until_s = retired_at_s + max(
         min(
             rule.max_age_s or math.inf,
-            math.inf if rule.outlives_pin else rule.ttl_s + rule.reseal_s,
+            math.inf if rule.cookie.outlives_pin else rule.ttl_s + rule.reseal_s,
         )
         for rule in valid
     )

@@ -19,7 +19,6 @@ from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
-from meshlb.model import KeySource
 from meshlb.native import c_struct
 from meshlb.net.memory_order import ordered
 from meshlb.proxy.plans.facts import READERS, Fact, Piece, fact_of_rule, key_template
@@ -61,9 +60,6 @@ SESSION_BYTES_MAX: Final = 2_048
 
 ANSWER_BYTES_MAX: Final = 512
 """The longest key of any other decision; it is shorter since any client can invent such keys."""
-
-_REPEATED: Final = (KeySource.HEADER, KeySource.SOAP)
-"""The kinds of session keys that many servers echo in every response."""
 
 
 class KnownSession(NamedTuple):
@@ -342,7 +338,7 @@ class Decisions:
         rule, other_place = decision.rule, 0
         for other_rule, other_key in decision.other_keys:
             other_place = place_of_moves(self.moves, other_key)
-            rule = other_rule if other_rule.by in _REPEATED else rule
+            rule = other_rule if other_rule.kind.is_echoed else rule
         session = KnownSession(
             backend,
             pool.connector,
@@ -357,7 +353,7 @@ class Decisions:
             moves,
             spreads,
             other_place,
-            rule.token if rule is not None and rule.by in _REPEATED else b"",
+            rule.token if rule is not None and rule.kind.is_echoed else b"",
         )
         self.sessions.keep(key, session)
         return session

@@ -349,7 +349,7 @@ class RequestState:
             return
         client, cookies = self.client_of(request), cookies_given(lines, self.table_now)
         seen = SampledExchange(request, host_of(request.host), client, status, cookies, pool.rules)
-        by = None if decision.rule is None else decision.rule.by
+        by = None if decision.rule is None else decision.rule.kind.recorded_as
         # In strict mode, the key for a new cookie is claimed, and so is not `minted`.
         is_made = by is KeySource.COOKIE and not (self.pinned_to or request.lb_cookies)
         key = b"" if decision.minted or is_made else decision.key or b""

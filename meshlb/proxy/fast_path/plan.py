@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from meshlb.config.schema.declarations import options_in_python
 from meshlb.config.schema.route import CONDITIONS
 from meshlb.core.affinity.issued_session_ids import PROTOCOLS, SESSION_STATUS
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext, recheck_s_of
 from meshlb.proxy.exchange.room_streams import IN_C_S_MAX
 from meshlb.proxy.fast_path import questions
@@ -52,7 +52,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
     if not route.pools:
         return Plan(conditions=conditions, request=tuple(draft.admit), log=log)
     if names := _soap_names(route.pools[0]):
-        is_first = route.pools[0].rules[0].by is KeySource.SOAP
+        is_first = route.pools[0].rules[0].by is StickyBy.SOAP
         draft.admit.insert(0, Step(Do.READ_SOAP, names, is_first))
     request = (*draft.admit, *draft.request, *draft.count, *_send(context, route))
     if pool is None:  # The response follows the plan of one of the split's versions.
@@ -162,8 +162,8 @@ def _send(context: ListenerContext, route: Route) -> Iterator[Step]:
     facts = context.cache.decisions.facts[target]
     if rules := route.pools[0].chooser.sessions.id_rules:
         places = IdPlaces(
-            tuple(rule.token for rule in rules if rule.by is KeySource.HEADER),
-            tuple(rule.token + b"=" for rule in rules if rule.by is KeySource.QUERY),
+            tuple(rule.token for rule in rules if rule.by is StickyBy.HEADER),
+            tuple(rule.token + b"=" for rule in rules if rule.by is StickyBy.QUERY),
             _has_issued_id_in(route.pools),
         )
         yield Step(Do.LOOK_FOR_ID, facts.template_with_ids, places)
@@ -188,7 +188,7 @@ def _look_at_response(pool: Pool) -> Iterator[Step]:
     """Yield the steps that show Python the responses which may affect their session."""
     if pool.chooser.knows_handed_out:
         yield Step(Do.WATCH_EVENTS, SESSION_STATUS)
-    if any(rule.by is KeySource.COOKIE for rule in pool.rules):
+    if any(rule.by is StickyBy.COOKIE for rule in pool.rules):
         yield Step(Do.ASK_IF_LOGIN)
     yield from _look_for_old_cookie(pool)
 

@@ -114,7 +114,7 @@ def which_session(
         return None
     decision = pool.chooser.follow(request, client, now, may_begin=split is None)
     if decision is None:
-        only_follows = split is None and not any(rule.begins_sessions for rule in pool.rules)
+        only_follows = split is None and not any(rule.cookie.begins_sessions for rule in pool.rules)
         if only_follows and not has_id and pool.chooser.sessions.find(request, client, now) is None:
             return False
         return None

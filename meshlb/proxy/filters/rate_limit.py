@@ -16,7 +16,7 @@ from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.load.rate_limits import Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from meshlb.net.connection_rate import key_of_address, limit_id_of
 from meshlb.proxy.filters.filter import Filter, FilteredRequest, Objection
 from meshlb.proxy.plans.facts import Fact, Piece, fact_of_rule
@@ -48,7 +48,7 @@ class RateLimit(Filter):
         assert settings.limit is not None
         self.limit, self._route, self._terms = limit, settings, settings.limit
         name = settings.limit.name or ""
-        self._header = KeyRule(KeySource.HEADER, name, 0.0) if self._terms.by == "header" else None
+        self._header = KeyRule(StickyBy.HEADER, name, 0.0) if self._terms.by == "header" else None
 
     @classmethod
     def of(cls, settings: RouteSettings, source: RouteSource) -> Self | None:

@@ -17,7 +17,7 @@ from meshlb.bounded import cache
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine
-from meshlb.model import KeySource, SessionKey
+from meshlb.model import SessionKey, StickyBy
 from meshlb.native import c_struct
 from meshlb.net.sockets.connecting import packed_place
 from meshlb.net.stream import SocketChannel
@@ -181,7 +181,7 @@ class TcpPlan:
         if pool.settings.tls is not None or pool.connector.announces:
             return False
         self._pool = pool
-        self._is_sticky = any(rule.by == KeySource.SOURCE_IP for rule in pool.settings.sticky)
+        self._is_sticky = any(rule.by == StickyBy.SOURCE_IP for rule in pool.settings.sticky)
         return True
 
     def plan_for(self, pool: Pool, decision: Decision[Backend]) -> TcpTunnelPlan | None:

@@ -12,10 +12,11 @@ from enum import IntEnum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from meshlb.core.affinity.session_key import KeyRule, extract
+from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.session_key import KeyRule, extract, key_in_target
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_of
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 
 
 class Fact(IntEnum):
@@ -152,31 +153,36 @@ _is_plain_name = re.compile(rb"[\w.~-]+").fullmatch
 
 def fact_of_rule(rule: KeyRule) -> Piece | None:
     """Return a fact that determines the key that `rule` finds; None if the head does not."""
-    if rule.is_by_certificate:
-        return FINGERPRINT
+    carrier = KeyCarrier.FIELD if rule.cookie.is_in_header else rule.kind.carrier
+    whole = {
+        KeyCarrier.LB_COOKIE: Piece(Fact.LB_COOKIES),
+        KeyCarrier.COOKIE: Piece(Fact.COOKIE, rule.token),
+        KeyCarrier.FIELD: Piece(Fact.FIELD, rule.token),
+        KeyCarrier.TARGET: Piece(Fact.TARGET),
+        KeyCarrier.ADDRESS: Piece(Fact.ADDRESS),
+        KeyCarrier.CERTIFICATE: FINGERPRINT,
+        KeyCarrier.BODY: None,
+    }[carrier]
     if rule.regex is not None or rule.is_by_host:
-        read = Piece(Fact.FIELD, rule.token) if rule.by is KeySource.HEADER else Piece(Fact.TARGET)
-        return Piece(Fact.RULE_KEY, (read, partial(_rule_key, rule), rule))
-    if rule.is_by_url_path:
+        return Piece(Fact.RULE_KEY, (whole, partial(_rule_key, rule), rule))
+    return _part_of_target(rule) or whole
+
+
+def _part_of_target(rule: KeyRule) -> Piece | None:
+    """Return a narrower fact than the whole target, if any, so that the cache hits more often."""
+    if rule.by is StickyBy.URL_PATH:
         return Piece(Fact.PATH)
-    if rule.is_in_header:
-        return Piece(Fact.FIELD, rule.token)
-    if rule.by in (KeySource.QUERY, KeySource.PATH) and not _is_plain_name(rule.token):
-        return Piece(Fact.TARGET)
-    return {
-        KeySource.COOKIE: Piece(Fact.LB_COOKIES),
-        KeySource.APP_COOKIE: Piece(Fact.COOKIE, rule.token),
-        KeySource.SOURCE_IP: Piece(Fact.ADDRESS),
-        KeySource.HEADER: Piece(Fact.FIELD, rule.token),
-        KeySource.QUERY: Piece(Fact.PARAMETER, rule.token),
-        KeySource.PATH: Piece(Fact.PATH_PARAMETER, b";%b=" % rule.token),
-    }.get(rule.by)
+    if rule.by is StickyBy.QUERY and _is_plain_name(rule.token):
+        return Piece(Fact.PARAMETER, rule.token)
+    if rule.by is StickyBy.PATH and _is_plain_name(rule.token):
+        return Piece(Fact.PATH_PARAMETER, b";%b=" % rule.token)
+    return None
 
 
 def _rule_key(rule: KeyRule, text: bytes) -> bytes:
     """Return `Fact.RULE_KEY` for the value of a field, or for a target."""
-    if rule.by is not KeySource.HEADER:
-        text = found[1] if (found := rule.pattern.match(text)) else b""
+    if rule.kind.carrier is KeyCarrier.TARGET:
+        return hexlify(key_in_target(rule, text))
     return hexlify(rule.form.key_in(text))
 
 

@@ -294,7 +294,7 @@ class ListenerPools:
     def _cookie_names_of(self, pools: Iterable[PoolName]) -> list[bytes]:
         return sorted(
             {
-                name.encode() + SHARED_MARK * self.every[pool].rules[0].shares_name
+                name.encode() + SHARED_MARK * self.every[pool].rules[0].cookie.shares_name
                 for pool in pools
                 if (name := self.every[pool].cookie_name)
             }

@@ -31,7 +31,7 @@ from meshlb.core.load.rate_limits import Limit
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal, endpoint_key
 from meshlb.core.upstream.balancing import score
 from meshlb.errors import NoQuorumError
-from meshlb.model import Address, BackendName, KeySource, PoolName, SessionKey
+from meshlb.model import Address, BackendName, PoolName, SessionKey, StickyBy
 from meshlb.net import own_time
 from meshlb.net.connection_rate import key_of_address, limit_id_of
 from meshlb.records import dataclass
@@ -39,7 +39,7 @@ from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.endpoint_affinity import EndpointChooser
 
-RULE: Final = KeyRule(KeySource.SOURCE_IP, "", ttl_s=3_600.0)
+RULE: Final = KeyRule(StickyBy.SOURCE_IP, "", ttl_s=3_600.0)
 """The sticky rule for destinations. Despite `SOURCE_IP`, a logged-in user is keyed by name."""
 
 ADDRESSES_MAX: Final = 64
@@ -125,7 +125,9 @@ def client_key(
     Each `parent` gives a different key, so a pin never leads to the address of another host.
     """
     value = b"%b %b" % (b"user " + user.encode() if user else client, str(destination).encode())
-    return hash_key(secret, FORWARD, RULE.by, "" if parent is None else str(parent), value)
+    return hash_key(
+        secret, FORWARD, RULE.kind.recorded_as, "" if parent is None else str(parent), value
+    )
 
 
 class AddressChooser(EndpointChooser):
@@ -209,7 +211,7 @@ class AddressChooser(EndpointChooser):
 
     def _mark_key(self, ip: str) -> SessionKey:
         value = f"{self._backend.address} {ip}".encode()
-        return hash_key(self._context.key_secret, ADDRESSES, RULE.by, "", value)
+        return hash_key(self._context.key_secret, ADDRESSES, RULE.kind.recorded_as, "", value)
 
     def _mark(self, ip: str, name: BackendName, before: Pin | None) -> None:
         proposal = _proposal(self._mark_key(ip), ADDRESSES, name, MARK_TTL_S[name], before)
@@ -368,4 +370,4 @@ def _proposal(
     key: SessionKey, pool: PoolName, name: BackendName, ttl_s: float, before: Pin | None
 ) -> Proposal:
     moved_from, epoch = (NO_BACKEND, 0) if before is None else (before.backend, before.epoch)
-    return Proposal(key, pool, name, RULE.by, ttl_s, None, moved_from, epoch)
+    return Proposal(key, pool, name, RULE.kind.recorded_as, ttl_s, None, moved_from, epoch)

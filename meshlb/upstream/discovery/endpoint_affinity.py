@@ -195,7 +195,7 @@ class EndpointChooser:
             endpoint_key(key),
             self._pool,
             chosen.code,
-            rule.by,
+            rule.kind.recorded_as,
             rule.ttl_s,
             rule.max_age_s,
             NO_BACKEND if pin is None else pin.backend,

@@ -14,7 +14,14 @@ from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
 from meshlb.core.affinity.cookie import CookieSealer
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
-from meshlb.model import BackendName, BackendState, KeySource, NodeName, PoolName, SessionKey
+from meshlb.model import (
+    BackendName,
+    BackendState,
+    NodeName,
+    PoolName,
+    SessionKey,
+    StickyBy,
+)
 from meshlb.wire.messages import BackendOverride
 from tests.sim.mesh.mesh import SimMesh
 from tests.sim.mesh.plan import BACKENDS, Fault, Plan, Step
@@ -98,8 +105,8 @@ class Proxy:
                 draw=rng.randbytes,
             )
             for rule in (
-                KeyRule(KeySource.SOURCE_IP, "", ttl_s),
-                KeyRule(KeySource.COOKIE, COOKIE, ttl_s),
+                KeyRule(StickyBy.SOURCE_IP, "", ttl_s),
+                KeyRule(StickyBy.COOKIE, COOKIE, ttl_s),
             )
         )
         process.pins.choose_by_hash = self.by_address.choose_by_hash
@@ -187,7 +194,7 @@ class Clients:
     def key_of(self, number: int) -> SessionKey:
         """The session key of a client that is known by its address."""
         proxy = next(iter(self._proxies.values()))
-        rule = KeyRule(KeySource.SOURCE_IP, "", self._plan.ttl_s)
+        rule = KeyRule(StickyBy.SOURCE_IP, "", self._plan.ttl_s)
         return proxy.by_address.hash(rule, _address(number))
 
     def _request(self, proxy: Proxy, number: int) -> None:

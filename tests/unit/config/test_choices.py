@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from meshlb.config.certificates.tls_policy import TLS_VERSIONS
 from meshlb.config.schema import Settings
-from meshlb.core.affinity.session_key import SOURCES
+from meshlb.core.affinity.key_kinds import KINDS
 from meshlb.core.membership.timings import PROFILES
 from meshlb.core.upstream.balancing import _POLICIES
 from meshlb.model import StickyBy
@@ -69,4 +69,4 @@ def test_the_code_handles_each_choice_of_each_option() -> None:
 
 
 def test_each_source_of_session_keys_has_its_rules() -> None:
-    assert set(SOURCES) == set(StickyBy)
+    assert set(KINDS) == set(StickyBy)

@@ -9,7 +9,7 @@ from meshlb.config.advice import warnings
 from meshlb.config.loader import read_content, read_credentials, read_token, read_users
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
-from meshlb.model import Address, KeySource, PoolName
+from meshlb.model import Address, PoolName, StickyBy
 from tests.memory import allocating_below, sparse_file
 from tests.unit.config.samples import FULL_FILE, MINIMAL, SECRET, faults_of
 
@@ -31,7 +31,7 @@ def test_the_contracts_example_becomes_typed_settings() -> None:
     assert listener.max_head_bytes == 32_768
     assert listener.trusted_proxies == ("10.0.0.0/8",)
     pool = settings.pools[PoolName("app")]
-    assert pool.sticky[0].by is KeySource.COOKIE
+    assert pool.sticky[0].by is StickyBy.COOKIE
     assert pool.sticky[0].max_age_s == 43_200.0
     assert pool.health.path == "/healthz"
     assert pool.backends[0].address == Address("127.0.0.1", 9001)

@@ -44,7 +44,7 @@ async def test_an_unpin_covers_the_pins_from_before_the_pools_shared(rig):
     pool, table = rig.plane.pools["app"], rig.table
     for name in ("app", "ws"):
         key = pool.chooser.hash(pool.rules[0], b"ann", name)
-        await table.claim(Proposal(key, name, "s1", pool.rules[0].by, 600, None))
+        await table.claim(Proposal(key, name, "s1", pool.rules[0].kind.recorded_as, 600, None))
     table.unpin = lambda key: table.pins.pop(key, None) is not None
     mesh = SimpleNamespace(table=table, clock=table)
     assert PinCommands(mesh, None, rig)._unpin("app", "ann")

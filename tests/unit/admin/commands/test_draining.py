@@ -9,13 +9,13 @@ from meshlb.admin.commands.draining import DrainCommands
 from meshlb.cluster.backends.survey import BackendUse, ClusterUse
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import Pin
-from meshlb.model import BackendState, KeySource
+from meshlb.model import BackendState, StickyBy
 from meshlb.wire.messages import Rank
 
 NOW = 1_000_000.0
 IDLE = BackendUse("draining")
-HEADER = KeyRule(KeySource.HEADER, "X-Session", ttl_s=400)
-COOKIE = KeyRule(KeySource.COOKIE, "MESHLB", ttl_s=400)
+HEADER = KeyRule(StickyBy.HEADER, "X-Session", ttl_s=400)
+COOKIE = KeyRule(StickyBy.COOKIE, "MESHLB", ttl_s=400)
 
 
 async def remainder(
@@ -27,7 +27,9 @@ async def remainder(
         own = IDLE._replace(state=other.state)
         return ClusterUse({"a": own, "b": other}, {}, ())
 
-    pin = Pin("app", "s1", rule.by, 0, Rank.QUORATE, 0, "a", expires_at=NOW - expired_s)
+    pin = Pin(
+        "app", "s1", rule.kind.recorded_as, 0, Rank.QUORATE, 0, "a", expires_at=NOW - expired_s
+    )
     order = SimpleNamespace(
         by="b", state=BackendState.DRAINING, stamp_ms=1e3 * (time.time() - drained_s)
     )

@@ -12,8 +12,8 @@ import pytest
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.steer.own_upgrade import upgrade_node
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade
-from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import KeySource
+from meshlb.core.affinity.session_key import CookieOptions, KeyRule
+from meshlb.model import StickyBy
 from meshlb.node.upgrade.obstacles import downgrade_warnings
 from meshlb.views import MemberUpgradeView
 
@@ -105,7 +105,7 @@ def test_a_certificate_without_the_bound_address_does_not_hide_a_failed_upgrade(
 
 def losses_after_400_s(release: str, *unfinished: str, **rule: Any) -> list[str]:
     keys = Mock(retired_at_s=3_600, clock_ms=lambda: 4_000_000)
-    rules = [KeyRule(by=KeySource.COOKIE, name="LB", **rule)] if rule else []
+    rules = [KeyRule(by=StickyBy.COOKIE, name="LB", **rule)] if rule else []
     return [*downgrade_warnings(release, keys, rules, unfinished)]
 
 
@@ -125,8 +125,13 @@ def test_going_back_warns_until_old_cookies_have_expired_and_rotations_are_finis
 def test_going_back_warns_of_sessions_that_outlast_their_ttl() -> None:
     (connected,) = losses_after_400_s("0.4.1", ttl_s=319)
     assert "WebSocket" in connected
-    assert "never expire" in losses_after_400_s("0.4.1", ttl_s=60, outlives_pin=True)[0]
-    idle, _ = losses_after_400_s("0.4.1", ttl_s=60, outlives_pin=True, max_age_s=7_200)
+    assert (
+        "never expire"
+        in losses_after_400_s("0.4.1", ttl_s=60, cookie=CookieOptions(outlives_pin=True))[0]
+    )
+    idle, _ = losses_after_400_s(
+        "0.4.1", ttl_s=60, cookie=CookieOptions(outlives_pin=True), max_age_s=7_200
+    )
     assert idle.endswith("wait until 1970-01-01 03:01 UTC")
 
 

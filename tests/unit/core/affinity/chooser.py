@@ -12,16 +12,16 @@ from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from meshlb.model import BackendName, KeySource, PoolName, SessionKey, StickyBy
 from tests.fakes.pins import a_pin
 
 POOL = PoolName("app")
 SECRET = b"s" * 32
 NOW = 1_000_000.0
-COOKIE = KeyRule(by=KeySource.COOKIE, name="MESHLB", ttl_s=1_200)
-HEADER = KeyRule(by=KeySource.HEADER, name="X-Key", ttl_s=1_200)
-ADDRESS = KeyRule(by=KeySource.SOURCE_IP, name="", ttl_s=1_200)
-APP_COOKIE = KeyRule(by=KeySource.APP_COOKIE, name="sid", ttl_s=600)
+COOKIE = KeyRule(by=StickyBy.COOKIE, name="MESHLB", ttl_s=1_200)
+HEADER = KeyRule(by=StickyBy.HEADER, name="X-Key", ttl_s=1_200)
+ADDRESS = KeyRule(by=StickyBy.SOURCE_IP, name="", ttl_s=1_200)
+APP_COOKIE = KeyRule(by=StickyBy.APP_COOKIE, name="sid", ttl_s=600)
 SET_SID = b"Date: now\r\nSet-Cookie: sid=7; Path=/\r\n"
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from meshlb.core.affinity.backend_chooser import FRESH_S, BackendChooser, Decision
 from meshlb.core.affinity.issued_session_ids import PLACES
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.table import moves_of
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.upstream.balancing import policy_named
-from meshlb.model import BackendName, KeySource
+from meshlb.model import BackendName, KeySource, StickyBy
 from meshlb.wire.messages import Rank
 from tests.unit.core.affinity.chooser import (
     ADDRESS,
@@ -292,7 +292,7 @@ def test_a_client_may_leave_out_the_quotes_of_a_cookie_or_add_them(given: bytes,
 
 
 def test_a_client_of_engineio_without_cookies_comes_back_by_its_session():
-    for rules in ((COOKIE,), (KeyRule(KeySource.QUERY, "sid", ttl_s=600),)):
+    for rules in ((COOKIE,), (KeyRule(StickyBy.QUERY, "sid", ttl_s=600),)):
         pool = FakePool(*rules)
         assert pool.chooser.knows_handed_out
         key = issue(pool, "s3", sid=b"7")
@@ -307,7 +307,7 @@ def test_an_id_that_no_backend_has_issued_does_not_hide_a_new_client():
     assert not FakePool(ADDRESS, COOKIE).chooser.knows_handed_out
 
 
-@pytest.mark.parametrize("rules", [(COOKIE,), (KeyRule(KeySource.HEADER, "mcp-session-id", 600),)])
+@pytest.mark.parametrize("rules", [(COOKIE,), (KeyRule(StickyBy.HEADER, "mcp-session-id", 600),)])
 def test_a_session_id_issued_in_a_header_is_followed_in_requests(rules):
     pool = FakePool(*rules)
     issue(pool, "s3", b"Mcp-Session-Id: 7\r\n")
@@ -333,7 +333,7 @@ def test_an_issued_id_outranks_an_application_cookie_before_the_cookie_rule():
 
 
 def test_a_value_that_a_client_has_made_up_does_not_outrank_the_cookie():
-    pool = FakePool(COOKIE, KeyRule(KeySource.QUERY, "id", ttl_s=600))
+    pool = FakePool(COOKIE, KeyRule(StickyBy.QUERY, "id", ttl_s=600))
     cookie = cookie_field(pool.ask())
     pool.settled(pool.ask(target=b"/?id=7"), pin_of("s3"))
     assert backend_name(pool.ask(cookie, target=b"/?id=7")) == "s1"
@@ -398,7 +398,7 @@ def test_the_cluster_is_asked_about_an_unknown_id_of_a_protocol(line: bytes, is_
 
 
 def test_a_rule_for_a_parameter_in_other_letter_case_does_not_hide_an_issued_id():
-    pool = FakePool(COOKIE, KeyRule(KeySource.QUERY, "SID", ttl_s=600))
+    pool = FakePool(COOKIE, KeyRule(StickyBy.QUERY, "SID", ttl_s=600))
     issue(pool, "s3", sid=b"7")
     assert backend_name(pool.ask(target=b"/?sid=7")) == "s3"
 
@@ -547,7 +547,7 @@ def test_a_session_that_has_to_move_keeps_the_date_at_which_it_began():
     [(FRESH_S + 1, None, True), (FRESH_S - 1, None, False), (FRESH_S + 1, "lax", False)],
 )
 def test_a_client_that_leaves_for_a_login_gets_a_young_cookie_once(later_s, same_site, is_renewed):
-    pool = FakePool(replace(COOKIE, same_site=same_site))
+    pool = FakePool(replace(COOKIE, cookie=CookieOptions(same_site=same_site)))
     now = NOW + later_s
     decision = pool.ask(cookie_field(pool.ask()), now=now)
     assert decision.cookie is None
@@ -555,7 +555,7 @@ def test_a_client_that_leaves_for_a_login_gets_a_young_cookie_once(later_s, same
 
 
 def test_the_body_is_needed_only_if_no_rule_before_the_one_for_soap_finds_a_key():
-    soap = KeyRule(by=KeySource.SOAP, name="Session", ttl_s=1_200)
+    soap = KeyRule(by=StickyBy.SOAP, name="Session", ttl_s=1_200)
 
     def needs_body(rules: tuple[KeyRule, ...], *fields: bytes) -> bool:
         pool = FakePool(*rules)

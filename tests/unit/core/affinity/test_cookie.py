@@ -14,8 +14,8 @@ from meshlb.core.affinity.cookie import (
     set_cookie_lines,
     without_replacing,
 )
-from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import BackendName, KeySource, PoolName, SessionKey
+from meshlb.core.affinity.session_key import CookieOptions, KeyRule
+from meshlb.model import BackendName, PoolName, SessionKey, StickyBy
 
 OLD, NEW = b"o" * 32, b"n" * 32
 NONCE = bytes(12)
@@ -125,7 +125,7 @@ def lines(
     """The Set-Cookie fields for `rule`, less what they all have."""
     name = rule.pop("name", "MESHLB")
     made = set_cookie_lines(
-        KeyRule(KeySource.COOKIE, name, ttl_s=1_200, **rule),
+        KeyRule(StickyBy.COOKIE, name, ttl_s=1_200, cookie=CookieOptions(**rule)),
         b"abc",
         pool=PoolName("app"),
         secure=secure,
@@ -148,7 +148,7 @@ def test_secure_and_same_site_become_cookie_attributes():
 
 
 def test_a_cookie_may_be_for_a_part_of_the_site():
-    rule = KeyRule(KeySource.COOKIE, "LB", 60.0, path="/shop")
+    rule = KeyRule(StickyBy.COOKIE, "LB", 60.0, cookie=CookieOptions(path="/shop"))
     assert around_value(rule, "app", False, False, False)[1] == b"; Path=/shop; HttpOnly\r\n"
 
 
@@ -236,7 +236,7 @@ def test_forged_values_cannot_fill_the_memory() -> None:
 
 
 def test_the_lines_of_the_oldest_of_too_many_pools_are_forgotten():
-    rule = KeyRule(KeySource.COOKIE, "LB", 60.0)
+    rule = KeyRule(StickyBy.COOKIE, "LB", 60.0)
     made = [
         around_value(rule, f"p{n}", False, False, False) for n in range(LINES_REMEMBERED_MAX + 1)
     ]

@@ -6,13 +6,13 @@ import pytest
 
 from meshlb.core.affinity.key_form import SEARCHED_BYTES_MAX
 from meshlb.core.affinity.session_key import KeyRule, extract
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from tests.unit.core.affinity.chooser import COOKIE, NOW, FakePool, pin_of, request
 
-PATH = KeyRule(KeySource.PATH, "", 60, is_shared=True)
+PATH = KeyRule(StickyBy.URL_PATH, "", 60, is_shared=True)
 SEGMENT = replace(PATH, regex="^/rooms/([^/]+)")
-QUERY = KeyRule(KeySource.QUERY, "id", 60, is_shared=True)
-HOST = KeyRule(KeySource.HEADER, "Host", 60)
+QUERY = KeyRule(StickyBy.QUERY, "id", 60, is_shared=True)
+HOST = KeyRule(StickyBy.HEADER, "Host", 60)
 
 
 @pytest.mark.parametrize(
@@ -60,14 +60,14 @@ def test_an_operator_may_type_the_key_or_the_path(typed) -> None:
 
 
 def test_a_key_is_learned_in_the_form_in_which_it_is_looked_up() -> None:
-    pool = FakePool(KeyRule(KeySource.HEADER, "X-Key", 60, regex="^(.+):", ignores_case=True))
+    pool = FakePool(KeyRule(StickyBy.HEADER, "X-Key", 60, regex="^(.+):", ignores_case=True))
     (learned,) = pool.chooser.learn(b"X-Key: AB:1\r\n", pool.backends["s2"], NOW)
     assert learned.key == pool.ask(b"X-Key: ab:2").key
     assert not pool.chooser.learn(b"X-Key: other\r\n", pool.backends["s2"], NOW)
 
 
 def test_an_issued_id_is_found_in_the_form_of_its_rule() -> None:
-    rule = KeyRule(KeySource.QUERY, "sid", 60, ignores_case=True)
+    rule = KeyRule(StickyBy.QUERY, "sid", 60, ignores_case=True)
     assert FakePool(COOKIE, rule).chooser.sessions.ids_in(request("/?sid=AB")) == [(rule, b"ab")]
 
 

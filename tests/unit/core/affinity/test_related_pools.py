@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookie import CookieSealer
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.upstream.balancing import policy_named
@@ -14,7 +14,7 @@ from meshlb.model import PoolName
 from tests.unit.core.affinity.chooser import COOKIE, HEADER, NOW, SECRET, Backend, FakePool
 
 RELATED = ((PoolName("a"), "LB"), (PoolName("b"), "LB"))
-SHARED = replace(COOKIE, name="LB", shares_name=True, related=RELATED)
+SHARED = replace(COOKIE, name="LB", cookie=CookieOptions(shares_name=True), related=RELATED)
 DUE = NOW + SHARED.reseal_s + 1
 
 

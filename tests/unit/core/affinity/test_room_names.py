@@ -14,12 +14,12 @@ from meshlb.core.affinity.split import Split, Splits
 from meshlb.core.pins.pin import new_pin
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.upstream.balancing import policy_named
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from meshlb.wire.messages import Rank
 
-QUERY = KeyRule(KeySource.QUERY, "pad", 60, is_shared=True)
-PATH = KeyRule(KeySource.PATH, "", 60, is_shared=True, regex="^/p/([^/]+)")
-CASELESS = KeyRule(KeySource.QUERY, "id", 60, is_shared=True, ignores_case=True)
+QUERY = KeyRule(StickyBy.QUERY, "pad", 60, is_shared=True)
+PATH = KeyRule(StickyBy.URL_PATH, "", 60, is_shared=True, regex="^/p/([^/]+)")
+CASELESS = KeyRule(StickyBy.QUERY, "id", 60, is_shared=True, ignores_case=True)
 
 
 class Table(dict):
@@ -82,7 +82,7 @@ def test_equal_names_have_one_key_and_inherit_any_earlier_pin(name):
 
 
 def test_the_first_rule_and_those_without_names_of_rooms_stay_as_they_are():
-    kept = replace(CASELESS, is_shared=False), KeyRule(KeySource.SOURCE_IP, "", 60, is_shared=True)
+    kept = replace(CASELESS, is_shared=False), KeyRule(StickyBy.SOURCE_IP, "", 60, is_shared=True)
     names = RoomNames([*kept, QUERY, PATH])
     assert all(names.applied_to(rule, merges=True) is rule for rule in (*kept, QUERY))
     assert names.applied_to(PATH, merges=True).label != PATH.label

@@ -10,13 +10,13 @@ from meshlb.core.affinity.samples import RuleFlaw, SampledExchange
 from meshlb.core.affinity.session_key import KeyRule, cookies_given, extract
 from meshlb.core.protocols.http.forwarded import ClientFacts, Forwarding
 from meshlb.core.protocols.http.request import RequestParser, find_cookie
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 
-BY_APP = KeyRule(KeySource.APP_COOKIE, "JSESSIONID", 1_800)
-BY_OWN = KeyRule(KeySource.COOKIE, "MESHLB", 1_800)
-BY_HEADER = KeyRule(KeySource.HEADER, "X-Id", 1_800)
-BY_ROOM = KeyRule(KeySource.HEADER, "X-Id", 30, is_shared=True)
-BY_ADDRESS = KeyRule(KeySource.SOURCE_IP, "", 1_800)
+BY_APP = KeyRule(StickyBy.APP_COOKIE, "JSESSIONID", 1_800)
+BY_OWN = KeyRule(StickyBy.COOKIE, "MESHLB", 1_800)
+BY_HEADER = KeyRule(StickyBy.HEADER, "X-Id", 1_800)
+BY_ROOM = KeyRule(StickyBy.HEADER, "X-Id", 30, is_shared=True)
+BY_ADDRESS = KeyRule(StickyBy.SOURCE_IP, "", 1_800)
 
 
 class SessionBackends:
@@ -62,7 +62,7 @@ class SessionBackends:
         client, cookies = Forwarding().facts(address, request), cookies_given(fields.encode(), 0)
         client = ClientFacts(address, False, b"", True) if self.is_relayed else client
         seen = SampledExchange(request, request.host, client, self.status, cookies, [self.rule])
-        by = self.rule.by if key or self.rule is BY_OWN else None
+        by = self.rule.kind.recorded_as if key or self.rule is BY_OWN else None
         self.check.add(seen.sample(self.now, "", backend, is_known=is_known, by=by, key=key or b""))
         self.check.judge(self.now)
         return self.check.fault

@@ -10,7 +10,7 @@ from meshlb.core.affinity.session_key import (
     hash_key,
 )
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.model import KeySource, PoolName
+from meshlb.model import KeySource, PoolName, StickyBy
 from tests.unit.core.affinity.chooser import request
 
 SECRET = bytes(range(32))
@@ -19,7 +19,7 @@ NOW = 1_800_000_000
 
 
 def value(by: KeySource, name: str, head: RequestHead | None) -> bytes | None:
-    return extract(KeyRule(by, name, ttl_s=60), head, b"192.0.2.1")
+    return extract(KeyRule(StickyBy(by), name, ttl_s=60), head, b"192.0.2.1")
 
 
 class TestHeader:
@@ -44,7 +44,7 @@ class TestAppCookie:
 
 def test_the_source_address_needs_no_head():
     assert value(KeySource.SOURCE_IP, "", None) == b"192.0.2.1"
-    assert extract(KeyRule(KeySource.SOURCE_IP, "", ttl_s=60), None, b"") is None
+    assert extract(KeyRule(StickyBy.SOURCE_IP, "", ttl_s=60), None, b"") is None
 
 
 @pytest.mark.parametrize("by", [by for by in KeySource if by is not KeySource.SOURCE_IP])
@@ -55,7 +55,7 @@ def test_a_tcp_connection_has_no_key_but_its_address(by):
 class TestGiven:
     @staticmethod
     def given(by: KeySource, *lines: bytes) -> list[bytes]:
-        rule = KeyRule(by, "jsessionid", ttl_s=60)
+        rule = KeyRule(StickyBy(by), "jsessionid", ttl_s=60)
         return extract_given(rule, cookies_given(b"".join(line + b"\r\n" for line in lines), NOW))
 
     @pytest.mark.parametrize("by", [KeySource.APP_COOKIE, KeySource.PATH, KeySource.QUERY])

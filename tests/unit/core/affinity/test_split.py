@@ -8,20 +8,20 @@ import pytest
 
 from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
 from meshlb.core.affinity.cookie import CookieSealer
-from meshlb.core.affinity.session_key import KeyRule
+from meshlb.core.affinity.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.split import Split, SplitOverride, Splits
 from meshlb.core.affinity.version_pins import FIRST_TTL_S
 from meshlb.core.pins.pin import Pin, Proposal, new_pin
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
-from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, NodeName, PoolName
+from meshlb.model import BACKUP_WEIGHT, BackendName, NodeName, PoolName, StickyBy
 from meshlb.wire.messages import Rank
 from tests.unit.core.affinity.chooser import ADDRESS, COOKIE, HEADER, NOW, SECRET, Backend, Table
 
 NAME = "canary+stable"
-JSESSIONID = KeyRule(by=KeySource.APP_COOKIE, name="JSESSIONID", ttl_s=1_200)
-QUERY = KeyRule(by=KeySource.QUERY, name="key", ttl_s=1_200)
-PATH = KeyRule(by=KeySource.PATH, name="key", ttl_s=1_200)
+JSESSIONID = KeyRule(by=StickyBy.APP_COOKIE, name="JSESSIONID", ttl_s=1_200)
+QUERY = KeyRule(by=StickyBy.QUERY, name="key", ttl_s=1_200)
+PATH = KeyRule(by=StickyBy.PATH, name="key", ttl_s=1_200)
 RULES = {
     **{rule.by.value: (rule,) for rule in (COOKIE, HEADER, ADDRESS, JSESSIONID, QUERY, PATH)},
     "cookie, then header": (COOKIE, HEADER),
@@ -331,7 +331,7 @@ def test_a_rule_before_the_cookie_outranks_an_issued_id_in_a_split_as_in_a_pool(
 
 def test_a_cookie_that_outlives_its_pin_keeps_the_version_that_was_used_last() -> None:
     cluster, client = Cluster(), Client("anna")
-    node = Node(cluster, (replace(COOKIE, outlives_pin=True),))
+    node = Node(cluster, (replace(COOKIE, cookie=CookieOptions(outlives_pin=True)),))
     for pool in node.pools.values():
         pool.chooser.has_other_routes = True
     assert node.weigh(stable=1, canary=0).visit(client) == "stable"

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionFigures
 from meshlb.views import SessionsView
@@ -15,7 +15,7 @@ from tests.fakes.mesh import FakeMesh
 
 
 def pool_by(cookie: str):
-    return SimpleNamespace(name="app", rules=[KeyRule(KeySource.APP_COOKIE, cookie, 60)])
+    return SimpleNamespace(name="app", rules=[KeyRule(StickyBy.APP_COOKIE, cookie, 60)])
 
 
 def test_figures_are_the_recent_ones_of_all_live_nodes() -> None:

@@ -3,12 +3,12 @@
 from meshlb.core.affinity.rule_check import RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw
 from meshlb.core.affinity.session_key import KeyRule
-from meshlb.model import KeySource
+from meshlb.model import StickyBy
 from meshlb.monitoring.rules.stickiness import of_stickiness
 
 
 def test_each_cause_has_its_own_words_and_the_same_id() -> None:
-    rules = [KeyRule(KeySource.APP_COOKIE, "JSESSIONID", 60)]
+    rules = [KeyRule(StickyBy.APP_COOKIE, "JSESSIONID", 60)]
     checks = (RuleCheck(rules, 0, RuleFault(flaw, "SESSION")) for flaw in RuleFlaw)
     found = [each for check in checks for each in of_stickiness({"app": check})]
     assert found[0].detail == "backends set the cookie SESSION, but the rule looks for JSESSIONID"

@@ -128,7 +128,7 @@ POOL_OPTIONS: Final[Mapping[str, Entry]] = {
     **_BUFFERS,
     "sessions_of": (Do.SEND,),
     "sticky": {
-        **dict.fromkeys(("source", "name", "ttl_s", "max_age_s", "path", "secure"), (Do.SEND,)),
+        **dict.fromkeys(("by", "name", "ttl_s", "max_age_s", "path", "secure"), (Do.SEND,)),
         **dict.fromkeys(("persistent", "same_site", "partitioned", "domain"), (Do.SEND,)),
         **dict.fromkeys(
             ("shared", "regex", "ignore_case", "ipv4_prefix", "ipv6_prefix"), (Do.SEND,)

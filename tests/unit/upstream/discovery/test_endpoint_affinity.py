@@ -11,7 +11,7 @@ from meshlb.core.affinity.room_gate import RoomGate
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.errors import SharedKeyError
-from meshlb.model import BackendState, KeySource, PoolName, SessionKey
+from meshlb.model import BackendState, PoolName, SessionKey, StickyBy
 from meshlb.upstream.backend import (
     NOT_PROBED,
     Backend,
@@ -24,7 +24,7 @@ from tests.runtime.proxy.rig import DictTable
 
 A, B, C, SIX = "192.0.2.1", "192.0.2.2", "192.0.2.3", "2001:db8::1"
 APP = PoolName("app")
-RULE = KeyRule(by=KeySource.HEADER, name="X-S", ttl_s=3600.0)
+RULE = KeyRule(by=StickyBy.HEADER, name="X-S", ttl_s=3600.0)
 
 
 class Node:
@@ -72,7 +72,7 @@ async def test_a_room_claims_its_moved_address_once_before_it_follows() -> None:
     other.chooser = EndpointChooser(APP, one.table, one.table.now, gate=RoomGate(3.0))
     moved_to = await one.place(1, await one.place(1))
     decision = other.decision(1)
-    decision.rule = KeyRule(by=KeySource.HEADER, name="X-S", ttl_s=3600.0, is_shared=True)
+    decision.rule = KeyRule(by=StickyBy.HEADER, name="X-S", ttl_s=3600.0, is_shared=True)
     assert other.chooser.find_now(decision) is None
     assert (await other.chooser.find(decision, ())).ip == moved_to
     assert other.chooser.find_now(decision).ip == moved_to

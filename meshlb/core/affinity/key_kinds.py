@@ -1,0 +1,253 @@
+"""The kinds of session keys: one row of `KINDS` for each `by` of a sticky rule.
+
+The row of `query`, for example, says how to find `?sid=abc` in a target, that a rule needs a `name`
+and may have a `regex`, and that a response issues such a key by `Set-Cookie: sid=abc`. The checks
+of the configuration, the order of rules, the decision cache and the findings all ask the row.
+
+Other modules name a kind only for a mechanism that it alone has, such as sealing the load-balancer
+cookie or reading a SOAP body. A new kind needs none of them.
+
+Spec: protocol/spec/sealing.md.
+"""
+
+import enum
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Protocol
+from urllib.parse import unquote_to_bytes
+
+from meshlb.core.affinity.key_form import decode_parameter, decode_path
+from meshlb.core.protocols.http.forwarded import parse_address
+from meshlb.core.protocols.http.request import RequestHead, find_cookie
+from meshlb.core.protocols.http.set_cookie import SetCookie
+from meshlb.core.protocols.tls.client_identity import identity_of
+from meshlb.model import KeySource, StickyBy
+from meshlb.records import dataclass
+
+
+class KeyCarrier(enum.Enum):
+    """The part of a request, or of its connection, that determines a key."""
+
+    LB_COOKIE = enum.auto()
+    COOKIE = enum.auto()
+    FIELD = enum.auto()
+    TARGET = enum.auto()
+    BODY = enum.auto()
+    ADDRESS = enum.auto()
+    CERTIFICATE = enum.auto()
+
+
+class KeyOptions(Protocol):
+    """The attributes of a `KeyRule` that its kind reads."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def token(self) -> bytes: ...
+
+    @property
+    def pattern(self) -> re.Pattern[bytes]: ...
+
+    @property
+    def prefixes(self) -> tuple[int, int] | None: ...
+
+    @property
+    def is_by_host(self) -> bool: ...
+
+
+_Given = Callable[[KeyOptions, Iterable[SetCookie], Mapping[str, bytes]], list[bytes]]
+
+
+@dataclass(frozen=True, slots=True)
+class NameSyntax:
+    """The syntax of the names that rules may look for."""
+
+    expected: str = ""
+    allow: Callable[[str], object] = bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyKind:
+    """One way to recognise a client, shared by all rules with the same `by`."""
+
+    carrier: KeyCarrier
+    recorded_as: KeySource
+    """The source in hashes, labels and pins. Every release refuses pins with a source that it does
+    not know, so a newer kind borrows one, and has a `default_name` that no other rule can have."""
+
+    # The configuration
+    names: NameSyntax | None = NameSyntax()
+    """The syntax of the rule's name; None if the configuration gives it none."""
+    default_name: str | None = None
+    """The name of a rule that states none; None if it has to state one."""
+    has_case: bool = True
+    """Whether names are case-sensitive."""
+    options: tuple[str, ...] = ()
+    """The options that this kind allows, of those that not all kinds do."""
+    described_as: str = ""
+    """The words for the key in messages, if its rule has no name."""
+
+    # Reading keys
+    find: Callable[[KeyOptions, RequestHead], bytes | None] = lambda *_: None
+    """Returns the raw key in a request."""
+    find_in_client: Callable[[KeyOptions, bytes], bytes] | None = None
+    """Returns the key of a client's connection instead, so that the kind works without HTTP."""
+    parameter: bytes = b"%b"
+    """A pattern that finds the key in a target, from its start, in linear time. `%b`: the name."""
+    given: _Given | None = None
+    """Returns the keys that a response issues, see `extract_given`; None if it issues none."""
+    decode: Callable[[bytes], bytes] | None = None
+    """Removes the percent-encoding of a shared key; None if it has none."""
+
+    # Traits
+    is_personal: bool = False
+    """Whether each user has a key of their own, which therefore names no room."""
+    names_page: bool = False
+    """Whether a key says what is requested, and not who asks. Every request then has one."""
+    is_echoed: bool = False
+    """Whether many servers repeat the key in every response."""
+    yields_to_ids: bool = False
+    """Whether a session id that a backend has issued outranks the key."""
+
+    @property
+    def is_always_found(self) -> bool:
+        """Whether every client has a key, with or without HTTP, so later rules are not reached."""
+        return self.carrier is KeyCarrier.ADDRESS
+
+    @property
+    def is_text(self) -> bool:
+        """Whether the key is a text that a client or an application has chosen."""
+        return self.find_in_client is None and self.carrier is not KeyCarrier.LB_COOKIE
+
+
+def _address_of(rule: KeyOptions, client: bytes) -> bytes:
+    return client if rule.prefixes is None else _network_of(client, rule.prefixes)
+
+
+def _network_of(client: bytes, prefixes: tuple[int, int]) -> bytes:
+    """Return the network of an address, as in `192.0.2.0/24`; a whole address keeps its form."""
+    if (address := parse_address(client)) is None:
+        return client
+    length = prefixes[address.version == 6]
+    if not (host_bits := address.max_prefixlen - length):
+        return client
+    return f"{type(address)(int(address) >> host_bits << host_bits)}/{length}".encode()
+
+
+def _in_target(rule: KeyOptions, request: RequestHead) -> bytes | None:
+    found = rule.pattern.match(request.target)
+    return found[1] if found else None
+
+
+def _in_links(
+    rule: KeyOptions, cookies: Iterable[SetCookie], _: Mapping[str, bytes]
+) -> list[bytes]:
+    name = rule.token.lower()
+    return [cookie.value.strip(b'"') for cookie in cookies if cookie.name.lower() == name]
+
+
+_TOKEN: Final = NameSyntax(
+    "a token of letters, digits and !#$%&'*+-.^_`|~", frozenset('()<>@,;:\\"/[]?={}').isdisjoint
+)
+"""The syntax of cookie and header field names (RFC 9110, 5.6.2)."""
+
+_ELEMENT: Final = NameSyntax(
+    "a header element as {namespace}local",
+    re.compile(r"\{[^{}]+\}[A-Za-z_][\w.-]*", re.ASCII).fullmatch,
+)
+"""The syntax of XML element names in Clark's notation. SOAP has no header elements without a
+namespace."""
+
+KINDS: Final[Mapping[str, KeyKind]] = {
+    StickyBy.COOKIE: KeyKind(
+        carrier=KeyCarrier.LB_COOKIE,
+        recorded_as=KeySource.COOKIE,
+        names=_TOKEN,
+        default_name="MESHLB",
+        options=("persistent", "same_site", "secure", "partitioned", "domain", "path"),
+        yields_to_ids=True,
+    ),
+    StickyBy.APP_COOKIE: KeyKind(
+        carrier=KeyCarrier.COOKIE,
+        recorded_as=KeySource.APP_COOKIE,
+        names=_TOKEN,
+        find=lambda rule, request: find_cookie(request.cookies, rule.token),
+        given=lambda rule, cookies, _: [c.value for c in cookies if c.name == rule.token],
+        decode=unquote_to_bytes,
+        is_personal=True,
+        yields_to_ids=True,
+    ),
+    StickyBy.SOURCE_IP: KeyKind(
+        carrier=KeyCarrier.ADDRESS,
+        recorded_as=KeySource.SOURCE_IP,
+        names=None,
+        default_name="",
+        options=("ipv4_prefix", "ipv6_prefix"),
+        described_as="the client's address",
+        find_in_client=_address_of,
+        is_personal=True,
+    ),
+    StickyBy.CERTIFICATE: KeyKind(
+        carrier=KeyCarrier.CERTIFICATE,
+        recorded_as=KeySource.HEADER,
+        names=None,
+        default_name="(certificate)",
+        described_as="the client's certificate",
+        find_in_client=lambda _, client: identity_of(client).fingerprint,
+        is_personal=True,
+    ),
+    StickyBy.URL_PATH: KeyKind(
+        carrier=KeyCarrier.TARGET,
+        recorded_as=KeySource.PATH,
+        names=None,
+        default_name="",
+        options=("regex",),
+        described_as="the path",
+        find=_in_target,
+        parameter=rb"([^?]+)",
+        decode=decode_path,
+        names_page=True,
+    ),
+    StickyBy.HEADER: KeyKind(
+        carrier=KeyCarrier.FIELD,
+        recorded_as=KeySource.HEADER,
+        names=_TOKEN,
+        has_case=False,
+        options=("regex",),
+        find=lambda rule, request: request.host if rule.is_by_host else request.field(rule.token),
+        given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        decode=unquote_to_bytes,
+        is_echoed=True,
+    ),
+    StickyBy.QUERY: KeyKind(
+        carrier=KeyCarrier.TARGET,
+        recorded_as=KeySource.QUERY,
+        options=("regex",),
+        find=_in_target,
+        parameter=rb"[^?]*+\?(?:[^&]*+&)*?%b=([^&]+)",
+        given=_in_links,
+        decode=decode_parameter,
+    ),
+    StickyBy.PATH: KeyKind(
+        carrier=KeyCarrier.TARGET,
+        recorded_as=KeySource.PATH,
+        find=_in_target,
+        parameter=rb"[^?]*?;%b=([^;/?]+)",
+        given=_in_links,
+        decode=unquote_to_bytes,
+    ),
+    StickyBy.SOAP: KeyKind(
+        carrier=KeyCarrier.BODY,
+        recorded_as=KeySource.SOAP,
+        names=_ELEMENT,
+        find=lambda rule, request: request.soap_elements.get(rule.name),
+        given=lambda rule, _, new_ids: [new_ids.get(rule.name, b"")],
+        is_echoed=True,
+    ),
+}
+
+
+def kinds_with(option: str) -> list[str]:
+    """Return the `by` of the kinds that allow `option`; none if it does not depend on the kind."""
+    return [by for by, kind in KINDS.items() if option in kind.options]
