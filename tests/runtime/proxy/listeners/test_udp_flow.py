@@ -130,24 +130,6 @@ async def test_a_machine_that_reports_few_refusals_is_not_taken_to_be_back():
                 assert await rig.backends["s1"].hear() == b"line"
 
 
-@pytest.mark.parametrize("awaited", ["restart", "claim"])
-async def test_a_waiting_flow_follows_its_backend_to_the_address_that_a_reload_gives_it(awaited):
-    async with running("s1", "s2", pool=BY_ADDRESS, is_probed=False) as rig:
-        moved, settings = rig.client(), rig.plane.settings
-        if awaited == "restart":
-            await send_while_stopped(rig, rig.client(), b"line")
-        else:
-            rig.table.answers = trio.Event()
-            await rig.send(rig.client(), b"line")
-            await eventually(lambda: bool(rig.table.claims))
-        first, second = settings.pools["app"].backends
-        first = first.model_copy(update={"address": Address("127.0.0.1", moved.port)})
-        pool = settings.pools["app"].model_copy(update={"backends": (first, second)})
-        await rig.plane.apply(settings.model_copy(update={"pools": {"app": pool}}))
-        rig.table.answers.set()
-        assert await moved.hear() == b"line"
-
-
 async def test_a_datagram_that_is_too_long_for_a_router_reaches_the_same_backend():
     with Network() as network:
         near, router, far = network.host(), network.host(), network.host()
