@@ -37,6 +37,7 @@ class Backend:
     weight: int = 1
     load: int = 0
     warmth: float = 1.0
+    is_retired: bool = False
 
 
 class Table:

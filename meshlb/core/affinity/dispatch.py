@@ -1,0 +1,324 @@
+"""Leads a client from its route to a backend: one state machine for all protocols.
+
+A client may have to wait several times: for the cluster, in a queue, and for a connection.
+Meanwhile its backend may fail, a reload may change its route, and its *room* (a shared key) may
+move. A `Dispatch` hears how each wait has ended, and sets the next `step`. The protocol only
+carries that step out:
+
+    step        the protocol                             and then calls
+    CHOOSE      lets a split agree on a pool,            `recheck` or `fail`
+                and lets the pool choose a backend       `follow`
+    CLAIM       has the cluster agree on the pin         `resume` or `fail`
+    CONNECT     identifies a backend that is unknown,    `resume`
+                or queues if need be, and connects       `recheck`, `unreachable`, `turned_away`
+                                                         or `fail`
+    START_OVER  admits the client by the new settings,
+                and then does as for CHOOSE
+    REFUSE      gives the client the `error`
+
+Suppose a session is pinned to web1, which is down: CONNECT, CLAIM to move the pin, and CONNECT to
+web2. If web2 fails too, CHOOSE leads to another pool of the split; without one, REFUSE follows.
+
+A client that need not wait gets no `Dispatch`, and neither does one that the C code carries.
+
+Spec: protocol/guarantees.md, "What a reload changes".
+"""
+
+import enum
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.split import Split, Version
+from meshlb.core.upstream.balancing import Routable
+from meshlb.errors import SharedKeyError, UpstreamError
+from meshlb.model import BackendName
+from meshlb.outcomes import Reason
+from meshlb.records import dataclass
+
+ATTEMPTS_MAX: Final = 4
+"""How many backends of a pool a client tries, which limits its cost when all of them fail."""
+
+CLAIMS_MAX: Final = 2
+"""The most claims for one attempt: one to learn the pin, and one to move it.
+
+If the cluster keeps the pin, as a minority must, another backend stands in.
+"""
+
+RELOADS_MAX: Final = 3
+"""How often a TCP client starts over after a reload; then it is disconnected.
+
+Frequent reloads would otherwise keep a client waiting for ever at a backend that does not answer.
+"""
+
+
+class DispatchStep(enum.Enum):
+    """What the protocol has to do next; see the table above."""
+
+    CHOOSE = enum.auto()
+    CLAIM = enum.auto()
+    CONNECT = enum.auto()
+    START_OVER = enum.auto()
+    REFUSE = enum.auto()
+
+
+CHOOSE, CLAIM, CONNECT, START_OVER, REFUSE = DispatchStep
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DispatchRules:
+    """The ways in which the protocols differ."""
+
+    attempts_max: float = ATTEMPTS_MAX
+    reloads_max: float = math.inf
+    keeps_turn: bool = False
+    """Whether a reload that keeps the client's pool and backend never makes it queue again."""
+    asks_stand_in: bool = False
+    """Whether another backend will do if a reload has changed the pinned one."""
+
+
+HTTP_REQUEST: Final = DispatchRules()
+TCP_CONNECTION: Final = DispatchRules(reloads_max=RELOADS_MAX, keeps_turn=True)
+UDP_FLOW: Final = DispatchRules(attempts_max=math.inf)
+LOGIN_CHECK: Final = DispatchRules(asks_stand_in=True)
+
+
+class DispatchBackend(Routable, Protocol):
+    """A backend as a dispatch sees it."""
+
+    @property
+    def is_retired(self) -> bool: ...
+
+
+class DispatchPool(Version, Protocol):
+    """A pool as a dispatch sees it."""
+
+    @property
+    def backends(self) -> Mapping[BackendName, Routable]: ...
+
+
+B = TypeVar("B", bound=DispatchBackend)
+P = TypeVar("P", bound=DispatchPool)
+
+
+@dataclass(slots=True)
+class CurrentRoute(Generic[P]):
+    """Where the settings that are now in force send a client."""
+
+    pools: Sequence[P]
+    split: Split[P] | None
+    has_changed: bool
+    """Whether the client has been following another route, or other objects for its pools."""
+
+
+class Dispatch(Generic[P, B]):
+    """The way of one client to its backend.
+
+    Attributes:
+        pool, decision: where the client is going; they are valid while it `has_pool`.
+        error: why the client has left its pool, or is refused.
+        failed: the backends of `pool` that the client could not reach, with their errors.
+        failed_pools: the pools of a split that could not serve the client.
+    """
+
+    __slots__ = (
+        "_attempts",
+        "_claims",
+        "_find_route",
+        "_reloads",
+        "_rules",
+        "decision",
+        "error",
+        "failed",
+        "failed_pools",
+        "pool",
+        "step",
+    )
+
+    pool: P
+    decision: Decision[B]
+    error: UpstreamError
+
+    def __init__(
+        self, rules: DispatchRules, find_route: Callable[[], CurrentRoute[P]] | None = None
+    ) -> None:
+        """Begin with `CHOOSE`. A client without `find_route` never leaves its first pool."""
+        self._rules = rules
+        self._find_route = find_route
+        self._attempts = self._claims = self._reloads = 0
+        self.failed: dict[BackendName, UpstreamError] = {}
+        self.failed_pools: tuple[P, ...] = ()
+        self.step = CHOOSE
+
+    @property
+    def has_pool(self) -> bool:
+        """Whether the next step takes place within `pool`."""
+        return self.step is CONNECT or self.step is CLAIM
+
+    @property
+    def is_last_attempt(self) -> bool:
+        return self._attempts >= self._rules.attempts_max
+
+    # What the protocol reports
+
+    def follow(self, pool: P, decision: Decision[B]) -> None:
+        """Begin the attempts in `pool` with its `decision`, which they update in place."""
+        self.pool = pool
+        self.decision = decision
+        self._attempts = self._claims = 0
+        self.failed.clear()
+        self.step = CONNECT
+        self.resume()
+
+    def resume(self) -> None:
+        """Continue with `decision`, to which the cluster's answer has been applied."""
+        if self.recheck():
+            self._advance()
+
+    def recheck(self, awaited: B | None = None, now: float = 0.0) -> bool:
+        """Return whether the client may go on after a wait; if not, `step` says what follows.
+
+        Args:
+            awaited: the backend for which it has waited, if any.
+            now: table time in seconds; needed with `awaited`.
+        """
+        if self._still_holds(awaited, now):
+            return True
+        reason = "the settings changed while the client was connecting"
+        self.error = UpstreamError(503, reason, outcome=Reason.NO_BACKEND)
+        self._start_over()
+        return False
+
+    def turned_away(self) -> None:
+        """Choose another backend, because the client no longer waits for that of `decision`."""
+        self._claims = 0
+        self.pool.chooser.redirect(self.decision, self.failed)
+        self._advance()
+
+    def unreachable(self, backend: B, error: UpstreamError) -> bool:
+        """Continue after a failure to reach `backend`; return whether the backend is to blame."""
+        is_overloaded = error.status == 503  # Such as a full queue, or a lack of descriptors.
+        may_have_new_address = backend.is_retired and self.pool.chooser.is_replaced
+        if is_overloaded or may_have_new_address:
+            self.fail(error)
+            return False
+        self.failed[backend.name] = error
+        self.turned_away()
+        return True
+
+    def fail(self, error: UpstreamError) -> None:
+        """Refuse the client with `error`, unless new settings or a split offer another way."""
+        self.error = error
+        if not self._still_holds(has_failed=True):
+            self._start_over()
+        elif self.has_pool and self._has_other_pool():
+            self._choose_again(CHOOSE, (*self.failed_pools, self.pool))
+        elif self._needs_stand_in():
+            self._reloads += 1
+            self.pool.chooser.without_pin(self.decision, ())
+            self.follow(self.pool, self.decision)
+        else:
+            self.step = REFUSE
+
+    # What follows
+
+    def _still_holds(
+        self, awaited: B | None = None, now: float = 0.0, *, has_failed: bool = False
+    ) -> bool:
+        """Return whether the client's route, pool, backend and pin still hold after a wait."""
+        if self._find_route is None:
+            return True
+        if not self.has_pool:
+            # To an old pool, a backend with a new address is gone, so it would move the session.
+            return not self._find_route().has_changed
+        if has_failed:
+            return self.pool in self._find_route().pools
+        if not self.decision.is_shared:
+            return True  # A session may finish what it has begun, but a room must not be split.
+        if awaited and (awaited.is_retired or self.pool.chooser.has_moved(self.decision, now)):
+            return False
+        route = self._find_route()
+        if self._rules.keeps_turn:
+            return any(pool.name == self.pool.name for pool in route.pools)
+        return not route.has_changed
+
+    def _advance(self) -> None:
+        """Set the step that `decision` needs."""
+        decision = self.decision
+        if self.is_last_attempt:
+            self.fail(_final_error(decision, self.failed))
+            return
+        if decision.backend is not None and decision.backend.name in self.failed:
+            self.pool.chooser.redirect(decision, self.failed)  # The cluster has insisted on it.
+        if decision.proposal is not None and self._claims >= CLAIMS_MAX:
+            self.pool.chooser.without_pin(decision, self.failed)
+        if decision.proposal is not None:
+            self._claims += 1
+            self.step = CLAIM
+        elif decision.backend is not None:
+            self._attempts += 1
+            self.step = CONNECT
+        else:
+            self.fail(_final_error(decision, self.failed))
+
+    def _start_over(self) -> None:
+        assert self._find_route is not None
+        if self._find_route().has_changed:
+            self._reloads += 1
+        has_had_turn = self._rules.keeps_turn and self.error.outcome is Reason.QUEUE_TIMEOUT
+        if has_had_turn or self._reloads > self._rules.reloads_max:
+            self.step = REFUSE
+        else:
+            self._choose_again(START_OVER, ())
+
+    def _choose_again(self, step: DispatchStep, failed_pools: tuple[P, ...]) -> None:
+        assert self._find_route is not None
+        is_room = self.has_pool and self.decision.is_shared
+        if is_room and any(pool.chooser.is_replaced for pool in self._find_route().pools):
+            # A removed listener keeps its old pools. They may lack the room's new backend, and
+            # would then move the room back.
+            self.step = REFUSE
+            return
+        self.step = step
+        self.failed_pools = failed_pools
+        self.failed.clear()
+
+    def _has_other_pool(self) -> bool:
+        """Return whether `error` is the failure of `pool`, and a split has another one."""
+        pool = self.pool
+        split = None if self._find_route is None else self._find_route().split
+        if split is None or pool in self.failed_pools or not _is_to_blame(pool, self.error):
+            return False
+        if split.is_fixed and not pool.backends and self.decision.client_cookie is None:
+            return False  # The pool keeps its share of the clients without a session.
+        if self.decision.has_left_pool:
+            return True  # The room's new pool keeps it even with a weight of 0.
+        return bool(split.open_pools((*self.failed_pools, pool)))
+
+    def _needs_stand_in(self) -> bool:
+        if not self._rules.asks_stand_in or self._reloads:
+            return False
+        return self.pool.chooser.is_replaced and self.error.outcome is Reason.NO_BACKEND
+
+
+def _is_to_blame(pool: DispatchPool, error: UpstreamError) -> bool:
+    """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
+    is_unreached = error.status != 503 or isinstance(error, SharedKeyError)
+    return is_unreached or not any(each.takes_pinned for each in pool.backends.values())
+
+
+def _final_error(
+    decision: Decision[Any], failed: Mapping[BackendName, UpstreamError]
+) -> UpstreamError:
+    """Return the error of a client that has no backend left to try in its pool."""
+    if decision.refusal:
+        return UpstreamError(503, decision.refusal, outcome=Reason.NO_QUORUM)
+    if failed:
+        *_, last = failed.values()
+        return SharedKeyError(str(last), outcome=last.outcome) if decision.is_shared else last
+    if decision.has_left_pool:
+        return SharedKeyError("the room is in another pool")
+    if decision.is_shared and decision.pin is not None:
+        return SharedKeyError(f"{decision.pin.backend} has this shared key, and cannot be used")
+    return UpstreamError(503, "no backend is available", outcome=Reason.NO_BACKEND)
