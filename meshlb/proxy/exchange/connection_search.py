@@ -266,7 +266,8 @@ class ConnectionSearch:
         if decision is None or request is None:
             return  # `give_back` has taken the request away.
         try:
-            upstream = await state.connector.obtain(
+            upstream = await state.connector.obtain_in(
+                state.route.pool,
                 decision,
                 fresh=fresh,
                 client=_client_key(self._exchange, request),

@@ -5,10 +5,23 @@
 
 from collections.abc import Collection
 
+from meshlb.core.affinity.dispatch import (
+    CurrentRoute,
+)
 from meshlb.core.affinity.split import Split
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.backend_search import confirm_pool
 from meshlb.upstream.pool import Pool
+
+
+def route_to(
+    target: Pool | Split[Pool] | None, *, earlier: Pool | Split[Pool]
+) -> CurrentRoute[Pool]:
+    """Return the route of a client that has followed `earlier`; a `target` of None refuses it."""
+    has_changed = target is not earlier
+    if isinstance(target, Split):
+        return CurrentRoute(target.pools, target, has_changed)
+    return CurrentRoute(() if target is None else (target,), None, has_changed)
 
 
 def pool_at_once(

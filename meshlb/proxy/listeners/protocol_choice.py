@@ -18,7 +18,7 @@ from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.outcomes import Reason
-from meshlb.proxy.admission.client_guards import Admission, admission_of
+from meshlb.proxy.admission.client_guards import admission_of
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.proxy.http2.connection import Http2Connection
@@ -237,11 +237,9 @@ class ProtocolChoice:
     def _retry(self, sock: SocketChannel, client: str, failed: FailedAttempt) -> None:
         self._start_tunnel(sock, client, None, failed.pool, NO_HELLO, failed)
 
-    def _find_target(self, admission: Admission) -> Pool | Split[Pool] | None:
-        """Return where the current settings send the tunnel of a client; None if they refuse it."""
-        if not self._context.gate.guards.admit_connection(admission):
-            return None
-        if admission.target and (passed := self._pools.passed_through(admission.target)):
+    def _find_target(self, server_name: str) -> Pool | Split[Pool] | None:
+        """Return where the current settings send the tunnel of a client; None: nowhere."""
+        if server_name and (passed := self._pools.passed_through(server_name)):
             return passed
         return None if self._context.settings.speaks_http else self._pools.target
 

@@ -1,45 +1,42 @@
 """Serves a client of a TCP listener: chooses a backend once, then starts a tunnel.
 
 The client's bytes are not read before the backend is connected, so nothing has to be buffered.
-If compiled, the C code makes the first attempt to connect (`tcp_plan`); all others take a task.
+If compiled, the C code makes the first attempt to connect (`tcp_plan`); all others take a task,
+which carries out the steps of a `Dispatch`.
 """
 
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from typing import Final
 
 import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.dispatch import (
+    REFUSE,
+    TCP_CONNECTION,
+    CurrentRoute,
+    Dispatch,
+)
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.errors import Cause, SharedKeyError, UpstreamError
+from meshlb.errors import Cause, UpstreamError
 from meshlb.net.containment import end_failed, run_for
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
 from meshlb.net.tls.to_clients import client_at
 from meshlb.outcomes import WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards, admission_of
-from meshlb.proxy.exchange.backend_search import has_failed
 from meshlb.proxy.listeners.handshakes import ServerNameResult
-from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once
+from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
 from meshlb.proxy.listeners.tcp_plan import ConnectAttempt, FailedAttempt, TcpPlan
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.http1 import Upstream
 from meshlb.upstream.connections.reuse import release
 from meshlb.upstream.outcome import UNUSED
-from meshlb.upstream.pool import Pool, any_replaced
-
-RELOADS_MAX: Final = 3
-"""How often a connecting client starts over after a reload; then it is disconnected.
-
-Frequent reloads would otherwise keep a client waiting for ever at a backend that does not answer.
-"""
-
-_OUTDATED: Final = "the settings changed while the client was connecting"
+from meshlb.upstream.pool import Pool
 
 
 class TcpClient(ReactorStream):
@@ -173,9 +170,9 @@ class TcpClient(ReactorStream):
 
     async def _connect(self) -> None:
         context = self._context
-        try:
-            decision, upstream = await self._reach_current_target()
-        except UpstreamError as error:
+        dispatch: Dispatch[Pool, Backend] = Dispatch(TCP_CONNECTION, self._current_route)
+        if (upstream := await self._reach(dispatch)) is None:
+            error = dispatch.error
             context.listener_counters.unserved += 1
             self._failure = error.outcome
             context.failure_log.about_connection(str(error), now=self._reactor.now)
@@ -187,6 +184,7 @@ class TcpClient(ReactorStream):
         if self._early:
             upstream.send(self._early)
         self._upstream = upstream
+        decision = dispatch.decision
         admission, asked_at = self._admission, self._asked_at
         context.tunnel(
             self,
@@ -219,76 +217,46 @@ class TcpClient(ReactorStream):
             tried=tuple(name for name, _ in groupby(tried)) if self._failed else (),
         )
 
-    async def _reach_current_target(self) -> tuple[Decision[Backend], Upstream]:
-        """Connect to a backend; if that fails after a reload, start over with the new settings."""
-        for _ in range(RELOADS_MAX):
-            try:
-                return await self._reach_target()
-            except UpstreamError as error:
-                target = self._plan.find_target(self._admission)
-                if (
-                    target is None
-                    or target is self._target
-                    or error.outcome is Reason.QUEUE_TIMEOUT
-                ):
-                    raise
+    async def _reach(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
+        """Carry out the steps of `dispatch`; return None if the client is refused."""
+        if self._pool is not None and self._decision is not None:
+            dispatch.follow(self._pool, self._decision)
+        else:
+            await self._choose(dispatch)
+        while dispatch.step is not REFUSE:
+            if dispatch.has_pool:
+                if upstream := await self._obtain(dispatch):
+                    return upstream
+            elif (target := self._current_target()) is not None:
                 self._target = target
-        return await self._reach_target()
+                await self._choose(dispatch)
+            else:
+                break
+        return None
 
-    async def _reach_target(self) -> tuple[Decision[Backend], Upstream]:
-        """Connect to a backend; try again if a pool of a split fails, or if the room has moved.
+    def _current_target(self) -> Pool | Split[Pool] | None:
+        """Return where the current settings send the client; None if they refuse it."""
+        gate = self._context.gate
+        if self._asked_at <= gate.judged_at and not gate.guards.admit_connection(self._admission):
+            return None
+        return self._plan.find_target(self._admission.target)
 
-        After a reload, `_target` may lack the right place for a session, and choosing with it would
-        move the session. So this raises instead, and the caller starts over.
-        """
-        context, target, failed = self._context, self._target, list[Pool]()
-        while True:
-            if (pool := self._pool) is None or self._decision is None:
-                pool = self._pool = await agreed_pool(context, target, self._client, failed)
-                if self._has_new_target():
-                    raise UpstreamError(503, _OUTDATED, outcome=Reason.NO_BACKEND)
+    def _current_route(self) -> CurrentRoute[Pool]:
+        return route_to(self._current_target(), earlier=self._target)
+
+    async def _choose(self, dispatch: Dispatch[Pool, Backend]) -> None:
+        try:
+            pool = await agreed_pool(
+                self._context, self._target, self._client, dispatch.failed_pools
+            )
+        except UpstreamError as error:
+            dispatch.fail(error)
+            return
+        if dispatch.recheck():
+            self._pool = pool
             self._failed.clear()
-            decision, self._decision = self._decision or await self._route(pool), None
-            try:
-                upstream = await self._reach(pool, decision)
-            except UpstreamError as error:
-                if isinstance(target, Pool) or pool in failed or not has_failed(pool, error):
-                    raise
-                if self._must_not_choose(decision):
-                    raise
-                failed.append(pool)
-                if not (decision.has_left_pool or target.open_pools(failed)):
-                    raise
-                continue
-            if not decision.is_shared:
-                return decision, upstream
-            is_gone = upstream.backend.is_retired or self._is_rerouted(pool)
-            if not (is_gone or decision.has_moved(context.table, context.table_now)):
-                return decision, upstream
-            release(upstream, UNUSED, reusable=False)
-            if self._must_not_choose(decision):
-                raise SharedKeyError(_OUTDATED)
-
-    def _has_old_pools(self) -> bool:
-        target = self._target
-        return any_replaced([target] if isinstance(target, Pool) else target.pools)
-
-    def _has_new_target(self) -> bool:
-        """Return whether a reload has given the client another target, or refuses it."""
-        saw_reload = self._asked_at <= self._context.gate.judged_at or self._has_old_pools()
-        return saw_reload and self._plan.find_target(self._admission) is not self._target
-
-    def _must_not_choose(self, decision: Decision[Backend]) -> bool:
-        """Return whether `_target` is too old for another choice.
-
-        A removed listener keeps its old pools. Its sessions may still fail over, but not its rooms.
-        """
-        return self._has_new_target() or (decision.is_shared and self._has_old_pools())
-
-    def _is_rerouted(self, pool: Pool) -> bool:
-        """Return whether a reload sends the client to other pools than `pool`."""
-        guards = self._context.gate.guards
-        return self._has_new_target() and pool.name not in guards.pools_for(self._admission)
+            self._waited_s = 0.0
+            dispatch.follow(pool, await self._route(pool))
 
     async def _route(self, pool: Pool) -> Decision[Backend]:
         table = self._context.table
@@ -297,13 +265,11 @@ class TcpClient(ReactorStream):
         pool.connector.meter.count(decision)
         return decision
 
-    async def _reach(self, pool: Pool, decision: Decision[Backend]) -> Upstream:
-        waited_s, self._waited_s = self._waited_s, 0.0
-        if decision.refusal:
-            raise UpstreamError(503, decision.refusal, outcome=Reason.NO_QUORUM)
-        ends = pool.connector.ends_of(self.fd, self._ends)
-        return await pool.connector.obtain(
-            decision, fresh=True, ends=ends, waited_s=waited_s, on_failed=self._failed.append
+    async def _obtain(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:
+        connector = dispatch.pool.connector
+        ends = connector.ends_of(self.fd, self._ends)
+        return await connector.obtain(
+            dispatch, fresh=True, ends=ends, waited_s=self._waited_s, on_failed=self._failed.append
         )
 
     def review(self, guards: Guards) -> None:

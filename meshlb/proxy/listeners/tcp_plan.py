@@ -147,7 +147,8 @@ class TcpPlan:
         choose: called with the address of a client without such a session. It returns the plan, the
             session key and the decision; or None, and Python gets the client.
         retry: continues with a client that began in the C code, after a failure.
-        find_target: returns where the listener's current settings send a client; None: nowhere.
+        find_target: returns where the current settings send a client, by its server name;
+            None: nowhere.
     """
 
     context: ListenerContext
@@ -169,7 +170,7 @@ class TcpPlan:
         self,
         context: ListenerContext,
         retry: Callable[[SocketChannel, str, FailedAttempt], None],
-        find_target: Callable[[Admission], Pool | Split[Pool] | None],
+        find_target: Callable[[str], Pool | Split[Pool] | None],
     ) -> None:
         self.find_target = find_target
         self.context, self.retry, self.pinned_plans, self.choose = context, retry, {}, self._choose

@@ -278,12 +278,12 @@ async def _connect(
     """Connect to the service; use a stand-in if a reload has changed the pinned backend."""
     ends = pool.connector.ends_of(login.fd, login.ends)
     try:
-        return await pool.connector.obtain(decision, fresh=fresh, ends=ends)
+        return await pool.connector.obtain_in(pool, decision, fresh=fresh, ends=ends)
     except UpstreamError as error:
         if not (pool.chooser.is_replaced and error.outcome is Reason.NO_BACKEND):
             raise
     pool.chooser.without_pin(decision, ())
-    return await pool.connector.obtain(decision, fresh=fresh, ends=ends)
+    return await pool.connector.obtain_in(pool, decision, fresh=fresh, ends=ends)
 
 
 class AuthRequest(ResponseReceiver):

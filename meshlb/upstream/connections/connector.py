@@ -1,7 +1,8 @@
 """Finds a connection to a backend for a request: claims a pin, connects, and retries elsewhere.
 
 Suppose a new session is assigned to web1. The connector first *claims* that pin, that is, has the
-cluster agree on it. If web1 then cannot be reached, it moves the pin and connects to web2.
+cluster agree on it. If web1 then cannot be reached, it moves the pin and connects to web2. A
+`Dispatch` decides on these steps, and the connector carries them out.
 
 This is the only part of the data plane that waits. The frequent reasons to wait need no task: the
 first claim of a session is awaited by callback (`claim_soon`), so is room at a backend
@@ -17,7 +18,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import field, replace
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import structlog
 import trio
@@ -25,6 +26,12 @@ import trio
 from meshlb.config.schema import PoolSettings
 from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
 from meshlb.core.affinity.cookie import CookieClock
+from meshlb.core.affinity.dispatch import (
+    ATTEMPTS_MAX,
+    CLAIM,
+    HTTP_REQUEST,
+    Dispatch,
+)
 from meshlb.core.affinity.issued_session_ids import (
     begins_event_stream,
     begins_session,
@@ -44,7 +51,7 @@ from meshlb.core.protocols.proxy_protocol import (
 )
 from meshlb.core.upstream.balancing import FindPlace, first_place
 from meshlb.counters import ProxyCounters
-from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
+from meshlb.errors import NoQuorumError, UpstreamError
 from meshlb.logs.throttle import LogThrottle
 from meshlb.model import BackendName, PoolName
 from meshlb.net import own_time
@@ -74,9 +81,6 @@ from meshlb.upstream.outcome import UNUSED, BackendVerdict, VisitOutcome
 from meshlb.upstream.queueing import QueuedRequest
 from meshlb.upstream.session_meter import SampleQueue, SessionMeter
 from meshlb.upstream.waits import Wait, Waits
-
-ATTEMPTS_MAX = 4
-"""How many backends are tried for one request, which limits its cost when all of them fail."""
 
 ENDPOINT_S_MAX = 2.0
 """The time-out for one of several addresses; a lost packet has been sent again by then."""
@@ -344,15 +348,25 @@ class Connector:
         if expected is not None:
             expected.leave()
         try:
-            if isinstance(outcome, NoQuorumError):
-                decision.proposal, decision.refusal = None, str(outcome)
-            else:
-                self._chooser.apply_pin(decision, outcome, self._table_now())
-                if decision.backend is None:
-                    self._chooser.redirect(decision, ())
+            self._apply(decision, outcome, ())
             claimant.claimed()
         except Exception:
             end_failed(claimant)
+
+    def _apply(
+        self,
+        decision: Decision[Backend],
+        outcome: Pin | NoQuorumError,
+        failed: Collection[BackendName],
+    ) -> None:
+        """Apply the outcome of a claim; see `claim_soon`."""
+        if isinstance(outcome, NoQuorumError):
+            decision.proposal = None
+            decision.refusal = str(outcome)
+            return
+        self._chooser.apply_pin(decision, outcome, self._table_now())
+        if decision.backend is None:
+            self._chooser.redirect(decision, failed)
 
     def join_queue(
         self,
@@ -493,7 +507,7 @@ class Connector:
 
     async def obtain(
         self,
-        decision: Decision[Backend],
+        dispatch: Dispatch[Any, Backend],
         *,
         fresh: bool,
         client: ClientKey = None,
@@ -504,11 +518,10 @@ class Connector:
         on_failed: Callable[[Backend], None] = lambda _: None,
         waits: Waits | None = None,
         host: str = "",
-    ) -> Upstream:
-        """Return a connection to the backend of `decision`, or to the one that it moves to.
+    ) -> Upstream | None:
+        """Carry out the steps of `dispatch` in this pool, until the client has a connection.
 
         Args:
-            decision: updated in place with the backend, pin and cookie that were agreed on.
             fresh: whether to open a new connection even if there is an idle one.
             client: whose HTTP/2 connections the request may share.
             upgrades: whether the request asks for another protocol, so that it has to use HTTP/1.1.
@@ -519,78 +532,85 @@ class Connector:
             waits: records how long the request waits, and for what.
             host: the server name, if the connector `names_hosts`; empty: that of the pool.
 
-        Raises:
-            UpstreamError: status 503 if no backend is left to try, if this node has run out of
-                descriptors, if it may not begin a session (`mode = "strict"`), or if the key is
-                shared; else that of the last failure.
+        Returns:
+            None if the client has left the pool; `dispatch.step` then says what follows.
         """
-        try:
-            wish = _Requirements(
-                fresh,
-                client,
-                upgrades,
-                ends,
-                turn,
-                waits or Waits(),
-                is_free=False,
-                roams=False,
-                host=host,
-            )
-            return await self._obtain(decision, wish, waited_s, on_failed)
-        except ServerNameError as error:
-            raise UpstreamError(502, str(error), outcome=Reason.HOST_UNKNOWN) from error
-        finally:
-            self._reactor.catch_up()
-
-    async def _obtain(
-        self,
-        decision: Decision[Backend],
-        wish: "_Requirements",
-        waited_s: float,
-        on_failed: Callable[[Backend], None],
-    ) -> Upstream:
-        failed: dict[BackendName, UpstreamError] = {}
+        waits = waits or Waits()
+        wish = _Requirements(fresh, client, upgrades, ends, turn, waits, host)
         # The first attempt got half of the time-out. Any longer wait was this node's own delay.
         timeout_s = max(self._connect_timeout_s - waited_s, self._connect_timeout_s / 2)
-        for attempt in range(ATTEMPTS_MAX):
-            if decision.proposal is not None:
-                wish.waits.change_to(Wait.PIN, trio.current_time())
-                try:
-                    await self._claim(decision, failed)
-                except NoQuorumError as error:
-                    raise UpstreamError(503, str(error), outcome=Reason.NO_QUORUM) from error
-            backend = decision.backend
-            if backend is None:
-                break
-            if isinstance(backend, UnknownBackend):
-                wish.waits.change_to(Wait.PIN, trio.current_time())
-                await self.identify(decision, backend)
-                continue
-            is_free = _is_free(decision)
-            roams = is_free and attempt < ATTEMPTS_MAX - 1  # The last attempt stays in its queue.
-            wish = replace(wish, is_free=is_free or bool(failed), roams=roams)
-            try:
-                if backend.endpoints:
-                    return await self._reach_endpoint(decision, wish, timeout_s, failed)
-                return await self._reach_patiently(
-                    backend,
-                    wish,
-                    timeout_s,
-                    has_other=self._chooser.has_alternative(backend, failed),
+        try:
+            while dispatch.has_pool:
+                backend = dispatch.decision.backend
+                if dispatch.step is CLAIM:
+                    waits.change_to(Wait.PIN, trio.current_time())
+                    await self._claim(dispatch.decision, dispatch.failed)
+                    dispatch.resume()
+                elif isinstance(backend, UnknownBackend):
+                    waits.change_to(Wait.PIN, trio.current_time())
+                    await self.identify(dispatch.decision, backend)
+                    dispatch.resume()
+                elif upstream := await self._attempt(dispatch, wish, timeout_s, on_failed):
+                    return upstream
+                elif dispatch.failed:
+                    timeout_s = self._connect_timeout_s
+        finally:
+            self._reactor.catch_up()
+        return None
+
+    async def obtain_in(self, pool: Any, decision: Decision[Backend], **options: Any) -> Upstream:
+        """Do as `obtain` for a client without a dispatch, and raise its error."""
+        dispatch: Dispatch[Any, Backend] = Dispatch(HTTP_REQUEST)
+        dispatch.follow(pool, decision)
+        if (upstream := await self.obtain(dispatch, **options)) is None:
+            raise dispatch.error
+        return upstream
+
+    async def _attempt(
+        self,
+        dispatch: Dispatch[Any, Backend],
+        wish: "_Requirements",
+        timeout_s: float,
+        on_failed: Callable[[Backend], None],
+    ) -> Upstream | None:
+        """Queue and connect at one backend, and report the result to `dispatch`."""
+        decision = dispatch.decision
+        backend = decision.backend
+        assert backend is not None
+        is_free = _is_free(decision)
+        roams = is_free and not dispatch.is_last_attempt  # The last attempt stays in its queue.
+        wish = replace(wish, is_free=is_free or bool(dispatch.failed), roams=roams)
+        try:
+            if backend.endpoints:
+                upstream = await self._reach_endpoint(decision, wish, timeout_s, dispatch.failed)
+            else:
+                has_other = self._chooser.has_alternative(backend, dispatch.failed)
+                upstream = await self._reach_patiently(
+                    backend, wish, timeout_s, has_other=has_other
                 )
-            except _ElsewhereError:
-                self._chooser.redirect(decision, failed)
-            except UpstreamError as error:
-                if error.status == 503:
-                    raise  # This node is out of descriptors or memory, whichever backend it tries.
-                if backend.is_retired and self._chooser.is_replaced:
-                    raise  # A reload has happened meanwhile, which may have changed its address.
-                failed[backend.name] = error
-                timeout_s = self._connect_timeout_s
+        except _ElsewhereError:
+            dispatch.turned_away()
+        except ServerNameError as error:
+            dispatch.fail(UpstreamError(502, str(error), outcome=Reason.HOST_UNKNOWN))
+        except UpstreamError as error:
+            if dispatch.unreachable(backend, error):
                 on_failed(backend)
                 self._counters.redispatches += 1
-                self._chooser.redirect(decision, failed)
-        raise _final_error(decision, failed)
+        else:
+            return self._keep_if_wanted(upstream, dispatch)
+        return None
+
+    def _keep_if_wanted(
+        self, upstream: Upstream, dispatch: Dispatch[Any, Backend]
+    ) -> Upstream | None:
+        """Return `upstream` if the client still belongs there; else close it, also after a bug."""
+        is_wanted = False
+        try:
+            is_wanted = dispatch.recheck(upstream.backend, self._table_now())
+        finally:
+            if not is_wanted:
+                release(upstream, UNUSED, reusable=False)
+        return upstream if is_wanted else None
 
     async def identify(self, decision: Decision[Backend], unknown: UnknownBackend) -> None:
         """Wait until this node knows the backend `unknown`, and direct `decision` to it.
@@ -617,33 +637,20 @@ class Connector:
         elif isinstance(decision.backend, UnknownBackend):
             self._chooser.without_pin(decision, {unknown.name})
 
-    async def _claim(
-        self, decision: Decision[Backend], failed: Mapping[BackendName, UpstreamError]
-    ) -> None:
-        """Claim a pin; if its backend has already failed for this request, propose another one."""
+    async def _claim(self, decision: Decision[Backend], failed: Collection[BackendName]) -> None:
+        """Do as `claim_soon`, in a task; a second proposal avoids the `failed` backends."""
         proposal = decision.proposal
         assert proposal is not None
         expected = self._expect(proposal) if self._counts_claims else None
+        outcome: Pin | NoQuorumError
         try:
-            pin = await self._table.claim(proposal)
+            outcome = await self._table.claim(proposal)
+        except NoQuorumError as error:
+            outcome = error
         finally:
             if expected is not None:
                 expected.leave()
-        self._chooser.apply_pin(decision, pin, self._table_now())
-        if decision.backend is not None and decision.backend.name not in failed:
-            return
-        # The agreed backend cannot be used from this node: propose to move the pin. If the cluster
-        # keeps the pin (a minority may not move any), another backend serves this request.
-        self._chooser.redirect(decision, failed)
-        again = decision.proposal
-        if again is None:
-            return
-        pin = await self._table.claim(again)
-        self._chooser.apply_pin(decision, pin, self._table_now())
-        if decision.backend is None and self._chooser.is_replaced:
-            return  # The request starts over with the pool's successor.
-        if decision.backend is None or decision.backend.name in failed:
-            self._chooser.without_pin(decision, failed)
+        self._apply(decision, outcome, failed)
 
     async def _reach_endpoint(
         self,
@@ -819,28 +826,16 @@ class _Requirements:
     ends: AddressPair | None
     turn: QueuedRequest | None
     waits: Waits
-    is_free: bool
-    """Whether the request may go to any backend: it has no session yet, or its backend failed."""
-    roams: bool
-    """Whether another backend will do as well if the first one has no room."""
     host: str
+    is_free: bool = False
+    """Whether the request may go to any backend: it has no session yet, or its backend failed."""
+    roams: bool = False
+    """Whether another backend will do as well if the first one has no room."""
 
 
 def _is_free(decision: Decision[Backend]) -> bool:
     """Return whether the request may go to any backend, because none knows its session yet."""
     return decision.minted or decision.rule is None
-
-
-def _final_error(
-    decision: Decision[Backend], failed: Mapping[BackendName, UpstreamError]
-) -> UpstreamError:
-    """Return the error of a request that has no backend left to try."""
-    if failed:
-        *_, last = failed.values()
-        return SharedKeyError(str(last), outcome=last.outcome) if decision.is_shared else last
-    if decision.is_shared and decision.pin is not None:
-        return SharedKeyError(f"{decision.pin.backend} has this shared key, and cannot be used")
-    return UpstreamError(503, "no backend is available", outcome=Reason.NO_BACKEND)
 
 
 def _announcement(version: ProxyVersion, ends: AddressPair | None) -> bytes:

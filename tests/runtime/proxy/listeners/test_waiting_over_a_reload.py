@@ -9,7 +9,7 @@ import math
 
 import pytest
 
-from meshlb.proxy.listeners.tcp import RELOADS_MAX
+from meshlb.core.affinity.dispatch import RELOADS_MAX
 from tests.runtime.proxy.listeners.waiting_clients import ONE_AT_A_TIME, ROOMS, SESSIONS, staged
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.patience import NEVER_S

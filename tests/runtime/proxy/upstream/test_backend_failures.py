@@ -6,8 +6,11 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
+from meshlb.core.affinity.dispatch import (
+    ATTEMPTS_MAX,
+)
 from meshlb.model import BackendState
-from meshlb.upstream.connections.connector import ATTEMPTS_MAX, ENDPOINT_S_MAX
+from meshlb.upstream.connections.connector import ENDPOINT_S_MAX
 from tests.runtime.proxy.messages import chunked, get, head, ok, ok_chunked, post, post_chunked
 from tests.runtime.proxy.rig import Rig, eventually, reused, running, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE, BY_HEADER, KEYED
