@@ -7,10 +7,13 @@ from collections.abc import Collection
 
 from meshlb.core.affinity.dispatch import (
     CurrentRoute,
+    Dispatch,
 )
 from meshlb.core.affinity.split import Split
+from meshlb.errors import UpstreamError
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.backend_search import confirm_pool
+from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
 
@@ -46,15 +49,17 @@ async def agreed_pool(
     context: ListenerContext,
     target: Pool | Split[Pool],
     client: bytes,
-    failed: Collection[Pool] = (),
-) -> Pool:
-    """Agree with the cluster on a pool for `client`; `failed` lists the unreachable ones.
-
-    Raises:
-        UpstreamError: this node may not begin a session.
-    """
+    dispatch: Dispatch[Pool, Backend],
+) -> Pool | None:
+    """Agree with the cluster on a pool for `client`; None: `dispatch.step` says what follows."""
     if isinstance(target, Pool):
-        return target
+        return target if dispatch.recheck() else None
     table = context.table
+    failed = dispatch.failed_pools
     choice = await table.decide(lambda: target.choose(None, client, table.now(), failed=failed))
-    return await confirm_pool(context, target, choice, failed)
+    try:
+        pool = await confirm_pool(context, target, choice, failed)
+    except UpstreamError as error:
+        dispatch.fail(error)
+        return None
+    return pool if dispatch.recheck() else None

@@ -21,7 +21,7 @@ from meshlb.core.affinity.dispatch import (
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.core.protocols.proxy_protocol import AddressPair
-from meshlb.errors import Cause, UpstreamError
+from meshlb.errors import Cause
 from meshlb.net.containment import end_failed, run_for
 from meshlb.net.scheduler import Stage
 from meshlb.net.stream import ReactorStream, SocketChannel
@@ -245,14 +245,8 @@ class TcpClient(ReactorStream):
         return route_to(self._current_target(), earlier=self._target)
 
     async def _choose(self, dispatch: Dispatch[Pool, Backend]) -> None:
-        try:
-            pool = await agreed_pool(
-                self._context, self._target, self._client, dispatch.failed_pools
-            )
-        except UpstreamError as error:
-            dispatch.fail(error)
-            return
-        if dispatch.recheck():
+        pool = await agreed_pool(self._context, self._target, self._client, dispatch)
+        if pool is not None:
             self._pool = pool
             self._failed.clear()
             self._waited_s = 0.0

@@ -11,6 +11,8 @@ A flow has its own socket to the backend, and is in one of these states:
     held      the backend may be restarting; the socket stays, and datagrams are buffered
               → open (it is back), deciding (it is not), closed
 
+A flow that has to wait, or whose backend fails, carries out the steps of a `Dispatch`.
+
 In a compiled node, an open flow goes to the C code after its claim or its next datagram; see
 `udp_plan`.
 
@@ -24,7 +26,7 @@ were on their way with the refused one, are lost.
 import errno
 import math
 import socket
-from collections.abc import Container
+from collections.abc import Collection, Container
 from copy import copy
 from typing import Any, NamedTuple, Protocol
 
@@ -32,6 +34,14 @@ import trio
 
 from meshlb.config.schema.listener import TimeoutSettings
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.dispatch import (
+    CLAIM,
+    CONNECT,
+    REFUSE,
+    UDP_FLOW,
+    CurrentRoute,
+    Dispatch,
+)
 from meshlb.core.affinity.split import Split
 from meshlb.core.monitoring.connection_line import ConnectionLine, EndedBy
 from meshlb.counters import AT_LISTENER, ListenerCounters, ProxyCounters
@@ -49,7 +59,7 @@ from meshlb.outcomes import SILENT_S, WAITED_S, Reason
 from meshlb.proxy.admission.client_guards import Guards
 from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
-from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once
+from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
 from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
@@ -74,9 +84,6 @@ KEPT_BYTES_MAX = 4_096
 
 DNS, RADIUS and usual log lines fit. Larger ones would cost too much memory, and are lost.
 """
-
-CLAIMS_MAX = 2
-"""The most claims that a flow makes before it uses a backend without agreement, or gives up."""
 
 SERVED_EVERY_S = 0.1
 """A flow with replies is counted as served at most this often, which keeps a busy one fast."""
@@ -191,15 +198,13 @@ class UdpFlow:
         "_asked_at",
         "_backend",
         "_began_at",
-        "_claims",
         "_client",
         "_counted_bytes",
         "_deciding",
         "_decision",
+        "_dispatch",
         "_due_at",
-        "_failed",
         "_failed_endpoints",
-        "_failed_pools",
         "_is_held",
         "_latest",
         "_listener",
@@ -212,6 +217,7 @@ class UdpFlow:
         "_sent_bytes",
         "_served_at",
         "_sock",
+        "_target",
         "_tick",
         "_waiting",
         "closed",
@@ -241,16 +247,15 @@ class UdpFlow:
         self._place = AT_LISTENER
         self._asked_at = 0.0  # When the oldest unanswered datagram came; 0: there is none.
         self._served_at = -math.inf
-        self._failed: set[BackendName] = set()
+        self._dispatch: Dispatch[Pool, Backend] | None = None
         self._failed_endpoints: list[Backend] = []
-        self._claims = 0
         self._scope: trio.CancelScope | None = None
         self._sock: socket.socket | None = None
         self._waiting: list[bytearray] = []
         self._latest: bytearray | None = None
         self._is_held = False
         self._pool: Pool | None = None
-        self._failed_pools: tuple[Pool, ...] = ()
+        self._target = listener.pools.target
         self._received = self._received_bytes = self._sent = self._sent_bytes = 0
         self._counted_bytes = (0, 0)
         self.closed = False
@@ -271,8 +276,7 @@ class UdpFlow:
             self._leave_backend()
         self._forward(datagram)
         if choice is not None:
-            self._deciding, (self._pool, self._decision) = True, choice
-            self._follow_decision()
+            self._follow(*choice)
         elif self._sock is None and not self._deciding:
             self._decide()
 
@@ -340,43 +344,79 @@ class UdpFlow:
 
     # Choosing a backend
 
-    def _decide(self, failed_pools: tuple[Pool, ...] = ()) -> None:
-        context, target = self._listener.context, self._listener.pools.target
-        context.reactor.catch_up()
+    def _decide(self) -> None:
         self._forget_failures()
-        self._deciding, self._failed_pools = True, failed_pools
-        if (pool := pool_at_once(context, target, self._client, failed_pools)) is None:
-            context.nursery.start_soon(run_for, self, self._agree_on_pool)
+        self._choose()
+
+    def _forget_failures(self) -> None:
+        self._dispatch = None
+        self._failed_endpoints.clear()
+
+    def _ensure_dispatch(self) -> Dispatch[Pool, Backend]:
+        if self._dispatch is None:
+            self._dispatch = Dispatch(UDP_FLOW, self._current_route)
+        return self._dispatch
+
+    def _current_route(self) -> CurrentRoute[Pool]:
+        return route_to(self._listener.pools.target, earlier=self._target)
+
+    def _take_step(self, dispatch: Dispatch[Pool, Backend]) -> None:
+        if dispatch.step is CLAIM:
+            dispatch.pool.connector.claim_soon(self._decision, self)
+        elif dispatch.step is CONNECT:
+            self._connect()
+        elif dispatch.step is REFUSE:
+            self._give_up(dispatch.error.outcome)
+        else:
+            self._failed_endpoints.clear()
+            self._choose(dispatch.failed_pools)
+
+    def _choose(self, failed_pools: tuple[Pool, ...] = ()) -> None:
+        context = self._listener.context
+        context.reactor.catch_up()
+        self._deciding = True
+        pool = pool_at_once(context, self._listener.pools.target, self._client, failed_pools)
+        if pool is None:
+            context.nursery.start_soon(run_for, self, self._agree_on_pool, self._ensure_dispatch())
         else:
             self._route(pool)
 
-    def _forget_failures(self) -> None:
-        self._claims, self._failed_pools = 0, ()
-        self._failed.clear()
-        self._failed_endpoints.clear()
-
-    async def _agree_on_pool(self) -> None:
-        context, target = self._listener.context, self._listener.pools.target
-        try:
-            with trio.CancelScope() as self._scope:
-                pool = await agreed_pool(context, target, self._client, self._failed_pools)
-                if self.closed:
-                    return
-                if target is self._listener.pools.target:
-                    self._route(pool)
-                else:  # A reload has replaced the split.
-                    self._decide()
-        except UpstreamError as error:
-            self._give_up(error.outcome)
+    async def _agree_on_pool(self, dispatch: Dispatch[Pool, Backend]) -> None:
+        self._target = self._listener.pools.target
+        with trio.CancelScope() as self._scope:
+            pool = await agreed_pool(self._listener.context, self._target, self._client, dispatch)
+            if self.closed:
+                return
+            if pool is None:
+                self._take_step(dispatch)
+            else:
+                self._route(pool)
 
     def _route(self, pool: Pool) -> None:
-        earlier, self._pool = self._pool, pool
-        self._decision = pool.chooser.route(None, self._client, self._listener.context.table_now)
-        if self._decision.pin is not None:
+        decision = pool.chooser.route(None, self._client, self._listener.context.table_now)
+        if decision.pin is not None:
             self._listener.counters.pins_hit += 1
-        if earlier is None or earlier.name != pool.name:  # A flow that moves is not another one.
-            pool.connector.meter.count(self._decision)
-        self._follow_decision()
+        if self._pool is None or self._pool.name != pool.name:  # A flow that moves is not new.
+            pool.connector.meter.count(decision)
+        self._follow(pool, decision)
+
+    def _follow(self, pool: Pool, decision: Decision[Backend]) -> None:
+        self._deciding = True
+        self._pool = pool
+        self._decision = decision
+        if decision.backend is not None and self._dispatch is None:
+            self._connect()
+        else:
+            self._take_step(self._dispatch_in(pool))
+
+    def _dispatch_in(self, pool: Pool) -> Dispatch[Pool, Backend]:
+        """Return the dispatch, which follows the flow's decision in `pool`."""
+        dispatch = self._ensure_dispatch()
+        if dispatch.has_pool:
+            dispatch.pool = pool  # A reload may have replaced it while the flow was open.
+        else:
+            dispatch.follow(pool, self._decision)
+        return dispatch
 
     @property
     def _current_pool(self) -> Pool:
@@ -388,7 +428,7 @@ class UdpFlow:
         """Continue with the backend on which the cluster has agreed."""
         if self.closed:
             return
-        self._continue_after_wait()
+        self._resume(self._ensure_dispatch())
         listener, reactor, pool = self._listener, self._listener.reactor, self._current_pool
         if self._backend is not None and reactor.fast_path is not None:
             if pool is listener.pools.target:
@@ -396,46 +436,13 @@ class UdpFlow:
             # If the claim was answered at once, its caller still uses this object.
             reactor.call_after_batch(lambda: reactor.in_turns([self], UdpFlow.leave_to_c))
 
-    def _continue_after_wait(self) -> None:
-        if self._decision.backend is None and self._pool is not self._current_pool:
-            self._decide()  # A reload may have given the backend a new address.
-        else:
-            self._follow_decision()
+    def _resume(self, dispatch: Dispatch[Pool, Backend]) -> None:
+        dispatch.resume()
+        self._take_step(dispatch)
 
-    def _follow_decision(self) -> None:
-        decision, pool = self._decision, self._current_pool
-        if decision.proposal is not None and self._claims >= CLAIMS_MAX:
-            pool.chooser.without_pin(decision, self._failed)
-        backend = decision.backend
-        if decision.proposal is not None:
-            self._claims += 1
-            pool.connector.claim_soon(decision, self)
-        elif decision.refusal:
-            self._give_up(Reason.NO_QUORUM)
-        elif backend is None:
-            self._try_other_pool(pool)
-        elif backend.name in self._failed:
-            # The cluster insists on the backend that has just failed here.
-            pool.chooser.redirect(decision, self._failed)
-            self._follow_decision()
-        elif is_ip(backend.address.host):
-            try:
-                self._open(backend, self._listener.ports.open(backend.address))
-            except UpstreamError as error:
-                self._give_up(error.outcome)
-        else:
-            self._listener.context.nursery.start_soon(run_for, self, self._connect, backend)
-
-    def _try_other_pool(self, pool: Pool) -> None:
-        """Leave `pool`, which has no backend left, if the listener has another one."""
-        pools, failed = self._listener.pools, (*self._failed_pools, pool)
-        has_other = pool.name not in pools.every or (
-            isinstance(pools.target, Split) and pools.target.open_pools(failed)
-        )
-        if has_other and pool not in self._failed_pools:
-            self._decide(failed)
-        else:
-            self._give_up(Reason.NO_BACKEND)
+    @property
+    def _failed(self) -> Collection[BackendName]:
+        return () if self._dispatch is None else self._dispatch.failed
 
     def _give_up(self, reason: Reason) -> None:
         """Drop the buffered datagrams, because no backend is available."""
@@ -447,13 +454,25 @@ class UdpFlow:
             self._count(reason)
             self.close(EndedBy.NODE, reason)
 
-    async def _connect(self, backend: Backend) -> None:
+    def _connect(self) -> None:
+        backend = self._decision.backend
+        assert backend is not None
+        if is_ip(backend.address.host):
+            try:
+                self._open(backend, self._listener.ports.open(backend.address))
+            except UpstreamError as error:
+                self._give_up(error.outcome)
+        else:
+            self._listener.context.nursery.start_soon(run_for, self, self._look_up, backend)
+
+    async def _look_up(self, backend: Backend) -> None:
         try:
             with trio.CancelScope() as self._scope:
                 if isinstance(backend, UnknownBackend):
-                    await self._current_pool.connector.identify(self._decision, backend)
+                    dispatch = self._dispatch_in(self._current_pool)
+                    await dispatch.pool.connector.identify(self._decision, backend)
                     if not self.closed:
-                        self._continue_after_wait()
+                        self._resume(dispatch)
                     return
                 try:
                     if backend.endpoints:
@@ -547,11 +566,12 @@ class UdpFlow:
         if backend.whole is not backend:
             self._failed_endpoints.append(backend)
             if best_endpoints(backend.whole, self._failed_endpoints):
-                self._follow_decision()
+                self._connect()
                 return
-        self._failed.add(backend.name)
-        self._current_pool.chooser.redirect(self._decision, self._failed)
-        self._follow_decision()
+        dispatch = self._dispatch_in(self._current_pool)
+        error = UpstreamError(502, "the port is unreachable", outcome=Reason.PORT_UNREACHABLE)
+        dispatch.unreachable(backend, error)
+        self._take_step(dispatch)
 
     def _leave_backend(self, outcome: VisitOutcome = UNUSED) -> None:
         with Contained("connections"):
@@ -658,7 +678,11 @@ class UdpFlow:
         fast_path = listener.reactor.fast_path
         if fast_path is None or sock is None or backend is None or self._is_held:
             return
-        if self._failed or self._failed_endpoints or self._failed_pools:
+        if (
+            self._failed
+            or self._failed_endpoints
+            or (self._dispatch and self._dispatch.failed_pools)
+        ):
             return
         # Scheduled work, such as a recheck of access rules, may still refer to this object.
         if listener.clients.draining or not listener.reactor.scheduler.is_idle:
@@ -781,6 +805,7 @@ class UdpFlow:
 
     def _end(self) -> None:
         self.closed = True
+        self._dispatch = None  # It refers to this flow.
         self._listener.reactor.deadlines.forget(self, self._tick)
         self._leave_backend()
         if self._waiting:
