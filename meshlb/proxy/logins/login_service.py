@@ -20,6 +20,10 @@ import trio
 from meshlb.bounded import empty_if_over
 from meshlb.config.schema import AuthSettings
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.dispatch import (
+    LOGIN_CHECK,
+    Dispatch,
+)
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.fields import field_value, filter_fields, hyphenated, without_fields
 from meshlb.core.protocols.http.forwarded import with_client_address
@@ -29,7 +33,6 @@ from meshlb.core.protocols.http.request import RequestHead, is_host
 from meshlb.core.protocols.http.response import ResponseHead
 from meshlb.errors import UpstreamError
 from meshlb.net import own_time
-from meshlb.outcomes import Reason
 from meshlb.proxy.logins.route_login import LoginDecision, LoginRequest, Proof, RouteLogin
 from meshlb.proxy.rewriting.headers import HeaderEdits
 from meshlb.upstream.backend import Backend
@@ -275,15 +278,13 @@ async def _ask(
 async def _connect(
     pool: Pool, login: LoginRequest, decision: Decision[Backend], *, fresh: bool
 ) -> Upstream:
-    """Connect to the service; use a stand-in if a reload has changed the pinned backend."""
+    """Connect to the service, or raise `UpstreamError`."""
+    dispatch: Dispatch[Pool, Backend] = Dispatch(LOGIN_CHECK)
+    dispatch.follow(pool, decision)
     ends = pool.connector.ends_of(login.fd, login.ends)
-    try:
-        return await pool.connector.obtain_in(pool, decision, fresh=fresh, ends=ends)
-    except UpstreamError as error:
-        if not (pool.chooser.is_replaced and error.outcome is Reason.NO_BACKEND):
-            raise
-    pool.chooser.without_pin(decision, ())
-    return await pool.connector.obtain_in(pool, decision, fresh=fresh, ends=ends)
+    if (upstream := await pool.connector.obtain(dispatch, fresh=fresh, ends=ends)) is None:
+        raise dispatch.error
+    return upstream
 
 
 class AuthRequest(ResponseReceiver):
