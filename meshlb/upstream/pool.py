@@ -440,11 +440,6 @@ class Pool:
         return None
 
 
-def any_replaced(pools: Iterable[Pool]) -> bool:
-    """Return whether a reload has replaced one of `pools`, even if its settings are the same."""
-    return any(pool.chooser.is_replaced for pool in pools)
-
-
 def pools_among(pools: Mapping[PoolName, Pool], among: Among) -> Collection[Pool]:
     """Return those of `pools` that may have changed."""
     return pools.values() if among is None else [pools[name] for name in among if name in pools]

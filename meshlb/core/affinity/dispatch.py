@@ -111,6 +111,14 @@ class CurrentRoute(Generic[P]):
     has_changed: bool
     """Whether the client has been following another route, or other objects for its pools."""
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a reload has replaced its pools, which only a removed listener keeps.
+
+        They may lack the new backend of a room, and would then move the room back.
+        """
+        return any(pool.chooser.is_replaced for pool in self.pools)
+
 
 class Dispatch(Generic[P, B]):
     """The way of one client to its backend.
@@ -275,9 +283,7 @@ class Dispatch(Generic[P, B]):
     def _choose_again(self, step: DispatchStep, failed_pools: tuple[P, ...]) -> None:
         assert self._find_route is not None
         is_room = self.has_pool and self.decision.is_shared
-        if is_room and any(pool.chooser.is_replaced for pool in self._find_route().pools):
-            # A removed listener keeps its old pools. They may lack the room's new backend, and
-            # would then move the room back.
+        if is_room and self._find_route().is_outdated:
             self.step = REFUSE
             return
         self.step = step

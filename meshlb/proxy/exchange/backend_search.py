@@ -9,6 +9,9 @@ from dataclasses import replace
 from functools import partial
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.dispatch import (
+    Dispatch,
+)
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import NO_BACKEND, Proposal
@@ -25,7 +28,7 @@ from meshlb.proxy.exchange.request_state import (
     AWAITING_PIN,
 )
 from meshlb.upstream.backend import Backend
-from meshlb.upstream.pool import Pool, any_replaced
+from meshlb.upstream.pool import Pool
 from meshlb.upstream.waits import Wait
 
 
@@ -53,7 +56,8 @@ class BackendSearch:
 
     def _choose_version(self, split: Split[Pool]) -> tuple[Pool, Proposal | None]:
         near = None if self._exchange.kept is None else self._exchange.kept.pool_among(split.pools)
-        now, failed = self._context.table_now, self._state.failed_pools
+        now = self._context.table_now
+        failed = () if self._state.dispatch is None else self._state.dispatch.failed_pools
         return split.choose(self._request, self._client, now, near=near, failed=failed)
 
     async def _ask_version(
@@ -62,51 +66,34 @@ class BackendSearch:
         choice: tuple[Pool, Proposal | None] | None,
     ) -> None:
         """Agree with the cluster on the pool; if `choice` is None, first look up the session."""
-        context, table = self._context, self._context.table
-        if choice is None:
-            inquiry = await table.decide(partial(split.inquiry, self._request, context.table_now))
-            if inquiry is not None:
-                await split.pools[0].connector.inquire(inquiry)
-            if any_replaced(split.pools) and self._starts_over():
-                return
-            choice = await table.decide(partial(self._choose_version, split))
-        try:
-            pool = await confirm_pool(context, split, choice, self._state.failed_pools)
-        except UpstreamError as error:
-            if not self._exchange.closed:
-                self._state.log_failure(error)
-                self._exchange.refuse(503)
-            return
+        dispatch = self._state.ensure_dispatch()
+        choice = choice or await self._choose_after_inquiry(split, dispatch)
+        pool = (
+            None if choice is None else await confirm_pool(self._context, split, choice, dispatch)
+        )
         if self._exchange.closed:
             return
-        if not ((pool.has_rooms or any_replaced(split.pools)) and self._starts_over()):
+        if pool is None:
+            self._exchange.leave_pool(dispatch, self._request)
+        else:
             self._use_version(pool)
 
-    def _starts_over(self) -> bool:
-        """Route the request again if a reload has changed its route; return whether it has."""
-        if self._exchange.closed or not self._state.is_rerouted(self._request):
-            return False
+    async def _choose_after_inquiry(
+        self, split: Split[Pool], dispatch: Dispatch[Pool, Backend]
+    ) -> tuple[Pool, Proposal | None] | None:
+        table = self._context.table
+        inquiry = await table.decide(partial(split.inquiry, self._request, self._context.table_now))
+        if inquiry is not None:
+            await split.pools[0].connector.inquire(inquiry)
         self._context.reactor.catch_up()
-        self._exchange.start_over(self._request)
-        return True
+        if not dispatch.recheck():
+            return None
+        return await table.decide(partial(self._choose_version, split))
 
     def _use_version(self, pool: Pool) -> None:
         """Continue on the route to `pool`, which the split has chosen."""
         self._state.route = self._state.route.versions[pool.connector]
         self.choose_backend(pool, has_inquired=False)
-
-    def leaves_pool(self, split: Split[Pool], error: UpstreamError) -> bool:
-        """If `error` is the pool's failure, record it and return whether `split` has another."""
-        state, pool = self._state, self._state.route.pool
-        if pool is None or pool in state.failed_pools or not has_failed(pool, error):
-            return False
-        has_session = state.decision is not None and state.decision.client_cookie is not None
-        if split.is_fixed and not pool.backends and not has_session:
-            return False
-        state.failed_pools += (pool,)
-        if state.decision is not None and state.decision.has_left_pool:
-            return True  # The room's new pool keeps it even with a weight of 0.
-        return bool(split.open_pools(state.failed_pools))
 
     # The backend
 
@@ -170,8 +157,11 @@ class BackendSearch:
         decision = self._state.decision
         if self._exchange.closed or decision is None:
             return
-        if not (decision.is_shared and self._starts_over()):
+        dispatch = self._state.dispatch_for(decision)
+        if dispatch.has_pool:
             find_connection(self._exchange, decision, self._request)
+        else:
+            self._exchange.leave_pool(dispatch, self._request)
 
     def abort(self) -> None:
         """End the exchange after an internal error."""
@@ -182,9 +172,24 @@ async def confirm_pool(
     context: ListenerContext,
     split: Split[Pool],
     choice: tuple[Pool, Proposal | None],
+    dispatch: Dispatch[Pool, Backend],
+) -> Pool | None:
+    """Return the pool on which the cluster agrees; None: `dispatch.step` says what follows."""
+    try:
+        pool = await _claim_pool(context, split, choice, dispatch.failed_pools)
+    except UpstreamError as error:
+        dispatch.fail(error)
+        return None
+    return pool if dispatch.recheck() else None
+
+
+async def _claim_pool(
+    context: ListenerContext,
+    split: Split[Pool],
+    choice: tuple[Pool, Proposal | None],
     failed: Collection[Pool],
 ) -> Pool:
-    """Return the pool on which the cluster agrees, after `split` has made its `choice`.
+    """Claim the `choice` of `split`, and return the pool that results.
 
     Raises:
         UpstreamError: this node may not begin a session, or cannot use the pool of a shared key.
@@ -206,9 +211,3 @@ async def confirm_pool(
     if proposal.is_shared and pool.name != (pool_named_by(pin.backend) or pin.pool):
         raise SharedKeyError("the pool of this shared key cannot be used")
     return pool
-
-
-def has_failed(pool: Pool, error: UpstreamError) -> bool:
-    """Return whether `error` is a failure of `pool`, and not of a full queue or of this node."""
-    is_unreached = error.status != 503 or isinstance(error, SharedKeyError)
-    return is_unreached or not any(each.takes_pinned for each in pool.backends.values())

@@ -10,9 +10,12 @@ from typing import Protocol
 import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.dispatch import (
+    Dispatch,
+)
 from meshlb.core.protocols.http.framing import NONE
 from meshlb.core.protocols.http.request import RequestHead
-from meshlb.errors import SharedKeyError, UpstreamError
+from meshlb.errors import UpstreamError
 from meshlb.outcomes import Reason
 from meshlb.proxy.exchange.begun_in_c import BegunExchange
 from meshlb.proxy.exchange.interface import RunningExchange
@@ -31,6 +34,7 @@ from meshlb.upstream.connections.reuse import (
     take_named,
 )
 from meshlb.upstream.outcome import UNUSED
+from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import ELSEWHERE, ROOM, QueuedRequest
 from meshlb.upstream.waits import Wait
 
@@ -42,13 +46,11 @@ class ConnectingExchange(RunningExchange, Protocol):
 
     def await_pin(self, request: RequestHead, *, has_inquired: bool = False) -> None: ...
 
-    def start_over(self, request: RequestHead) -> None: ...
-
     async def may_connect(self) -> bool: ...
 
     def await_response(self, upstream: Upstream, request: RequestHead) -> None: ...
 
-    def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None: ...
+    def leave_pool(self, dispatch: Dispatch[Pool, Backend], request: RequestHead) -> None: ...
 
 
 def find_connection(
@@ -91,7 +93,7 @@ def _client_key(exchange: RunningExchange, request: RequestHead) -> ClientKey:
 
 
 class ConnectionSearch:
-    """Phase 6 of a request (see `exchange`); it ends with `await_response` or `fail_unserved`."""
+    """Phase 6 of a request (see `exchange`); it ends with `await_response` or `leave_pool`."""
 
     __slots__ = ("_context", "_exchange", "_state")
 
@@ -101,12 +103,8 @@ class ConnectionSearch:
     def begin(self, decision: Decision[Backend], request: RequestHead) -> None:
         """Wait for room at the backend if necessary, and then find a connection."""
         backend = decision.backend
-        if backend is None and decision.has_left_pool and decision.proposal is None:
-            self._exchange.fail_unserved(SharedKeyError("the room is in another pool"), request)
-        elif backend is None and decision.proposal is None:
-            reason = decision.refusal or "no backend is available"
-            outcome = Reason.NO_QUORUM if decision.refusal else Reason.NO_BACKEND
-            self._exchange.fail_unserved(UpstreamError(503, reason, outcome=outcome), request)
+        if backend is None and decision.proposal is None:
+            self._exchange.leave_pool(self._state.dispatch_for(decision), request)
         elif backend is None or self._exchange.kept is not None or not backend.is_full:
             self._connect(decision, request, None)
         elif turn := self._state.connector.join_queue(
@@ -117,7 +115,10 @@ class ConnectionSearch:
             self._state.wait_for(Wait.QUEUE)
         else:
             assert backend.capacity is not None
-            self._exchange.fail_unserved(backend.capacity.refusal(has_waited=False), request)
+            dispatch = self._state.dispatch_for(decision)
+            if dispatch.has_pool:
+                dispatch.fail(backend.capacity.refusal(has_waited=False))
+            self._exchange.leave_pool(dispatch, request)
 
     def resume(self, request: RequestHead, begun: BegunExchange) -> None:
         """Continue to wait in the queue of the backend, or for the connection to it."""
@@ -143,26 +144,25 @@ class ConnectionSearch:
         if self._context.reactor.now >= self._state.timeout_at():
             turn.capacity.wake_next()
             self._refuse_as_late(Reason.QUEUE_TIMEOUT)
-        elif decision.is_shared and self._has_moved(decision, request):
+            return
+        if turn.result is ELSEWHERE:
+            state.decision = decision = copy(decision)  # Known sessions may share it.
+        dispatch = state.dispatch_for(decision)
+        if dispatch.has_pool and dispatch.recheck(decision.backend, self._context.table_now):
+            if turn.result is ELSEWHERE:
+                dispatch.turned_away()
+            elif turn.result is not ROOM:
+                dispatch.fail(turn.capacity.refusal(has_waited=True))
+        if not dispatch.has_pool:
             turn.capacity.wake_next()
-            self._exchange.start_over(request)
+            self._exchange.leave_pool(dispatch, request)
         elif turn.result is ROOM:
             self._connect(decision, request, turn)
-        elif turn.result is ELSEWHERE:
-            state.decision = decision = copy(decision)  # Known sessions may share it.
-            state.connector.redirect(decision)
-            if decision.backend is None or decision.backend.is_full:
-                self.connect_in_task(fresh=bool(request.upgrade), turn=turn)  # It limits moves.
-            else:
-                turn.capacity.wake_next()
-                self._connect(decision, request, None)
+        elif decision.backend is None or decision.backend.is_full:
+            self.connect_in_task(fresh=bool(request.upgrade), turn=turn)  # It limits moves.
         else:
-            self._exchange.fail_unserved(turn.capacity.refusal(has_waited=True), request)
-
-    def _has_moved(self, decision: Decision[Backend], request: RequestHead) -> bool:
-        """Return whether a reload has changed the route, or the pin names another backend."""
-        table, now = self._context.table, self._context.table_now
-        return self._state.is_rerouted(request) or decision.has_moved(table, now)
+            turn.capacity.wake_next()
+            self._connect(decision, request, None)
 
     def _connect(
         self, decision: Decision[Backend], request: RequestHead, turn: QueuedRequest | None
@@ -265,28 +265,23 @@ class ConnectionSearch:
         decision, request = state.decision, state.request
         if decision is None or request is None:
             return  # `give_back` has taken the request away.
-        try:
-            upstream = await state.connector.obtain_in(
-                state.route.pool,
-                decision,
-                fresh=fresh,
-                client=_client_key(self._exchange, request),
-                upgrades=bool(request.upgrade),
-                ends=state.connector.ends_of(connection.fd, connection.ends),
-                waited_s=waited_s,
-                turn=turn,
-                on_failed=state.note_unreachable,
-                waits=state.waits,
-                host=state.backend_host(request) if state.connector.names_hosts else "",
-            )
-        except UpstreamError as error:
-            if state.decision is decision and not self._exchange.closed:
-                self._exchange.fail_unserved(error, request)
-            return
+        dispatch = state.dispatch_for(decision)
+        upstream = await state.connector.obtain(
+            dispatch,
+            fresh=fresh,
+            client=_client_key(self._exchange, request),
+            upgrades=bool(request.upgrade),
+            ends=state.connector.ends_of(connection.fd, connection.ends),
+            waited_s=waited_s,
+            turn=turn,
+            on_failed=state.note_unreachable,
+            waits=state.waits,
+            host=state.backend_host(request) if state.connector.names_hosts else "",
+        )
         if state.decision is not decision or self._exchange.closed:
-            release(upstream, UNUSED, reusable=True)
-        elif decision.is_shared and self._has_moved(decision, request):
-            release(upstream, UNUSED, reusable=False)
-            self._exchange.start_over(request)
+            if upstream is not None:
+                release(upstream, UNUSED, reusable=True)
+        elif upstream is None:
+            self._exchange.leave_pool(dispatch, request)
         else:
             self._exchange.await_response(upstream, request)

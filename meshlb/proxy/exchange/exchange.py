@@ -15,7 +15,7 @@ A request begins with `serve`, and a phase ends by calling the method that begin
 as `await_pin`. The object of a phase exists only while a request needs it: one with a known cookie
 goes from 1 to 7 without any. A task is needed only in phases 2 and 3, in 5 for an unknown session
 id or a split's claim, in 6 for a handshake or failure, and for a buffer's file. `timeouts` watches
-all phases.
+all phases. After a wait or a failure before phase 7, a `Dispatch` decides how the request goes on.
 
 An `Exchange` belongs to one client connection, which reuses it for each request. The connection
 owns the client's wire protocol; the exchange only uses the interface `ClientConnection`. The facts
@@ -30,6 +30,11 @@ import trio
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.cookie import without_replacing
+from meshlb.core.affinity.dispatch import (
+    CHOOSE,
+    START_OVER,
+    Dispatch,
+)
 from meshlb.core.affinity.issued_session_ids import has_id_place, rest_of_event_stream, rule_out_id
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.request import RequestHead
@@ -74,7 +79,7 @@ from meshlb.upstream.connections.reuse import (
     release,
 )
 from meshlb.upstream.outcome import FAILED, UNUSED, VisitOutcome
-from meshlb.upstream.pool import Pool, any_replaced
+from meshlb.upstream.pool import Pool
 from meshlb.upstream.waits import Wait, Waits
 
 RETRY_AFTER_S: Final = 1
@@ -197,8 +202,8 @@ class Exchange(ResponseReceiver):
             state.connector, state.decision = known.connector, known.decision
             state.pinned_to = known.backend.whole.name
             find_connection(self, known.decision, request)
-        elif any_replaced(route.pools) and state.is_rerouted(request):
-            self.start_over(request)  # To the old pool, a backend with a new address is gone.
+        elif state.phase is not IDLE and not (dispatch := state.ensure_dispatch()).recheck():
+            self.leave_pool(dispatch, request)
         elif route.split is not None:
             BackendSearch(self, request, client).choose_pool(route.split)
         else:
@@ -207,13 +212,16 @@ class Exchange(ResponseReceiver):
 
     def start_over(self, request: RequestHead) -> None:
         """Admit and route a request again, after a reload or a move of its room."""
+        self.state.dispatch = None
         RequestAdmission(self, receiver=self).change_route(self.state.find_route(request), request)
 
     def _recall(self, route: Route, request: RequestHead, client: bytes) -> KnownSession | None:
         """Return the request's cached session. On a miss, note the key for caching it later."""
         decisions = self.context.cache.decisions
         key = decisions.facts[route.split or route.pools[0]].key_of(request, client)
-        if not key or request.upgrade or self.kept or self.state.failed_pools:
+        if not key or request.upgrade or self.kept:
+            return None
+        if self.state.dispatch is not None and self.state.dispatch.failed_pools:
             return None
         if not (request.is_without_id or rule_out_id(request)) and _has_issued_id(route, request):
             return None
@@ -228,23 +236,31 @@ class Exchange(ResponseReceiver):
         """Return whether a task may connect now. A subclass can prepare that, or refuse it."""
         return True
 
-    def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
-        """Report that no backend is available, unless new settings or a split offer another."""
-        state = self.state
-        route, pool = state.find_route(request), state.route.pool
-        search = BackendSearch(self, request, state.client_of(request).address)
-        if not route.leads_to(pool):
+    def leave_pool(self, dispatch: Dispatch[Pool, Backend], request: RequestHead) -> None:
+        """Carry out the step of `dispatch` for a request that cannot go on in its pool."""
+        if dispatch.step is START_OVER:
             self.start_over(request)
-        elif route.split is not None and search.leaves_pool(route.split, error):
-            if route.filters.admit == state.route.filters.admit:
-                state.route, state.decision, self._decisions = route, None, None
-                search.choose_pool(route.split)
-            else:  # A change of sites keeps the pools, but may have added a login.
-                admission = RequestAdmission(self, receiver=self)
-                admission.change_route(route, request, failed_pools=state.failed_pools)
+        elif dispatch.step is CHOOSE:
+            self._choose_other_pool(request)
         else:
-            state.log_failure(error)
-            self.refuse((pool.settings.refusal_status if pool else None) or error.status)
+            self.fail_unserved(dispatch.error, request)
+
+    def _choose_other_pool(self, request: RequestHead) -> None:
+        state = self.state
+        route = state.find_route(request)
+        assert route.split is not None
+        if route.filters.admit == state.route.filters.admit:
+            state.route = route
+            state.decision = self._decisions = None
+            BackendSearch(self, request, state.client_of(request).address).choose_pool(route.split)
+        else:  # A change of sites keeps the pools, but may have added a login.
+            RequestAdmission(self, receiver=self).change_route(route, request)
+
+    def fail_unserved(self, error: UpstreamError, request: RequestHead) -> None:
+        """Report that no backend is available."""
+        pool = self.state.route.pool
+        self.state.log_failure(error)
+        self.refuse((pool.settings.refusal_status if pool else None) or error.status)
 
     def give_back(self) -> bool:
         """Forget the current request if it is only waiting for a backend. Return whether it was."""
@@ -855,6 +871,7 @@ class Exchange(ResponseReceiver):
     def close(self) -> None:
         """Release everything that the exchange holds, because the client's connection has ended."""
         self.closed = True
+        self.state.dispatch = None  # It refers to the state.
         try:
             self.drop_upstream()
         except Exception:  # The connection is closed already, so no `abort` would do the rest.

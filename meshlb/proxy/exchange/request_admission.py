@@ -74,9 +74,7 @@ class RequestAdmission:
             return
         self._await_file(request)
 
-    def change_route(
-        self, route: Route, request: RequestHead, *, failed_pools: tuple[Pool, ...] = ()
-    ) -> None:
+    def change_route(self, route: Route, request: RequestHead) -> None:
         """Move an admitted request to `route`, which matches it after a reload."""
         state = self._state
         earlier = state.route.filters
@@ -84,7 +82,8 @@ class RequestAdmission:
         if route.pools and (kept := [each for each in left if each.follows_request]):
             route = replace(route, filters=in_order(*route.filters.all, *kept))
         state.route = route
-        state.decision, state.failed_pools, state.pinned_to = None, failed_pools, ""
+        state.decision = None
+        state.pinned_to = ""
         for each in left:
             each.revoke(state)
         self.admit(iter(route.filters.admit), request, earlier)

@@ -9,11 +9,17 @@ import math
 import re
 import time
 from collections.abc import Collection, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
 from meshlb.core.affinity.cookie import without_replacing
+from meshlb.core.affinity.dispatch import (
+    HTTP_REQUEST,
+    CurrentRoute,
+    Dispatch,
+)
 from meshlb.core.affinity.samples import SampledExchange
 from meshlb.core.affinity.session_key import cookies_given
 from meshlb.core.affinity.split import Split
@@ -137,7 +143,7 @@ class RequestState:
         pinned_to: the backend that the session had when the request arrived; empty: it had none.
         waits: None until the request has had to wait.
         trace: the `traceparent` for the backend; None: the request is not traced.
-        failed_pools: the pools of a split that could not serve the request.
+        dispatch: leads the request to a backend; None until it has waited, or met a failure.
         retries: the data for sending the request again; None until there is some.
         buffered: the body of the request, if it is buffered, until the request is finished.
         asked_at, answered_at: when the request, and the head of its response, arrived.
@@ -158,10 +164,10 @@ class RequestState:
         "buffered",
         "connector",
         "decision",
+        "dispatch",
         "ending",
         "error",
         "failed_backend",
-        "failed_pools",
         "forwarded_at",
         "is_overdue",
         "known_variables",
@@ -210,7 +216,7 @@ class RequestState:
         self.waits: Waits | None = None
         self.trace: TraceParent | None = None
         self._tried: tuple[str, ...] = ()
-        self.failed_pools: tuple[Pool, ...] = ()
+        self.dispatch: Dispatch[Pool, Backend] | None = None
         self._described: RequestHead | None = None
 
     def take_over(
@@ -260,7 +266,7 @@ class RequestState:
         """Record that the response has begun, so that the request is not sent again."""
         self.status, self.answered_at = status, self._context.reactor.now
         self.sent_bytes = sent_bytes
-        self.retries = None
+        self.retries = self.dispatch = None
         if self.waits is not None:
             self.wait_for(None)
 
@@ -293,10 +299,28 @@ class RequestState:
         client = self.client_of(request)
         return routes.answering(request, client=client.address, secure=client.secure)
 
-    def is_rerouted(self, request: RequestHead) -> bool:
-        """Return whether a reload has changed the route of a waiting request, or its pools."""
-        route, old = self.find_route(request), self.route
-        return route.settings != old.settings or not all(map(route.leads_to, old.pools))
+    def current_route(self, request: RequestHead) -> CurrentRoute[Pool]:
+        """Return where a request that has waited would be sent now."""
+        route = self.find_route(request)
+        old = self.route
+        has_same_settings = route.settings is old.settings or route.settings == old.settings
+        is_same = has_same_settings and all(map(route.leads_to, old.pools))
+        pools = route.pools if route.files is None else (*route.pools, route.files.folder)
+        return CurrentRoute(pools, route.split, has_changed=not is_same)
+
+    def ensure_dispatch(self) -> Dispatch[Pool, Backend]:
+        """Return `dispatch`, and create it if the request has none yet."""
+        if self.dispatch is None:
+            assert self.request is not None
+            self.dispatch = Dispatch(HTTP_REQUEST, partial(self.current_route, self.request))
+        return self.dispatch
+
+    def dispatch_for(self, decision: Decision[Backend]) -> Dispatch[Pool, Backend]:
+        """Return `dispatch`, after it has begun to follow `decision` in the request's pool."""
+        assert self.route.pool is not None
+        dispatch = self.ensure_dispatch()
+        dispatch.follow(self.route.pool, decision)
+        return dispatch
 
     def needed_envelope(self, request: RequestHead) -> Envelope | None:
         """Return a reader for the body's SOAP Header, if that may contain the session key."""

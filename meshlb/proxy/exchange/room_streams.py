@@ -23,7 +23,6 @@ from meshlb.proxy.buffers.never_buffered import is_conversation
 from meshlb.proxy.exchange.timeouts import TimedExchange
 from meshlb.tunnel.room_register import REROUTED, RoomPlace
 from meshlb.upstream.connections.http1 import Upstream
-from meshlb.upstream.pool import any_replaced
 
 IN_C_S_MAX: Final = 0.4
 """The age at which Python takes over an exchange of a pool with rooms; C cannot register it."""
@@ -138,7 +137,7 @@ def _end_unanswered(exchange: RoomExchange, upstream: Upstream, request: Request
         _end_write_if_late(exchange, upstream)
     elif context.reactor.now < state.forwarded_at + POLL_S_MIN:
         return
-    elif context.table.is_paused or any_replaced(state.find_route(request).pools):
+    elif context.table.is_paused or state.current_route(request).is_outdated:
         context.nursery.start_soon(
             run_for, exchange, _follow_with_old_settings, exchange, state.forwarded_at
         )

@@ -10,7 +10,6 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
 from meshlb.core.affinity.split import Split
-from meshlb.errors import UpstreamError
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.backend_search import confirm_pool
 from meshlb.upstream.backend import Backend
@@ -57,9 +56,4 @@ async def agreed_pool(
     table = context.table
     failed = dispatch.failed_pools
     choice = await table.decide(lambda: target.choose(None, client, table.now(), failed=failed))
-    try:
-        pool = await confirm_pool(context, target, choice, failed)
-    except UpstreamError as error:
-        dispatch.fail(error)
-        return None
-    return pool if dispatch.recheck() else None
+    return await confirm_pool(context, target, choice, dispatch)

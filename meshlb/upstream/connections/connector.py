@@ -29,7 +29,6 @@ from meshlb.core.affinity.cookie import CookieClock
 from meshlb.core.affinity.dispatch import (
     ATTEMPTS_MAX,
     CLAIM,
-    HTTP_REQUEST,
     Dispatch,
 )
 from meshlb.core.affinity.issued_session_ids import (
@@ -380,10 +379,6 @@ class Connector:
         assert capacity is not None
         return capacity.join(on_end, owner, _is_free(decision))
 
-    def redirect(self, decision: Decision[Backend]) -> None:
-        """Choose a backend again, for a request that no longer waits for that of `decision`."""
-        self._chooser.redirect(decision, ())
-
     def decide_retry(
         self, decision: Decision[Backend], tried: Collection[BackendName]
     ) -> Decision[Backend] | None:
@@ -557,14 +552,6 @@ class Connector:
         finally:
             self._reactor.catch_up()
         return None
-
-    async def obtain_in(self, pool: Any, decision: Decision[Backend], **options: Any) -> Upstream:
-        """Do as `obtain` for a client without a dispatch, and raise its error."""
-        dispatch: Dispatch[Any, Backend] = Dispatch(HTTP_REQUEST)
-        dispatch.follow(pool, decision)
-        if (upstream := await self.obtain(dispatch, **options)) is None:
-            raise dispatch.error
-        return upstream
 
     async def _attempt(
         self,
