@@ -116,7 +116,7 @@ class TcpClient(ReactorStream):
             self._start_task()
             return
         decision = self._decision = pool.chooser.route(None, self._client, context.table_now)
-        pool.connector.meter.count(decision)
+        self._plan.count(pool, decision)
         if decision.proposal is None:
             self._follow_decision()
         else:
@@ -256,7 +256,7 @@ class TcpClient(ReactorStream):
         table = self._context.table
         route = partial(pool.chooser.route, None, self._client, self._context.table_now)
         decision = await table.decide(route) if table.is_paused else route()
-        pool.connector.meter.count(decision)
+        self._plan.count(pool, decision)
         return decision
 
     async def _obtain(self, dispatch: Dispatch[Pool, Backend]) -> Upstream | None:

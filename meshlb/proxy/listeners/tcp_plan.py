@@ -208,9 +208,15 @@ class TcpPlan:
         if decision is None or (plan := self.plan_for(pool, decision)) is None:
             return None
         if pool.rules:
-            pool.connector.meter.count(decision)
+            self.count(pool, decision)
         self.remember(client, pool, decision, plan)
         return plan, decision.key, decision
+
+    def count(self, pool: Pool, decision: Decision[Backend]) -> None:
+        """Count a decision that Python has made; the C code counts those that it recalls."""
+        if decision.pin is not None:
+            self.context.counters.pins_hit += 1
+        pool.connector.meter.count(decision)
 
     def remember(
         self, client: bytes, pool: Pool, decision: Decision[Backend], plan: TcpTunnelPlan

@@ -175,6 +175,7 @@ begin_tcp(FastPath *self, PyObject *object, int fd, PyObject *peer)
     RelayEnd down = {.fd = fd};
     PyObject *session = recall_session(self, tcp->context, peer), *plan, *key, *decision;
     if (session && (plan = PyDict_GetItem(tcp->pinned_plans, PyTuple_GET_ITEM(session, BACKEND)))) {
+        count(&(Facts){.context = tcp->context}, COUNT_PINS_HIT);
         count_session(session);
         return connect_client(self, plan, down, PyTuple_GET_ITEM(session, SESSION_KEY), peer,
                               PyTuple_GET_ITEM(session, DECISION), self->now_s);

@@ -112,3 +112,17 @@ async def test_explain_follows_tcp_and_server_names(tmp_path, capsys):
         ):
             show.routes([*routes_for(url, rig.plane.listeners, client=client)])
             assert expected in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("listener", ['pool = "app"', "split = { app = 1, canary = 0 }"])
+@pytest.mark.parametrize(("sticky", "hits"), [(BY_ADDRESS, 4), ("", 0)], ids=["pinned", "free"])
+async def test_each_connection_that_finds_its_pin_is_a_hit(
+    tmp_path, either_way, listener, sticky, hits
+):
+    async with split(tmp_path, listener, sticky) as rig:
+        for _ in range(3):
+            await rig.answered()
+        await rig.reload()  # It empties the cache of decisions.
+        for _ in range(2):
+            await rig.answered()
+        assert rig.plane.counters.pins_hit == hits
