@@ -30,6 +30,14 @@ class BodyLimit(Filter):
     def admit(self, state: FilteredRequest, request: RequestHead) -> Objection:
         return self._too_large() if request.body.length > self.max_body_bytes else None
 
+    def readmit(
+        self, state: FilteredRequest, request: RequestHead, earlier: Filter | None
+    ) -> Objection:
+        """Apply a new or lower limit, also to the part of the body that has already been read."""
+        if isinstance(earlier, BodyLimit) and earlier.max_body_bytes <= self.max_body_bytes:
+            return None  # A buffered body may have used the allowance for chunk headers.
+        return self.admit(state, request) or self.admit_body(state.received_bytes)
+
     def admit_body(self, size_bytes: int) -> OwnAnswer | None:
         most = self.max_body_bytes
         return self._too_large() if size_bytes > most + most // FRAMING_SHARE else None

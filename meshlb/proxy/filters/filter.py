@@ -38,6 +38,7 @@ class FilteredRequest(Protocol):
     """The part of a `RequestState` that filters use; that class describes the members."""
 
     known_variables: RequestVariables
+    received_bytes: int
     trace: TraceParent | None
 
     @property

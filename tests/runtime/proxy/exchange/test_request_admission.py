@@ -10,6 +10,7 @@ import trio
 from meshlb.config.schema.pool import StickySettings
 from tests.peers.harness.collector import collecting
 from tests.runtime.proxy.messages import get
+from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import Rig, eventually, scripted
 from tests.runtime.proxy.routing.rigs import ingress_hosts
 from tests.runtime.proxy.sticky import BY_HEADER, KEYED
@@ -87,3 +88,44 @@ async def test_a_trace_goes_on_although_the_new_route_begins_none(tmp_path, acti
         async with two_pools(tmp_path, f'tracing.endpoint = "{collector.url}"') as rig:
             await reroute_while_waiting(rig, await rig.client(), f"{action}, trace = false")
             assert "traceparent" in await (await rig.accept("spare")).message()
+
+
+STATED = b"Content-Length: 2000\r\n\r\n" + bytes(2_000)
+CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n7d0\r\n" + bytes(2_000) + b"\r\n0\r\n\r\n"
+
+
+@pytest.mark.parametrize("body", [STATED, CHUNKED], ids=["stated", "chunked"])
+@pytest.mark.parametrize("more", ["", ", buffer_requests = true"], ids=["streamed", "buffered"])
+@pytest.mark.parametrize(("max_body", "is_served"), [("1KiB", False), ("2KiB", True)])
+async def test_a_request_that_starts_over_meets_a_lowered_max_body(
+    tmp_path, monkeypatch, body, more, max_body, is_served
+):
+    monkeypatch.setattr("meshlb.upstream.connections.connector.RESTART_S_MAX", NEVER_S)
+    async with two_pools(tmp_path) as rig:
+        old = 'pool = "app", max_body = "4KiB"'
+        await rig.reload((ONLY_APP, old + more))
+        rig.origins["s1"].close()
+        client = await rig.exchange(b"POST /a HTTP/1.1\r\nHost: a\r\n" + body)
+        await eventually(lambda: rig.plane.counters.connect_failures > 0)
+        await rig.reload(
+            (old, f'max_body = "{max_body}", pool = "app"'),
+            (f':{rig.origins["s1"].port}"', f':{rig.origins["spare"].port}"'),
+        )
+        if is_served:
+            await (await rig.accept_request("spare")).answer(client)
+        else:
+            rig.record("spare")
+            assert (await client.message()).status == 413
+
+
+async def test_chunks_that_an_earlier_attempt_has_read_meet_a_lowered_max_body(tmp_path):
+    async with two_pools(tmp_path) as rig:
+        rig.record("spare")
+        with rig.swallowing():
+            client = await rig.exchange(b"POST /a HTTP/1.1\r\nHost: a\r\n" + CHUNKED)
+            await eventually(lambda: rig.backend().connections == 1)
+            await rig.reload(
+                (ONLY_APP, f'{ONLY_APP}, max_body = "1KiB"'),
+                (f':{rig.origins["s1"].port}"', f':{rig.origins["spare"].port}"'),
+            )
+        assert (await client.message()).status == 413
