@@ -138,6 +138,7 @@ UNMIRRORED = {
     "meshlb/net/connection_rate.py": "tests/unit/proxy/filters/test_rate_limit.py",
     "meshlb/upstream/health/closed_port.py": "tests/runtime/proxy/listeners/test_udp_flow.py",
     "meshlb/net/sockets/udp.py": "tests/runtime/proxy/listeners/test_udp.py",
+    "meshlb/proxy/listeners/tcp.py": "tests/runtime/proxy/listeners/test_waiting_over_a_reload.py",
     "meshlb/proxy/exchange/backend_search.py": "tests/runtime/proxy/stickiness",
     "meshlb/proxy/exchange/connection_search.py": "tests/runtime/proxy/upstream/test_capacity.py",
     "meshlb/proxy/exchange/expect_continue.py": "tests/runtime/proxy/exchange/test_unasked_body.py",
