@@ -19,6 +19,7 @@ SHAPES = {"three": (3, ""), "pair": (2, ""), "witness": (3, "lb-3")}
 
 
 FLOATING = Cable.CLIENTS.address(100)
+UNUSED_FLOATING = Cable.CLIENTS.address(101)
 BACKENDS_AT, BACKENDS_MOVED_TO = BACKEND_HOSTS
 BACKEND_PORTS = {"s1": 9001, "s2": 9002}
 CHAT_PORT, TOOL_PORT = 9003, 9004
@@ -63,6 +64,9 @@ class Setup:
     workers: int = WORKERS
     tables: str = ""
     """More listeners and pools."""
+    addresses: tuple[str, ...] = (FLOATING,)
+    forgotten_port: int | None = None
+    """A port that the second node's firewall closes from the start; only for a `ReleaseSite`."""
 
 
 class SickSite(MachineNetwork):
@@ -89,7 +93,7 @@ class SickSite(MachineNetwork):
         plan = Plan(
             tables=lambda _: tables + setup.tables,
             secret=new_secret(),
-            addresses=[f"{FLOATING}/24"],
+            addresses=[f"{address}/24" for address in setup.addresses],
             witness=witness,
             mode=setup.mode,
             workers=setup.workers,

@@ -18,7 +18,13 @@ from tests.peers.harness.upgrades import node_is_ready
 from tests.peers.sick import events, faults
 from tests.peers.sick.faults import Proof
 from tests.peers.sick.releases.site import ReleaseSite
-from tests.peers.sick.site import BACKEND_PORTS, BACKENDS_AT, BACKENDS_MOVED_TO, FLOATING
+from tests.peers.sick.site import (
+    BACKEND_PORTS,
+    BACKENDS_AT,
+    BACKENDS_MOVED_TO,
+    FLOATING,
+    UNUSED_FLOATING,
+)
 from tests.peers.site.machines import Cable
 from tests.peers.twins.http1 import read_head, written_head
 
@@ -40,6 +46,16 @@ backend = [
     {{ name = "e2", address = "{BACKENDS_AT}:{EDITOR_PORTS[1]}" }},
 ]
 """
+DATABASE_PORT = 9013
+DATABASE = f"""{SIDE_LISTENER}
+protocol = "tcp"
+[pool.side]
+health = {{ interval = "1s" }}
+backend = [{{ name = "database", address = "{BACKENDS_AT}:{DATABASE_PORT}" }}]
+"""
+TRANSACTIONS = 10
+MACHINE_OFF = "iif != lo drop"
+OFF_S = 5.0
 EXPORTS = 20
 EXPORT_S = 12.0
 BURST_VISITORS = 100
@@ -70,6 +86,11 @@ def firewall(dropped: str, *, all_nodes: bool = False) -> Event:
         return lambda: "the rule is in force" * ("drop" in site.firewall(site.sick))
 
     return cause
+
+
+def forgotten_port(site: ReleaseSite) -> Proof:
+    """Do nothing more: `Setup.forgotten_port` has never answered at the node with the address."""
+    return lambda: "the rule is in force" * ("drop" in site.firewall(site.sick))
 
 
 def lost_link(site: ReleaseSite) -> Proof:
@@ -126,6 +147,36 @@ def restart(choose: Callable[[ReleaseSite], list[Node]]) -> Event:
         return lambda: "restarted"
 
     return cause
+
+
+def reboot(site: ReleaseSite) -> Proof:
+    site.services[site.sick].stop()
+    site.set_firewall(site.sick, MACHINE_OFF)
+    time.sleep(OFF_S)
+    site.set_firewall(site.sick)
+    site.services[site.sick].start()
+    return lambda: "rebooted" * node_is_ready(site.sick)
+
+
+def node_return(site: ReleaseSite) -> Proof:
+    """Stop the other node of a pair until the first has both addresses, and start it again."""
+
+    def holders() -> set[str | None]:
+        addresses = site.sick.status()["addresses"]
+        return {addresses[each]["holder"] for each in (FLOATING, UNUSED_FLOATING)}
+
+    (other,) = site.healthy
+    site.services[other].stop()
+    wait_until(lambda: holders() == {site.sick.name}, "one node has both addresses")
+    site.services[other].start()
+    return lambda: "it has an address again" * (other.name in holders())
+
+
+def other_machine_off(site: ReleaseSite) -> Proof:
+    other = site.healthy[0]
+    site.services[other].stop()
+    site.set_firewall(other, MACHINE_OFF)
+    return lambda: "switched off"
 
 
 def upgrade(site: ReleaseSite) -> Proof:
@@ -185,6 +236,43 @@ def monitor_loses_its_tool(site: ReleaseSite) -> Proof:
 def _are_backends_up(node: Node) -> bool:
     pools = node.ask("/v1/pools")[1]["pools"]
     return all(backend["state"] == "up" for pool in pools for backend in pool["backends"])
+
+
+def with_transactions(move: Event) -> Event:
+    """Open idle connections to `DATABASE` first. Both of their ends must learn of the move."""
+
+    def cause(site: ReleaseSite) -> Proof:
+        ends = []
+
+        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with suppress(OSError):
+                if await reader.readline():  # Health checks send nothing.
+                    ends.append(((reader, writer), "backend"))
+                    return
+            writer.close()
+
+        async def serve() -> None:
+            await (await asyncio.start_server(accept, BACKENDS_AT, DATABASE_PORT)).serve_forever()
+
+        async def begin() -> None:
+            for _ in range(TRANSACTIONS):
+                reader, writer = await asyncio.open_connection(FLOATING, SIDE_PORT)
+                writer.write(b"BEGIN\n")
+                ends.append(((reader, writer), "client"))
+
+        async def expect_ends() -> None:
+            for connection, side in ends:
+                site.users.spawn(site.users.expect_end(connection, side))
+
+        site.stack.callback(site.crowd.start(serve()).cancel)
+        wait_until(lambda: all(map(_are_backends_up, site.nodes)), "the database is up")
+        site.crowd.start(begin()).result()
+        wait_until(lambda: len(ends) == 2 * TRANSACTIONS, "all transactions have begun")
+        proof = move(site)
+        site.crowd.start(expect_ends()).result()
+        return proof
+
+    return cause
 
 
 def exports_during_a_move(site: ReleaseSite) -> Proof:

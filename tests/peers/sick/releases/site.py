@@ -50,6 +50,7 @@ class ReleaseSite(SickSite):
         self, program: Program, shape: str, folder: Path, stack: ExitStack, setup: Setup
     ) -> None:
         self.program = program
+        self._forgotten_port = setup.forgotten_port
         self.services: dict[Node, NodeService] = {}
         super().__init__(shape, folder, stack, setup, on_sickness="hand-over")
         self.users = Users(self)
@@ -62,6 +63,8 @@ class ReleaseSite(SickSite):
         return _nft(node, "list", "ruleset")
 
     def _start_nodes(self, mesh: Mesh) -> None:
+        if self._forgotten_port is not None:
+            self.set_firewall(self.nodes[1], f"iif != lo tcp dport {self._forgotten_port} drop")
         for node in self.nodes:
             node.loader = self.program.loader
             self.services[node] = NodeService(node, self.program.unit, self.stack)

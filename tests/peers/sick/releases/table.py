@@ -10,7 +10,7 @@ from tests.peers.sick import faults
 from tests.peers.sick.events import reload, stalled_disk
 from tests.peers.sick.releases import events
 from tests.peers.sick.releases.events import Event, firewall, together
-from tests.peers.sick.site import REDIS_PORT, WEB_PORT, Setup
+from tests.peers.sick.site import FLOATING, REDIS_PORT, UNUSED_FLOATING, WEB_PORT, Setup
 from tests.peers.sick.table import EXT4, PLAIN, ROUTED
 from tests.peers.site.machines import SWITCH, Cable
 
@@ -30,6 +30,7 @@ class EventRow:
 
 
 STRICT = Setup(mode="strict")
+DATABASE = Setup(tables=events.DATABASE)
 STRANGERS = f"iif != lo ip saddr != {Cable.CLIENTS.address(SWITCH)}"
 """Matches the packets of all but the clients, and so the probes of other members."""
 NO_PINGS = firewall("icmp type { echo-request, echo-reply }")
@@ -65,6 +66,20 @@ HARMLESS = [
     EventRow("gateway-unneeded", "pair", faults.no_gateway()),
     EventRow("reload", "three", reload, watched_s=20),
     EventRow("upgrade", "pair", events.upgrade, watched_s=20),
+    EventRow("upgrade-with-workers", "three", events.upgrade, Setup(workers=2), watched_s=20),
+    EventRow(
+        "node-return",
+        "pair",
+        events.node_return,
+        Setup(addresses=(FLOATING, UNUSED_FLOATING)),
+        watched_s=65,
+    ),
+    EventRow(
+        "port-never-answered",
+        "witness",
+        events.forgotten_port,
+        Setup(tables=events.TOOL, forgotten_port=events.SIDE_PORT),
+    ),
     EventRow("witness-restart", "witness", events.restart(lambda site: site.nodes[2:])),
     EventRow(
         "export-during-move", "pair", events.exports_during_a_move, Setup(tables=events.EDITORS)
@@ -102,6 +117,15 @@ FAULTS = [
     EventRow("crash", "witness", events.crash, watched_s=25),
     EventRow("node-restart", "three", events.restart(lambda site: [site.sick]), watched_s=25),
     EventRow("node-drain", "pair", events.drain_holder, watched_s=20),
+    EventRow(
+        "drain-in-transactions",
+        "pair",
+        events.with_transactions(events.drain_holder),
+        DATABASE,
+        watched_s=20,
+    ),
+    EventRow("reboot-in-transactions", "three", events.with_transactions(events.reboot), DATABASE),
+    EventRow("upgrade-with-node-off", "three", together(events.other_machine_off, events.upgrade)),
     EventRow("backend-restart", "pair", events.backend_restart, watched_s=20),
 ]
 

@@ -130,6 +130,15 @@ class Users:
             self._split.add(session)
             self._count("split", f"{session} had {before}, and has {backend} at {host}")
 
+    async def expect_end(self, connection: Streams, side: str) -> None:
+        """Count a failure unless one side of a lost connection learns of the loss."""
+        reader, writer = connection
+        with closing(writer), suppress(ConnectionError):
+            try:
+                await asyncio.wait_for(reader.read(), LAST_BYTES_S)
+            except TimeoutError:
+                self._count("failed", f"a lost connection stays open at its {side}")
+
     def _count(self, figure: str, description: str) -> None:
         self.harms.append((time.time(), figure, description))
 
