@@ -112,6 +112,9 @@ LEAVE_FRACTION_MAX = 0.4
 ADDRESSES_FRACTION_MAX = 0.7
 """The part of `shutdown_timeout` that clients get to finish before floating addresses move."""
 
+ADDRESSES_CUT_S_MAX = 1.0
+"""How long cutting the remaining clients may take after that; the next holder tells any others."""
+
 INHERIT_FRACTION_MAX = 0.5
 """The part of `shutdown_timeout` for which a node that stops during an upgrade waits for the
 requests of the previous process."""
@@ -432,6 +435,7 @@ class Node:
             redis=self.redis,
             folder=self.parts.directory.path,
             patience_s=self._patience_s,
+            is_taking_over=lambda: self.is_taking_over,
         )
         self.redis.floating = addresses.addresses.keys()
         addresses.recall(self.parts.state.addresses, is_away=self.parts.state.is_drained)
@@ -809,7 +813,7 @@ class Node:
     async def _pause(self, successor: Successor) -> None:
         """Start nothing new, and share everything that this node knows with the cluster."""
         self.mesh.fitness.freeze_for_upgrade()
-        self.addresses.rest()
+        self.addresses.prepare_rest()
         self.names.rest()
         parts, abilities = self.parts, successor.redis_abilities
         parts.redis_clients = await self.redis.rest(abilities, timeout_s=REDIS_S_MAX)
@@ -820,6 +824,7 @@ class Node:
             lines = []
         await self.serving.pause(lines)
         await self.mesh.leave(for_good=False)
+        self.addresses.rest()
         parts.state = self._state()
 
     def _state(self) -> NodeState:
@@ -887,6 +892,8 @@ class Node:
             await self._has_all.wait()
         with trio.move_on_after(total_s * ADDRESSES_FRACTION_MAX):
             await run_once("floating addresses", self.addresses.stay_away)
+        with trio.move_on_after(ADDRESSES_CUT_S_MAX):
+            await run_once("floating addresses", self.addresses.cut_and_give_up)
         with Contained("floating addresses"):
             self.addresses.give_up()
         ends_at -= farewell_s

@@ -157,6 +157,10 @@ class FastPath(Protocol):
         """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.owned_tunnels`."""
         ...
 
+    def client_fd_of(self, tunnel: OwnedClient, /) -> int:
+        """Return the descriptor of a tunnel's client; -1 if the tunnel is no longer owned."""
+        ...
+
     def key_of(self, tunnel: OwnedClient, /) -> SessionKey | None:
         """Return the session key of a tunnel; None without one, or if it is no longer owned."""
         ...

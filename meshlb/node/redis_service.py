@@ -25,6 +25,7 @@ from meshlb.outcomes import Reason
 from meshlb.views import PubsubView
 
 if TYPE_CHECKING:
+    from meshlb.redis.clients.connection import Connection
     from meshlb.redis.clients.server import RedisServer
     from meshlb.redis.keys.keyspace import Keyspace
     from meshlb.redis.upgrade.client_handover import ParkedClient
@@ -186,6 +187,10 @@ class RedisService:
             from meshlb.redis.clients.draining import ClientExit
 
             await self._server.send_away(ClientExit.BACK, timeout_s=timeout_s, hosts=hosts)
+
+    def clients_at(self, hosts: Collection[str]) -> "Sequence[Connection]":
+        """Return the clients that have connected to these IP addresses."""
+        return () if self._server is None else self._server.clients_at(hosts)
 
     def close_surplus(self, count: int) -> None:
         """Disconnect this many clients for a rebalance."""

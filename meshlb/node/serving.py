@@ -30,7 +30,7 @@ from meshlb.net.loop_lag import LoopLag, own_lag
 from meshlb.node.cores import usable_cores
 from meshlb.node.rooms import Rooms
 from meshlb.node.upgrade.earlier_processes import EarlierProcesses
-from meshlb.proxy.data_plane.address_draining import wait_for_long_requests
+from meshlb.proxy.data_plane.address_draining import LONG_S, wait_for_long_requests
 from meshlb.proxy.data_plane.reload_preparation import PreparedChange
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
@@ -47,6 +47,7 @@ from meshlb.workers.messages import (
     CloseAfterResponse,
     CloseSurplus,
     CloseTunnels,
+    CutAddresses,
     DateCookies,
     DrainAddresses,
     EarlierConnections,
@@ -66,6 +67,9 @@ from meshlb.workers.worker_slot import WorkerSlot
 
 FIND_S_MAX: Final = 10.0
 """How long a process may take to find long requests among those of its clients."""
+
+CUT_S_MAX: Final = 30.0
+"""How long a worker may take to cut the clients of some addresses, before it counts as stuck."""
 
 
 def workers_wanted(settings: Settings) -> int:
@@ -490,6 +494,24 @@ class Serving:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leave, "leave")
             await self._obey(DrainAddresses((*hosts,), timeout_s), timeout_s=timeout_s)
+
+    async def cut_addresses(self, hosts: Collection[str], *, delivery_s: float) -> None:
+        """End the connections at these IP addresses in all processes; see `address_draining`."""
+        command = CutAddresses((*hosts,), delivery_s)
+        ask = partial(self.earlier.ask, timeout_s=delivery_s, hosts=[*hosts], within_s=delivery_s)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(ask, "leave", cuts=True))
+            await self._obey(command, timeout_s=CUT_S_MAX)
+
+    async def count_lasting(self) -> Counter[str]:
+        """Return the number of tunnels and long requests at each IP address of this machine."""
+        counts = self.plane.clients.count_lasting(LONG_S)
+        for of_worker in await self._workers.count_lasting(timeout_s=FIND_S_MAX):
+            counts.update(of_worker)
+        await self.earlier.ask("long", timeout_s=0, hosts=[], for_s=LONG_S, counts=True)
+        for process in self.earlier.all:
+            counts.update(process.lasting_clients)
+        return counts
 
     def keep_connections(self) -> None:
         """Keep connections open again, as before `close_after_response`."""

@@ -250,6 +250,7 @@ class TunnelPlan:
                 self.backend.leave()
             raise
         try:
+            tunnel.began_at = history.began_at
             tunnel.closing = history.seen & CLOSING
             if tally is not None:
                 tally.add(history.received_bytes, history.sent_bytes, history.seen)

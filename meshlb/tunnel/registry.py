@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 import trio
@@ -20,7 +21,7 @@ from meshlb.counters import ProxyCounters
 from meshlb.model import SessionKey
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.reactor import Reactor
-from meshlb.net.sockets.tcp import ends_of
+from meshlb.net.sockets.tcp import ends_of, local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.tunnel.inherited_sockmaps import Sockmap, SockmapEnd
 from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT_LAST, ENDED, is_cut_short, judge
@@ -74,6 +75,16 @@ def tunnel_of(found: Tunnel | OwnedClient) -> Tunnel | None:
     return found if isinstance(found, Tunnel) else found.to_python()
 
 
+class Carrier(Protocol):
+    """The HTTP/2 connection of a client that has a tunnel in one of its streams."""
+
+    fd: int
+    closed: bool
+
+    def send_away(self) -> None:
+        """Make the client use a new connection."""
+
+
 class Tunnels:
     """All tunnels of one process; `len` returns their number, and iteration yields them.
 
@@ -84,7 +95,7 @@ class Tunnels:
         owned: the tunnels that the C code owns.
         terms_of, plan_of: cached constructors of `TunnelTerms` and `TunnelPlan`.
         shared: returns an admission, or an equal one of another tunnel, which saves memory.
-        carriers: for each tunnel in an HTTP/2 stream, a call that ends its client's connection.
+        carriers: for each tunnel in an HTTP/2 stream, its client's connection.
     """
 
     def __init__(
@@ -100,7 +111,7 @@ class Tunnels:
         self.owned = OwnedTunnels(reactor, self)
         self._websockets = 0
         self._streams_at: Counter[TunnelHost] = Counter()
-        self.carriers: dict[Tunnel, Callable[[], None]] = {}
+        self.carriers: dict[Tunnel, Carrier] = {}
         self._reactor = reactor
         self._table = table
         self._table_now = table_now
@@ -141,6 +152,15 @@ class Tunnels:
     def find(self, applies: Callable[[TunnelTerms], bool]) -> list[Tunnel | OwnedClient]:
         """Like `where`, but leave C's tunnels unconverted; `tunnel_of` converts one."""
         return [*(each for each in self._open if applies(each.terms)), *self.owned.where(applies)]
+
+    def local_host_of(self, tunnel: Tunnel | OwnedClient) -> str:
+        """Return the IP address that the client of an open tunnel has connected to, if known."""
+        if not isinstance(tunnel, Tunnel):
+            assert self._reactor.fast_path is not None
+            return local_host(self._reactor.fast_path.client_fd_of(tunnel))
+        if (carrier := self.carriers.get(tunnel)) is not None:
+            return "" if carrier.closed else local_host(carrier.fd)
+        return local_host(tunnel.client_fd)
 
     @property
     def websockets(self) -> int:

@@ -135,13 +135,13 @@ class SurplusClosing:
         return self._closing.may_ask(tunnel) if tunnel.terms.is_websocket else not tunnel.closed
 
     def _ask(self, tunnel: Tunnel) -> bool:
-        send_away = self._tunnels.carriers.get(tunnel)
+        carrier = self._tunnels.carriers.get(tunnel)
         end = self._closing.ask if tunnel.terms.is_websocket else self._close_if_silent
         if not end(tunnel):
             return False
         # Otherwise a client with HTTP/2 would come back on its present connection, to this node.
-        if send_away is not None:
-            send_away()
+        if carrier is not None:
+            carrier.send_away()
         return True
 
     def _close_if_silent(self, tunnel: Tunnel) -> bool:

@@ -31,7 +31,7 @@ from meshlb.errors import Cause
 from meshlb.logs.bugs import report_bug
 from meshlb.model import SessionKey
 from meshlb.net.reactor import BROKEN, READ, WRITE, Handler, Reactor
-from meshlb.net.sockets.tcp import acked_bytes, is_receive_queue_empty
+from meshlb.net.sockets.tcp import acked_bytes, disconnect, is_receive_queue_empty, unread_bytes
 from meshlb.net.stream import READ_BYTES, ReactorStream, SocketChannel
 from meshlb.net.tls.channel import TlsChannel, was_cut
 from meshlb.outcomes import SILENT_S, Reason
@@ -311,6 +311,22 @@ class TunnelEnd(ReactorStream):
     def _lose(self) -> None:
         """Reset the peer once it has all bytes, because the connection is gone and fully read."""
         self.tunnel.note_end(self, is_reset=True)
+        self._reset_after_delivery()
+
+    def pass_on_unread(self) -> None:
+        """Forward the bytes that the kernel has received, even if the peer has a backlog."""
+        last_byte = self.moved_bytes + unread_bytes(self.fd)
+        while self.moved_bytes <= last_byte and not (self.closed or self.ended):
+            if not self._relay_read():
+                return
+
+    def reset_alone(self) -> None:
+        """Reset this connection now, and that of the peer once it has all bytes."""
+        disconnect(self.fd)
+        self.stop_writing()
+        self._reset_after_delivery()
+
+    def _reset_after_delivery(self) -> None:
         self.lost = self.ended = True
         if self.peer.lost or self.peer.has_delivered:
             self.tunnel.abort()
@@ -479,6 +495,7 @@ class Tunnel:
 
     Attributes:
         admission: what access rules know about the client; only the listener uses it.
+        began_at: when it began, or came from another process, on the reactor's clock.
         closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
         key: the key of the pin that the tunnel keeps alive; None: there is no pin.
         tally: the figures for the access log; None: the tunnel is not logged.
@@ -492,6 +509,7 @@ class Tunnel:
         "_silent_since",
         "_upstream",
         "admission",
+        "began_at",
         "closed",
         "closing",
         "key",
@@ -523,6 +541,7 @@ class Tunnel:
         self._silent_since = 0.0
         self.admission: Hashable = None
         self.tally: TunnelTally | None = None
+        self.began_at = reactor.now
         self.terms = terms
         self.key = key
         self.closed = False
@@ -553,6 +572,12 @@ class Tunnel:
         self.wake()
         assert isinstance(self._upstream, TunnelEnd)
         return self._upstream
+
+    @property
+    def client_fd(self) -> int:
+        """The descriptor of `downstream`, which can be read without waking the tunnel."""
+        down = self._downstream
+        return down if isinstance(down, int) else down.fd
 
     def rest(self) -> None:
         """Free both end objects, keeping only their descriptors, if the tunnel is idle."""
@@ -745,6 +770,16 @@ class Tunnel:
                 if not end.shut:
                     end.reset_on_close()
         self.close()
+
+    def cut_client_first(self) -> None:
+        """Like `cut`, but the backend still gets all bytes that have arrived from the client."""
+        if self.closed or self.downstream.lost:
+            return
+        self.downstream.pass_on_unread()
+        if self.owes_bytes:
+            self.downstream.reset_alone()
+        else:
+            self.cut()
 
     def abort(self) -> None:
         """Close both connections with a reset, because one of them has broken."""

@@ -21,6 +21,7 @@ from meshlb.workers.messages import (
     CloseRooms,
     CloseSurplus,
     CloseTunnels,
+    CutAddresses,
     DateCookies,
     DrainAddresses,
     EarlierConnections,
@@ -52,7 +53,7 @@ Notice = (
 )
 """Messages that take effect at once."""
 
-Command = FindLongRequests | DrainAddresses | SendConnections
+Command = FindLongRequests | DrainAddresses | CutAddresses | SendConnections
 """Messages that take a while, and are answered."""
 
 
@@ -115,6 +116,8 @@ async def carry_out(plane: DataPlane, command: Command, lines: Sequence[ParcelSe
             return "a long request is under way" if is_busy else ""
         case DrainAddresses(hosts, timeout_s):
             await address_draining.drain_addresses(plane, hosts, timeout_s=timeout_s)
+        case CutAddresses(hosts, delivery_s):
+            await address_draining.cut_addresses(plane, hosts, delivery_s=delivery_s)
         case SendConnections(_, timeout_s, lingers):
             try:
                 await handover.send_connections(plane, lines, timeout_s=timeout_s, lingers=lingers)

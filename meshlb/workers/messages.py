@@ -130,6 +130,23 @@ class DrainAddresses(NamedTuple):
     timeout_s: float
 
 
+class CutAddresses(NamedTuple):
+    """A command to cut the clients at these IP addresses; the worker then answers `Done`."""
+
+    hosts: tuple[str, ...]
+    delivery_s: float
+
+
+class CountLasting(NamedTuple):
+    """A question about tunnels and long requests; the worker answers `LastingClients`."""
+
+
+class LastingClients(NamedTuple):
+    """The number of a worker's tunnels and long requests at each local IP address."""
+
+    counts: dict[str, int]
+
+
 class KeepConnections(NamedTuple):
     """A command to keep connections open again, as before `CloseAfterResponse`."""
 
@@ -381,6 +398,9 @@ Message = (
     | FindLongRequests
     | CloseAfterResponse
     | DrainAddresses
+    | CutAddresses
+    | CountLasting
+    | LastingClients
     | KeepConnections
     | CloseSurplus
     | CloseTunnels

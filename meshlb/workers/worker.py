@@ -50,6 +50,7 @@ from meshlb.net.garbage import keep_pauses_short
 from meshlb.net.loop_lag import own_lag
 from meshlb.net.memory import keep_memory
 from meshlb.net.reactor import Reactor
+from meshlb.proxy.data_plane.address_draining import LONG_S
 from meshlb.proxy.data_plane.reload_preparation import ProcessRole
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.upgrade import handover
@@ -310,6 +311,8 @@ class Worker:
                 self._nursery.start_soon(
                     run_once, "upgrade", handover.receive_connections, self._plane, line
                 )
+            case messages.CountLasting():
+                self._report_lasting()
             case _ if isinstance(message, control.Notice):
                 control.apply(self._plane, message)
             case _ if isinstance(message, control.Command):
@@ -361,6 +364,12 @@ class Worker:
             self._plane.set_backends(found.pool, pickle.loads(found.listed))
             self._apply_states(found.backends)
         self._channel.put(messages.Applied(found.serial))
+
+    def _report_lasting(self) -> None:
+        counts: dict[str, int] = {}
+        with Contained("workers"):
+            counts.update(self._plane.clients.count_lasting(LONG_S))
+        self._channel.put(messages.LastingClients(counts))
 
     async def _obey(self, command: control.Command, lines: list[ParcelService]) -> None:
         fault = "internal error in a worker"

@@ -80,6 +80,7 @@ class WorkerSlot:
         self.restarts = 0
         self._silent_ticks = self._disk_ticks = 0
         self.fault = ""
+        self.lasting_clients: dict[str, int] = {}
         self.obeyed = trio.Event()
         self.turn = trio.Lock()
         self.tried = trio.Event()
@@ -169,6 +170,9 @@ class WorkerSlot:
                 self.seen = serial
             case messages.Done(fault):
                 self.fault = fault
+                self.obeyed.set()
+            case messages.LastingClients(counts):
+                self.lasting_clients = counts
                 self.obeyed.set()
             case messages.Ready():
                 self.is_ready = True

@@ -178,7 +178,7 @@ class Lan(World):
         facts = {"able": able, "alive": alive, "voters": machine.voters, "unfit": machine.unfit}
         facts |= {"slow": machine.slow, "site": self._site(machine, now)}
         step = machine.holder.step(now, **facts)
-        if moved := step.for_fitter or (step.surplus and (step.surplus,)):
+        if moved := step.for_fitter or step.surplus[:1]:
             for address in (*moved, *step.given_up):
                 machine.kernel.pop(address, None)
             machine.holder.release(moved, now)

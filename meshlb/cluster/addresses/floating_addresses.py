@@ -3,7 +3,8 @@
 A member keeps an address on its interface while a majority of the voters renew its lease. If one of
 only two voters is silent, the other probes the local network instead (`neighbour_probes`). Every
 member answers as a voter, even if its configuration names no addresses yet. An address that moves
-without a failure is released once its clients have gone, so that no request is lost.
+without a failure is released once its clients have gone or are cut. If a lease lapses, the
+address may come straight back, so its connections are closed only once another member has it.
 `meshlb.core.addresses` decides which member holds which address, also at a site that is cut off.
 
 Spec: protocol/spec/addresses.md.
@@ -18,7 +19,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 import trio
@@ -27,7 +28,7 @@ from meshlb.cluster.addresses.neighbour_probes import NeighbourProbes, ProbeRepl
 from meshlb.cluster.addresses.site_reports import SiteReports
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.values.kinds import IpInterface
-from meshlb.core.addresses.holder import KERNEL_S, VALID_S, Acquired, Holder, Holding, Step
+from meshlb.core.addresses.holder import KERNEL_S, SEEK_S, VALID_S, Acquired, Holder, Holding, Step
 from meshlb.core.addresses.leases import AddressLeases, LeaseRequest, read_snapshot
 from meshlb.core.addresses.network_vote import VOTERS
 from meshlb.core.consensus.value import VotersList
@@ -74,6 +75,10 @@ voters is reachable."""
 
 READY_POLL_S: Final = 0.02
 
+UPGRADE_S_MAX: Final = 5.0
+"""How long the new process of an upgrade keeps the addresses although it does not serve yet, while
+new clients wait. That outlasts its search for a member that is down. Then the addresses move."""
+
 INTERFACES_POLL_S: Final = 2.0
 """How often this member checks the networks of its interfaces."""
 
@@ -98,6 +103,26 @@ _AWAY: Final = "this node is drained or leaving"
 _draw = partial(random.SystemRandom().randint, 0)
 
 _log = structlog.get_logger("meshlb.addresses")
+
+
+class AddressClients(Protocol):
+    """The clients of this node, as far as they matter to a move of their address."""
+
+    @property
+    def are_changing_process(self) -> bool:
+        """Whether an upgrade is moving connections, so that some might not be found."""
+
+    async def least_used(self, hosts: Sequence[str]) -> str:
+        """Return the address whose move would cut the fewest clients."""
+
+    def drained(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """Return a context in which `hosts` have no clients, and new connections there wait."""
+
+    def cut(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """Like `drained`, but give the clients no time to finish."""
+
+    async def close_stranded(self, hosts: Collection[str]) -> None:
+        """Close the connections and flows at addresses that another member has taken."""
 
 
 class AddressCleanup:
@@ -167,7 +192,7 @@ class FloatingAddresses:
         lacks: str,
         voters: Callable[[], VotersList],
         may_serve: Callable[[], bool],
-        without_clients: Callable[[Collection[str]], AbstractAsyncContextManager[None]],
+        clients: AddressClients,
         will: AddressCleanup,
         sites: SiteReports,
     ) -> None:
@@ -180,7 +205,6 @@ class FloatingAddresses:
             lacks: why this process may not hold addresses; empty if it may.
             voters: returns the voters, as far as this member knows.
             may_serve: returns whether this node serves clients that connect to it.
-            without_clients: returns a context in which the given addresses have no clients.
             will: removes the addresses if this process is killed.
             sites: knows which members are on the network of each address.
         """
@@ -190,7 +214,7 @@ class FloatingAddresses:
         self._looked_around_at = -LOOK_AROUND_EVERY_S
         self._others, self.lacks = tuple[str, ...](), lacks
         self._voters, self._may_serve = voters, may_serve
-        self._without_clients, self._will = without_clients, will
+        self._clients, self._will = clients, will
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
         self._lender = AddressLeases(place, read_snapshot(will.found), now=self._now())
@@ -210,16 +234,22 @@ class FloatingAddresses:
         """When each address was taken, and how often it has been announced."""
         self.taken, self._is_resting, self._is_away = 0, False, False
         self._is_free = trio.Event()
-        """Set when another member has released an address."""
+        """Set when a step is due early, for instance as another member has released an address."""
         self._moving = trio.Lock()
         self._released: dict[str, str] = {}
         """Why this member last released each address, if that was its own decision."""
+        self._used = set[str]()
+        """The addresses at which this node may have connections."""
+        self._inherited = frozenset[str]()
+        """The addresses of the previous process, until this one serves."""
+        self._is_hasty = False
         self._join(mesh)
 
     def _join(self, mesh: Mesh) -> None:
         mesh.broadcasts.handle(ADDRESSES, self.receive_question)
         mesh.broadcasts.handle(LEASED, self.receive_answer)
         mesh.broadcasts.handle(TAKEN, self._receive_history)
+        mesh.best_effort.watch(opened=self._ask_new_peer)
         mesh.fitness.offer(Duty.ADDRESS, lambda: bool(self._able(may_serve=self._may_serve())))
 
     def _now(self) -> float:
@@ -296,6 +326,8 @@ class FloatingAddresses:
     def recall(self, kept: Mapping[str, tuple[float, str]], *, is_away: bool = False) -> None:
         """Restore the values that `kept` and `is_away` had in the previous process."""
         self._is_away = is_away
+        self._used.update(kept)
+        self._inherited = frozenset(kept)
         self._holder.recall({address: Acquired(*taken) for address, taken in kept.items()})
 
     def _announce_history(self) -> None:
@@ -454,8 +486,11 @@ class FloatingAddresses:
         """
         try:
             if self.addresses:
-                await run_once(_PART, self._wait_for_clients)
                 async with trio.open_nursery() as nursery:
+                    if self._inherited:
+                        nursery.start_soon(run_once, _PART, self._wait_for_clients, UPGRADE_S_MAX)
+                    else:
+                        await run_once(_PART, self._wait_for_clients, KERNEL_S)
                     await keep_running(_PART, self._hold, nursery)
                     nursery.cancel_scope.cancel()
         finally:
@@ -473,13 +508,9 @@ class FloatingAddresses:
     async def _hold(self, nursery: trio.Nursery) -> None:
         while not self._is_resting:
             step = self._step(may_serve=self._may_serve())
-            if step.for_fitter and not self._moving.locked():
-                nursery.start_soon(
-                    run_once, _PART, self._hand_over, step.for_fitter, "another node is fitter"
-                )
-            elif step.surplus is not None and not self._moving.locked():
-                reason = "rebalancing: another node holds fewer addresses"
-                nursery.start_soon(run_once, _PART, self._hand_over, (step.surplus,), reason)
+            if not self._inherited:
+                self._start_move(step, nursery)
+                self._close_stranded(nursery)
             for index in {self._places[address] for address in step.probed}:
                 probed = [address for address in step.probed if self._places[address] == index]
                 nursery.start_soon(
@@ -488,17 +519,46 @@ class FloatingAddresses:
             if self._is_calm():
                 nursery.start_soon(run_once, _PART, self._look_around)
             self._is_free = trio.Event()
-            with trio.move_on_after(self._holder.next_in_s):
+            is_upgrading = self._is_hasty or self._inherited
+            with trio.move_on_after(SEEK_S if is_upgrading else self._holder.next_in_s):
                 await self._is_free.wait()
 
-    async def _wait_for_clients(self) -> None:
-        """Leave the addresses of an earlier process unchanged until this one serves.
+    def _start_move(self, step: Step, nursery: trio.Nursery) -> None:
+        if self._moving.locked() or self._is_hasty:
+            return
+        if step.for_fitter:
+            reason = "another node is fitter"
+            nursery.start_soon(run_once, _PART, self._hand_over, step.for_fitter, reason)
+        elif step.surplus:
+            nursery.start_soon(run_once, _PART, self._rebalance, step.surplus)
 
-        If that takes long, the kernel removes them, and other members take them over.
-        """
-        with trio.move_on_after(KERNEL_S):
-            while not self._may_serve():  # noqa: ASYNC110 - it depends on many things
-                await trio.sleep(READY_POLL_S)
+    def _close_stranded(self, nursery: trio.Nursery) -> None:
+        """Close the connections at former addresses of this member that another one has now."""
+        self._used.update(self._holder.history)
+        former = self._used.difference(self._holder.history)
+        if not former or self._clients.are_changing_process:
+            return
+        if moved := former.intersection(self._holder.holders(self._now())):
+            self._used -= moved
+            nursery.start_soon(run_once, _PART, self._clients.close_stranded, moved)
+
+    async def _wait_for_clients(self, timeout_s: float) -> None:
+        """Wait until this process serves; after that, it has addresses only while it does."""
+        try:
+            with trio.move_on_after(timeout_s):
+                while not self._may_serve():  # noqa: ASYNC110 - it depends on many things
+                    await trio.sleep(READY_POLL_S)
+        finally:
+            self._inherited = frozenset()
+
+    def _ask_new_peer(self, peer: NodeName) -> None:
+        if self._inherited and peer in self._voters().names:
+            self._is_free.set()
+
+    def prepare_rest(self) -> None:
+        """Renew the addresses now and often, so that they last until the next process asks."""
+        self._is_hasty = True
+        self._is_free.set()
 
     def rest(self) -> None:
         """Stop renewing the addresses, but leave them on the interfaces for the next process."""
@@ -510,6 +570,12 @@ class FloatingAddresses:
         if self.addresses:
             self._is_away = True
             self._step(may_serve=False)
+
+    async def cut_and_give_up(self) -> None:
+        """Release the addresses that `stay_away` had no time for, after cutting their clients."""
+        if here := [*self._holder.history]:
+            async with self._clients.cut(here):
+                self.give_up()
 
     async def stay_away(self) -> None:
         """Release the addresses of this member once their clients have gone."""
@@ -528,13 +594,24 @@ class FloatingAddresses:
         self, addresses: Collection[str], reason: str, *, for_good: bool = False
     ) -> None:
         async with self._moving:
-            here = [address for address in addresses if address in self._holder.history]
-            async with self._without_clients(here) if here else contextlib.nullcontext():
-                self._is_away |= for_good
-                there = [address for address in here if address in self._holder.history]
-                self._release(there, reason)
-                if self.addresses and not self._is_resting:
-                    self._step(may_serve=self._may_serve())
+            await self._drain_and_release(addresses, reason, for_good=for_good)
+
+    async def _rebalance(self, surplus: Sequence[str]) -> None:
+        async with self._moving:
+            address = await self._clients.least_used(surplus)
+            reason = "rebalancing: another node holds fewer addresses"
+            await self._drain_and_release((address,), reason, for_good=False)
+
+    async def _drain_and_release(
+        self, addresses: Collection[str], reason: str, *, for_good: bool
+    ) -> None:
+        here = [address for address in addresses if address in self._holder.history]
+        async with self._clients.drained(here) if here else contextlib.nullcontext():
+            self._is_away |= for_good
+            there = [address for address in here if address in self._holder.history]
+            self._release(there, reason)
+            if self.addresses and not self._is_resting:
+                self._step(may_serve=self._may_serve())
 
     def _release(self, addresses: Collection[str], reason: str) -> None:
         for address in addresses:
@@ -544,8 +621,11 @@ class FloatingAddresses:
 
     def _able(self, *, may_serve: bool) -> Collection[str]:
         """Return the addresses that this member could hold, whether it is fit or not."""
-        is_hindered = self._is_away or self.lacks or self._now() < self._refused_until
-        return self._places if may_serve and not is_hindered else ()
+        if self._is_away or self.lacks or self._now() < self._refused_until:
+            return ()
+        if self._inherited:
+            return self._inherited.intersection(self._places)
+        return self._places if may_serve else ()
 
     def _step(self, *, may_serve: bool) -> Step:
         """Report the addresses of this member, and request leases for them."""
@@ -555,7 +635,9 @@ class FloatingAddresses:
         able, voters = self._able(may_serve=may_serve), self._voters()
         alive = [m.name for m in self._mesh.members() if m.state is MemberState.ALIVE]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
-        slow, site = self._mesh.fitness.strained(), self._sites.review(voters.names, now)
+        if not self._inherited:  # A process that is still joining would report a partition.
+            self._sites.review(voters.names, now)
+        slow, site = self._mesh.fitness.strained(), self._sites.site
         step = self._holder.step(
             now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
         )
@@ -569,7 +651,8 @@ class FloatingAddresses:
             _log.info("this node released a floating address", address=address, reason=reason)
         self._warnings.forget_all_but(step.probed)
         self._announce_again(now, self._announcing.keys() - {*step.probed})
-        self._question = step.question
+        if not self._inherited:  # If an upgrade fails, the previous process needs the addresses.
+            self._question = step.question
         self._prepare_cleanup()
         self._mesh.best_effort.post(ADDRESSES, step.question)
         self._announce_history()

@@ -129,8 +129,8 @@ class Step(NamedTuple):
     given_up: tuple[str, ...]
     """Addresses to remove from their interfaces before the request is sent."""
     question: LeaseRequest
-    surplus: str | None
-    """An address that another member should have; release it once its clients have gone."""
+    surplus: tuple[str, ...]
+    """Addresses of which another member should have one; release it once its clients have gone."""
     probed: tuple[str, ...]
     """Addresses to probe on the network now; pass the result to `silent` or `opposed`."""
     for_fitter: tuple[str, ...]
@@ -193,6 +193,9 @@ class Holder:
         self._site = NO_SITE
         self._lends_until = now + LEASE_S
         """Until when another member may rely on a lease of this one."""
+        self._recalled: frozenset[str] = frozenset()
+        """The addresses of the previous process, for as long as voters may lease them only here."""
+        self._started_at = now
 
     def receive(self, sender: NodeName, said: LeaseRequest, now: float) -> bool:
         """Store another member's report; return whether that member gives an address back."""
@@ -223,6 +226,7 @@ class Holder:
     def recall(self, history: Mapping[str, Acquired]) -> None:
         """Adopt what the last process knew: since when and why this member has its addresses."""
         self.history |= {a: taken for a, taken in history.items() if a in self.history}
+        self._recalled = frozenset(history)
 
     def history_received(self, sender: NodeName, history: Mapping[str, Acquired]) -> None:
         """Store the `history` that another member has reported."""
@@ -348,10 +352,10 @@ class Holder:
         for address in addresses:
             self._lose(address, now)
 
-    def _surplus(self, members: dict[NodeName, _Member], now: float) -> str | None:
-        """Return an address that another member should have, once all members are steady."""
+    def _surplus(self, members: dict[NodeName, _Member], now: float) -> tuple[str, ...]:
+        """Return the addresses of which one should move, once all members are steady."""
         if self._stand_ins or now < max(self._able_since + STEADY_S, self._moved_at + MOVE_EVERY_S):
-            return None
+            return ()
         steady = {
             n: m
             for n, m in members.items()
@@ -378,6 +382,9 @@ class Holder:
         self._last_holders = taken | lapsed
         slow = {*self._slow} - {*lapsed.values()}  # Connections survive a short lapse of leases.
         chosen = takers(free, fittest(fittest(able, self._unfit), slow), held)
+        if now >= self._started_at + LEASE_S:
+            self._recalled = frozenset()
+        chosen |= dict.fromkeys(sorted(free.intersection(self._recalled, self._able)), self._me)
         mine = [a for a, name in chosen.items() if name == self._me or self._is_orphaned(a, now)]
         self._sought = tuple([address for address in mine if address not in self._rests])
 

@@ -36,20 +36,18 @@ def takers(free: Iterable[str], able: Able, held: Held) -> dict[str, NodeName]:
     return chosen
 
 
-def surplus(me: NodeName, able: Able, held: Held) -> str | None:
-    """Return an address to give to a member that has at least two fewer; None if all is even.
+def surplus(me: NodeName, able: Able, held: Held) -> tuple[str, ...]:
+    """Return the addresses that a member with at least two fewer could have; one has to move.
 
     If several members have too many, only one of them gives, so that one address moves at a time.
     """
     giver = min(able, key=lambda name: (-len(held.get(name, ())), name), default=None)
     if giver != me:
-        return None
+        return ()
     own = held.get(me, ())
-    for address in sorted(own):
-        for name, others in able.items():
-            if address in others and len(held.get(name, ())) <= len(own) - 2:
-                return address
-    return None
+    receivers = [name for name in able if len(held.get(name, ())) <= len(own) - 2]
+    wanted = {address for name in receivers for address in able[name]}
+    return tuple(sorted(wanted.intersection(own)))
 
 
 def _draw(address: str, name: NodeName) -> bytes:

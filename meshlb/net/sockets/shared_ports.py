@@ -9,22 +9,18 @@ gets new clients.
 clients away from an old socket that still listens.
 """
 
-import ctypes
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from meshlb.net.sockets.tcp import BACKLOG_CONNECTIONS, address_of
+from meshlb.net.sockets.tcp import BACKLOG_CONNECTIONS, address_of, disconnect
 
 _BIND_TO_INDEX: Final = 62
 """SO_BINDTOIFINDEX of <asm-generic/socket.h>, which Python does not define."""
 
 _NO_INTERFACE: Final = 0x7FFF_FFFF
 """An interface number that no machine uses."""
-
-_ANY_FAMILY: Final = bytes(16)
-"""An address of AF_UNSPEC: connect(2) with it disconnects a datagram socket."""
 
 
 @contextmanager
@@ -89,7 +85,7 @@ def let_in(sock: socket.socket, *, beside: Sequence[socket.socket]) -> None:
         OSError: the machine has no memory for the queue.
     """
     if sock.type == socket.SOCK_DGRAM:
-        ctypes.CDLL(None).connect(sock.fileno(), _ANY_FAMILY, len(_ANY_FAMILY))
+        disconnect(sock.fileno())
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     with port_shared(beside) as bound:

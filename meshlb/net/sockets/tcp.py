@@ -4,12 +4,14 @@ Must not know what is sent on a connection. The kernel's view is read from `tcp_
 """
 
 import contextlib
+import ctypes
 import errno
 import fcntl
 import os
 import select
 import socket
 import struct
+import sys
 import termios
 from functools import partial
 from typing import Final
@@ -202,7 +204,8 @@ def ends_of(fd: int) -> tuple[Address, Address]:
 def local_host(fd: int) -> str:
     """Return this machine's IP address to which a client has connected; empty if it has gone."""
     try:
-        sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
+        # The family only sizes the buffer of `getsockname`, and this one fits IPv4 too.
+        sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, fd)
         try:
             host: str = sock.getsockname()[0]
         finally:
@@ -232,6 +235,15 @@ def no_delay(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     except OSError:
         pass
+
+
+def disconnect(fd: int) -> None:
+    """Detach a socket from its peer, and keep it open. TCP sends a reset.
+
+    This connects to AF_UNSPEC (see connect(2)), which the module `socket` cannot express.
+    """
+    nowhere = struct.pack("=H14x", socket.AF_UNSPEC)
+    ctypes.CDLL(None).connect(fd, nowhere, len(nowhere))
 
 
 def ends_with_reset(sock: socket.socket) -> bool:
@@ -321,9 +333,14 @@ def queued_clients(sock: socket.socket) -> int:
     return clients
 
 
+def unread_bytes(fd: int) -> int:
+    """Return how many bytes wait in the receive queue of a socket."""
+    return int.from_bytes(fcntl.ioctl(fd, termios.FIONREAD, b"\0\0\0\0"), sys.byteorder)
+
+
 def is_receive_queue_empty(fd: int) -> bool:
     """Return whether the receive queue of a socket is empty."""
-    return fcntl.ioctl(fd, termios.FIONREAD, b"\0\0\0\0") == b"\0\0\0\0"
+    return not unread_bytes(fd)
 
 
 def unacked_bytes(sock: socket.socket) -> int:

@@ -95,6 +95,16 @@ def _answering(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:
     return level, kind, value
 
 
+def answering_host(answering: Ancillary) -> str:
+    """Return the IP address from which replies leave; empty if the socket is bound to one."""
+    if not answering:
+        return ""
+    level, _, value = answering[0]
+    if level == socket.IPPROTO_IP:
+        return socket.inet_ntoa(_IPV4_INFO.unpack(value)[1])
+    return socket.inet_ntop(socket.AF_INET6, value[:16])
+
+
 def pack_ends(source: Source, answering: Ancillary) -> bytes:
     """Return the addresses from `receive` in the kernel's form: a sockaddr, then a pktinfo."""
     family = socket.AF_INET if len(source) == 2 else socket.AF_INET6

@@ -1,13 +1,15 @@
 """Connects floating addresses to the mesh, the voters, the clients and this machine's interfaces.
 
 Before an address moves on purpose, this module drains its clients: it waits for long requests,
-closes connections after their next response, and makes new ones wait for the next holder.
+closes connections after their next response, makes new ones wait for the next holder, and cuts the
+rest.
 """
 
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
-from contextlib import asynccontextmanager
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -28,11 +30,14 @@ from meshlb.net.addresses.interfaces import (
     namespace_id,
 )
 from meshlb.net.addresses.neighbours import Neighbours
+from meshlb.net.containment import run_once
 from meshlb.net.sockets.newcomers import newcomers_waiting
 from meshlb.net.sockets.tcp import address_of
 from meshlb.net.sockets.tcp_connections import is_ending_at
 from meshlb.node.redis_service import RedisService
 from meshlb.node.serving import Serving
+from meshlb.proxy.data_plane.address_draining import udp_flows
+from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 LAST_REQUESTS_S: Final = 0.5
@@ -47,6 +52,9 @@ three."""
 DELIVERY_S: Final = 0.5
 """How long to wait for clients to acknowledge the last bytes sent to them, which would be lost with
 the address. The wait is limited because some clients have vanished and will never acknowledge."""
+
+BEFORE_CUT_S: Final = 0.3
+"""The part of `DELIVERY_S` for the connections that are about to be cut."""
 
 DELIVERY_POLL_S: Final = 0.02
 
@@ -63,11 +71,13 @@ def floating_addresses(
     redis: RedisService,
     folder: Path,
     patience_s: Callable[[], float],
+    is_taking_over: Callable[[], bool],
 ) -> FloatingAddresses:
     """Return this node's part in the floating addresses; a voter has one even without addresses.
 
     `folder` holds the leases that an earlier process of this node granted as a voter. `patience_s`
     returns how long an address that moves on purpose may wait for long downloads and uploads.
+    `is_taking_over` returns whether connections may still arrive from the previous process.
     """
     is_strict = cluster is not None and cluster.mode == "strict"
 
@@ -87,7 +97,7 @@ def floating_addresses(
         lacks=_lacks(),
         voters=voters,
         may_serve=may_serve,
-        without_clients=lambda hosts: _without_clients(serving, redis, hosts, patience_s()),
+        clients=_NodeClients(serving, redis, patience_s, is_taking_over),
         will=AddressCleanup(mesh, folder),
         sites=SiteReports(mesh, folder, refuses, time.monotonic()),
     )
@@ -107,31 +117,72 @@ def client_ports(serving: Serving, redis: RedisService) -> set[int]:
     return {place.port for place in places}
 
 
-@asynccontextmanager
-async def _without_clients(
-    serving: Serving, redis: RedisService, hosts: Collection[str], patience_s: float
-) -> AsyncIterator[None]:
-    """Keep all clients off `hosts` while the context lasts; new connections there wait."""
-    long_s = max(0.0, patience_s - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
-    await serving.wait_for_long_requests(hosts, timeout_s=long_s)
-    serving.close_after_response()
-    try:
-        await trio.sleep(LAST_REQUESTS_S)
-        with newcomers_waiting([*serving.plane.sockets.values(), *redis.ports], hosts):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(partial(redis.leave_addresses, hosts, timeout_s=UNDER_WAY_S))
-                await serving.drain_addresses(hosts, timeout_s=UNDER_WAY_S)
-            await _wait_for_delivery(client_ports(serving, redis), hosts)
+@dataclass(frozen=True, slots=True)
+class _NodeClients:
+    """The `AddressClients` of all processes and protocols of this node."""
+
+    serving: Serving
+    redis: RedisService
+    patience_s: Callable[[], float]
+    is_taking_over: Callable[[], bool]
+
+    @property
+    def are_changing_process(self) -> bool:
+        return self.serving.is_paused or self.is_taking_over()
+
+    async def least_used(self, hosts: Sequence[str]) -> str:
+        cuts = await self.serving.count_lasting()
+        cuts.update(client.host for client in self.redis.clients_at(hosts))
+        flows = Counter(host for host, _ in udp_flows(self.serving.plane))
+        # UDP flows only break a tie, because they continue at the next holder.
+        return min(hosts, key=lambda host: (cuts[host], flows[host]))
+
+    @asynccontextmanager
+    async def drained(self, hosts: Collection[str]) -> AsyncIterator[None]:
+        serving = self.serving
+        long_s = max(0.0, self.patience_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
+        await serving.wait_for_long_requests(hosts, timeout_s=long_s)
+        serving.close_after_response()
+        try:
+            await trio.sleep(LAST_REQUESTS_S)
+            with self._newcomers_waiting(hosts):
+                async with trio.open_nursery() as nursery:
+                    for drain in (self.redis.leave_addresses, serving.drain_addresses):
+                        nursery.start_soon(partial(drain, hosts, timeout_s=UNDER_WAY_S))
+                await run_once("draining", self._cut_and_deliver, hosts)
+                yield
+        finally:
+            serving.keep_connections()
+
+    @asynccontextmanager
+    async def cut(self, hosts: Collection[str]) -> AsyncIterator[None]:
+        with self._newcomers_waiting(hosts):
+            await self._cut_and_deliver(hosts)
             yield
-    finally:
-        serving.keep_connections()
 
+    async def close_stranded(self, hosts: Collection[str]) -> None:
+        await self._cut(hosts, delivery_s=0.0)
+        plane = self.serving.plane
+        flows = [flow for host, flow in udp_flows(plane) if host in hosts]
+        await plane.clients.in_turns(flows, lambda flow: flow.leave_address())
 
-async def _wait_for_delivery(ports: Collection[int], hosts: Collection[str]) -> None:
-    places = [ip_address(host) for host in hosts]
-    with trio.move_on_after(DELIVERY_S), contextlib.suppress(OSError):
-        while is_ending_at(places, ports):  # noqa: ASYNC110 - the kernel tells nobody
-            await trio.sleep(DELIVERY_POLL_S)
+    def _newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
+        return newcomers_waiting([*self.serving.plane.sockets.values(), *self.redis.ports], hosts)
+
+    async def _cut(self, hosts: Collection[str], *, delivery_s: float) -> None:
+        for client in self.redis.clients_at(hosts):
+            client.cut()
+        await self.serving.cut_addresses(hosts, delivery_s=delivery_s)
+
+    async def _cut_and_deliver(self, hosts: Collection[str]) -> None:
+        """Cut the clients at `hosts`, and wait until those that got a FIN have acknowledged it."""
+        deadline = trio.current_time() + DELIVERY_S
+        await self._cut(hosts, delivery_s=BEFORE_CUT_S)
+        places = [ip_address(host) for host in hosts]
+        ports = client_ports(self.serving, self.redis)
+        with trio.move_on_at(deadline), contextlib.suppress(OSError):
+            while self.redis.clients_at(hosts) or is_ending_at(places, ports):  # noqa: ASYNC110 - the kernel tells nobody
+                await trio.sleep(DELIVERY_POLL_S)
 
 
 def _lacks() -> str:

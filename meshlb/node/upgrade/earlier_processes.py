@@ -87,6 +87,7 @@ class EarlierProcessRecord:
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
         logins: the terms on which its logged-in clients send further requests.
         answers: its answers that nobody has taken yet, by the number of the question.
+        lasting_clients: its tunnels and long requests by local address, as of its last answer.
         needs_review: whether it has a verdict that has turned out to be wrong.
         gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
     """
@@ -102,6 +103,7 @@ class EarlierProcessRecord:
         self.waiting: dict[str, int] = {}
         self.logins: list[LoginTerms] = []
         self.answers: dict[int, bool] = {}
+        self.lasting_clients: dict[str, int] = {}
         self.gone_by = math.inf
         self.needs_review = False
 
@@ -244,6 +246,7 @@ class EarlierProcesses:
                 process.line.put("verdicts", verdicts=verdicts)
             case "answer":
                 process.answers = {int(facts["number"]): bool(facts["is_busy"])}
+                process.lasting_clients = facts.get("lasting", {})
 
     async def _answer(
         self, process: EarlierProcessRecord, questions: dict[int, PinQuestion]

@@ -6,25 +6,28 @@ it moves to the process-wide `tunnels`, because a tunnel may outlive its listene
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import trio
 
 from meshlb.core.affinity.address_pins import FORWARD
 from meshlb.counters import ListenerCounters
 from meshlb.native import c_struct
-from meshlb.net.containment import Abortable
+from meshlb.net.containment import Abortable, end_failed
 from meshlb.net.owned_clients import OwnedClient, take_from_c
 from meshlb.net.reactor import ENDS_MAX, Reactor
 from meshlb.net.scheduler import Stage
 from meshlb.net.sockets.tcp import local_host
 from meshlb.net.stream import ReactorStream
 from meshlb.outcomes import Reason
-from meshlb.tunnel.registry import Tunnels
+from meshlb.tunnel.registry import Tunnels, tunnel_of
 from meshlb.tunnel.tunnel import Tunnel
 from meshlb.upstream.backend import Backend
+
+_Subject = TypeVar("_Subject", bound=Abortable)
 
 
 class Client(Abortable, Protocol):
@@ -301,13 +304,34 @@ class ClientRegister:
         """Return the connections to these addresses."""
         return [client for client in self.connections if local_host(client.fd) in hosts]
 
-    def websockets_at(self, hosts: Collection[str]) -> list[Tunnel]:
-        """Return the WebSockets to these addresses."""
-        return [
-            tunnel
-            for tunnel in self.tunnels.where(lambda terms: terms.is_websocket)
-            if local_host(tunnel.downstream.fd) in hosts
-        ]
+    async def tunnels_at(self, hosts: Collection[str], *, since: float = -math.inf) -> list[Tunnel]:
+        """Return the tunnels of clients at these addresses that began at `since` or later."""
+        recent = [each for each in self.tunnels.find(bool) if each.began_at >= since]
+        there = [each for each in recent if self.tunnels.local_host_of(each) in hosts]
+        tunnels: list[Tunnel | None] = []
+        await self.in_turns(there, lambda each: tunnels.append(tunnel_of(each)))
+        return [each for each in tunnels if each is not None]
+
+    def count_lasting(self, so_long_s: float) -> Counter[str]:
+        """Count, by local address, the tunnels and the requests that have taken `so_long_s`."""
+        self._reactor.catch_up()
+        at = self._reactor.now - so_long_s
+        counts = Counter(map(self.tunnels.local_host_of, self.tunnels.find(bool)))
+        for client in self.without_idle_in_c():
+            if isinstance(client, ReactorStream) and client.asked_before(at):
+                counts[local_host(client.fd)] += 1
+        return counts
+
+    async def in_turns(self, clients: Iterable[_Subject], act: Callable[[_Subject], None]) -> None:
+        """Call `act` with each client, with pauses for other work; abort a client if it raises."""
+        self._reactor.catch_up()
+        for number, client in enumerate(clients, 1):
+            try:
+                act(client)
+            except Exception:
+                end_failed(client)
+            if number % ENDS_MAX == 0:
+                await trio.lowlevel.checkpoint()
 
     def has_requests_for(self, so_long_s: float, hosts: Collection[str]) -> bool:
         """Return whether a request to these addresses has been in progress for `so_long_s`."""
@@ -332,12 +356,9 @@ class ClientRegister:
 
     async def cut_in_turns(self) -> None:
         """Like `cut`, but in batches, so that the node keeps serving members and operators."""
-        ends = [client.cut for each in self._listeners() for client in each]
-        ends += [tunnel.cut for tunnel in self.tunnels]
-        for number, end in enumerate(ends, 1):
-            end()
-            if number % ENDS_MAX == 0:
-                await trio.lowlevel.checkpoint()
+        clients: list[Client | Tunnel] = [client for each in self._listeners() for client in each]
+        clients += self.tunnels
+        await self.in_turns(clients, lambda client: client.cut())
 
     def cut(self) -> None:
         """End every connection, flow and tunnel."""

@@ -41,7 +41,7 @@ from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import leads_to
 from meshlb.tunnel.opening import BACKEND_SENT, CLIENT_SENT
-from meshlb.tunnel.registry import RENEWALS_PER_TTL, Tunnels
+from meshlb.tunnel.registry import RENEWALS_PER_TTL, Carrier, Tunnels
 from meshlb.tunnel.tally import TunnelTally
 from meshlb.tunnel.tunnel import TunnelState, TunnelTerms
 from meshlb.upstream.backend import Backend
@@ -239,7 +239,7 @@ class ListenerContext:
         has_sent: bool = False,
         has_answered: bool = False,
         is_websocket: bool = False,
-        carrier: Callable[[], None] | None = None,
+        carrier: Carrier | None = None,
         line: ConnectionLine | None = None,
     ) -> None:
         """Hand `client` and `upstream` over to a new tunnel.

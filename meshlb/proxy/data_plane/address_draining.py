@@ -3,18 +3,24 @@
 At first everything continues until no long download or upload is in progress. Then each response
 closes its connection while new clients are still served, so active clients leave on their own. Then
 the caller stops new clients from arriving. Idle connections are closed, WebSockets get a Close
-frame, and requests in progress finish. Anything that has not ended in time breaks when the address
-moves, as other tunnels do.
+frame, and requests and new tunnels get time to finish. In the end the rest is cut at both ends:
+without the address, no reset could reach a client, and a backend would keep its connection.
 """
 
-from collections.abc import Awaitable, Callable, Collection
-from typing import Final
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from meshlb.net.containment import run_once
+from meshlb.net.stream import ReactorStream
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
+from meshlb.proxy.listeners.listener import StreamListener
+from meshlb.tunnel.tunnel import Tunnel
 from meshlb.tunnel.websocket_closing import close_websockets
+
+if TYPE_CHECKING:
+    from meshlb.proxy.listeners.udp_flow import UdpFlow
 
 ASK_S: Final = 0.3
 """Grace period for a request from a client that has just connected or received a response."""
@@ -23,6 +29,9 @@ POLL_S: Final = 0.05
 
 LONG_S: Final = 1.0
 """A request that has been in progress for less time is expected to end soon."""
+
+NEW_TUNNEL_S: Final = 2.5
+"""A younger tunnel may be a short exchange, like a request. An older one is not expected to end."""
 
 LONG_REQUESTS_POLL_S: Final = 0.25
 """How often to look for long requests, which means looking at each client."""
@@ -59,21 +68,63 @@ def keep_connections(plane: DataPlane) -> None:
 
 
 async def drain_addresses(plane: DataPlane, hosts: Collection[str], *, timeout_s: float) -> None:
-    """Wait until these IP addresses have no clients left; of tunnels, only WebSockets count.
+    """Wait until these IP addresses have no clients left, except in older tunnels of plain bytes.
 
     Call `close_after_response` first, and let no new clients connect there in the meantime.
     """
+    new_since = trio.current_time() - NEW_TUNNEL_S
     with trio.move_on_after(timeout_s):
         async with trio.open_nursery() as nursery:
-            sockets = plane.clients.websockets_at(hosts)
-            if sockets:
-                nursery.start_soon(
-                    run_once, "draining", close_websockets, plane.tunnels, timeout_s, sockets
-                )
+            tunnels = await plane.clients.tunnels_at(hosts)
+            websockets = [each for each in tunnels if each.terms.is_websocket]
+            nursery.start_soon(
+                run_once, "draining", close_websockets, plane.tunnels, timeout_s, websockets
+            )
             if plane.clients.connections_at(hosts):
                 await trio.sleep(ASK_S)
             while True:
-                if not plane.clients.drain_at(hosts) and all(each.closed for each in sockets):
-                    break
+                if not plane.clients.drain_at(hosts) and all(each.closed for each in websockets):
+                    new = await plane.clients.tunnels_at(hosts, since=new_since)
+                    if not new:
+                        break
+                    # These were still opening. `close_websockets` reads the list at each sweep.
+                    websockets += [each for each in new if each.terms.is_websocket]
                 await trio.sleep(POLL_S)
             nursery.cancel_scope.cancel()
+
+
+async def cut_addresses(plane: DataPlane, hosts: Collection[str], *, delivery_s: float) -> None:
+    """End all connections to these IP addresses, and their connections to backends.
+
+    A reset discards unsent bytes, so clients get up to `delivery_s` to take those first.
+    """
+    clients = plane.clients
+    with trio.move_on_after(delivery_s):
+        tunnels = await clients.tunnels_at(hosts)
+        waiting = clients.connections_at(hosts)
+        waiting += [each.downstream for each in tunnels if not each.closed]
+        while True:
+            waiting = [each for each in waiting if not each.closed and each.owed_bytes]
+            if not waiting:
+                break
+            await trio.sleep(POLL_S)
+    # Tunnels come first, or one in an HTTP/2 stream would pass on an orderly end.
+    await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
+    await clients.in_turns(clients.connections_at(hosts), _cut)
+    # Some connections may have become tunnels meanwhile.
+    await clients.in_turns(await clients.tunnels_at(hosts), Tunnel.cut_client_first)
+
+
+def _cut(client: ReactorStream) -> None:
+    if not client.closed:
+        if client.owed_bytes:  # A FIN would wait behind them until the address has left.
+            client.reset_on_close()
+        client.cut()
+
+
+def udp_flows(plane: DataPlane) -> Iterator[tuple[str, "UdpFlow"]]:
+    """Yield each UDP flow with the IP address that its client sends to."""
+    for listener in plane.listeners:
+        if not isinstance(listener, StreamListener):
+            for flow in listener.flows:
+                yield flow.local_host or listener.settings.bind.host, flow

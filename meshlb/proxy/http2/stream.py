@@ -515,7 +515,7 @@ class Http2Stream(RequestStream, ClientConnection):
             route=state.route.name,
             has_answered=state.sent_bytes > 0,
             is_websocket=is_websocket,
-            carrier=self._connection.send_away,
+            carrier=self._connection,
             line=state.tunnel_line(upstream.backend, is_websocket=is_websocket),
         )
 

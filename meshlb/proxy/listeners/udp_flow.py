@@ -53,6 +53,7 @@ from meshlb.net.sockets.tcp import is_ip
 from meshlb.net.sockets.udp import (
     Ancillary,
     Source,
+    answering_host,
     first_address,
 )
 from meshlb.outcomes import SILENT_S, WAITED_S, Reason
@@ -779,6 +780,16 @@ class UdpFlow:
         """End the flow if it goes to `backend` and `BackendClosing.close` has selected it."""
         is_there = self._backend is not None and self._backend.whole is backend
         if is_there and not self._is_held and position(self._decision.key, self.key) < upto:
+            self.close()
+
+    @property
+    def local_host(self) -> str:
+        """The IP address that the client sends to; empty if the listener has only one."""
+        return answering_host(self._answering)
+
+    def leave_address(self) -> None:
+        """End the flow because another node has its address, unless datagrams still wait."""
+        if not self._waiting:
             self.close()
 
     def drain(self) -> None:

@@ -301,6 +301,10 @@ class RedisServer:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(POLL_CLIENTS_S)
 
+    def clients_at(self, hosts: Collection[str]) -> list[Connection]:
+        """Return the clients that have connected to these IP addresses."""
+        return [each for each in self._connections if each.host in hosts]
+
     @property
     def staying(self) -> int:
         """The number of clients that have not been told that their connection ends."""

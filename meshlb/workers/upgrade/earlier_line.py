@@ -22,6 +22,7 @@ From the earlier process:
                writing                and without `writing` up to 0.6.1
     judge      admissions             [listener, packed `Admission`] …
     answer     number, is_busy        to `long` or `leave`
+               lasting                address: tunnels and long requests; missing up to 0.7.1
     bug        part, error, frames, times    see `logs.bugs`; missing up to 0.6.0
 
 From the current process:
@@ -32,7 +33,9 @@ From the current process:
                                       to 0.6.1)] for each of `judge`
     dismiss    logins                 those of `holding` that may send no further request
     long       number, hosts, for_s   has a request at these addresses taken so long?
-    leave      number, hosts, within_s    end the connections at these addresses
+               counts                 also answer with `lasting`
+    leave      number, hosts, within_s    drain the connections at these addresses
+               cuts                   cut them instead; ignored up to 0.7.1
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
                kind                   or tunnels of this kind, if `holding` has named it
     close      backend, upto          close tunnels to a drained backend, see `backend_closing`

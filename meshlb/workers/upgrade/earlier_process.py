@@ -295,13 +295,9 @@ class EarlierProcess:
                     for client in logins.get(terms, ()):
                         client.dismiss()
             case "long":
-                hosts, for_s = facts["hosts"], facts["for_s"]
-                is_busy = self._plane.clients.has_requests_for(for_s, hosts)
-                self._line.put("answer", number=facts["number"], is_busy=is_busy)
+                self._answer_long(facts)
             case "leave":
-                self._nursery.start_soon(
-                    run_once, PART, self._leave, facts["number"], facts["hosts"], facts["within_s"]
-                )
+                self._nursery.start_soon(run_once, PART, self._leave, facts)
             case "surplus":
                 places = (BackendPlace(*place) for place in facts["backends"])
                 serving = {place.find(self._plane) for place in places}
@@ -342,9 +338,21 @@ class EarlierProcess:
             self._has_refusals = True
         self._ask()
 
-    async def _leave(self, number: int, hosts: Sequence[str], within_s: float) -> None:
-        await address_draining.drain_addresses(self._plane, hosts, timeout_s=within_s)
-        self._line.put("answer", number=number, is_busy=False)
+    def _answer_long(self, facts: dict[str, Any]) -> None:
+        clients = self._plane.clients
+        is_busy = clients.has_requests_for(facts["for_s"], facts["hosts"])
+        answer = {"number": facts["number"], "is_busy": is_busy}
+        if facts.get("counts"):
+            answer["lasting"] = dict(clients.count_lasting(facts["for_s"]))
+        self._line.put("answer", **answer)
+
+    async def _leave(self, facts: dict[str, Any]) -> None:
+        hosts, within_s = facts["hosts"], facts["within_s"]
+        if facts.get("cuts"):
+            await address_draining.cut_addresses(self._plane, hosts, delivery_s=within_s)
+        else:
+            await address_draining.drain_addresses(self._plane, hosts, timeout_s=within_s)
+        self._line.put("answer", number=facts["number"], is_busy=False)
 
 
 async def _give_memory_back() -> None:

@@ -36,6 +36,11 @@ routes = [{{ path = "/", redirect = "https://shop.example" }}, {{ path = "/shop"
 name = "there"
 bind = "10.77.0.101:81"
 routes = [{{ path = "/", redirect = "https://shop.example" }}]
+[[listener]]
+name = "raw"
+bind = "0.0.0.0:82"
+protocol = "tcp"
+pool = "shop"
 [[pool.shop.backend]]
 name = "s1"
 address = "{shop}:80"
@@ -93,6 +98,10 @@ class Shop(Quiet, BaseHTTPRequestHandler):
         if self.path == "/shop/long":
             time.sleep(LONG_S)
         self.wfile.write(b"k")
+        if self.path == "/held":
+            with contextlib.suppress(OSError):
+                self.rfile.read()
+            self.server.held_has_ended.set()
 
 
 class FloatingTier:
@@ -110,12 +119,15 @@ class FloatingTier:
         }
         self.facts["shop"], self.facts["more"] = self.client.address, ""
         self.doubles: list[str] = []
+        self.held_has_ended = threading.Event()
+        """Set when the backend loses a connection that has asked for /held."""
         self._ends = threading.Event()
         self._watcher = threading.Thread(target=self._watch)
 
     def __enter__(self) -> "FloatingTier":
         with self.client.entered():
             self._shop = ThreadingHTTPServer((self.client.address, 80), Shop)
+        self._shop.held_has_ended = self.held_has_ended
         threading.Thread(target=self._shop.serve_forever).start()
         for machine in self.machines:
             machine.start(**self.facts)

@@ -4,6 +4,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
@@ -99,7 +100,11 @@ def test_no_request_is_lost_when_a_node_hands_its_address_over(
 ) -> None:
     moving = holder(tier)
     before = moving.folder.name
-    with Shoppers(tier.client, ADDRESSES[0]) as shoppers:
+    held = HTTPConnection(ADDRESSES[0], 82, timeout=60.0)
+    with closing(held), Shoppers(tier.client, ADDRESSES[0]) as shoppers:
+        with tier.client.entered():
+            held.request("GET", "/held")
+        assert held.getresponse().read() == b"ok"
         wait_until(lambda: shoppers.answered > 50, "clients are served")
         shoppers.get_long()
         time.sleep(0.5)
@@ -110,6 +115,9 @@ def test_no_request_is_lost_when_a_node_hands_its_address_over(
         wait_until(lambda: tier.places().get(ADDRESSES[0], before) != before, "the address moves")
         answered = shoppers.answered
         wait_until(lambda: shoppers.answered > answered + 50, "clients are served there")
+        wait_until(tier.held_has_ended.is_set, "a lasting TCP connection ends at its backend")
+        with pytest.raises(ConnectionResetError):
+            held.sock.recv(1)
     assert shoppers.lost == []
     if how == "drain":
         assert moving.command("ready", "--node")

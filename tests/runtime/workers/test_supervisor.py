@@ -88,6 +88,11 @@ async def test_clients_of_all_workers_go_before_an_address_moves(tmp_path, nurse
         for client in clients:
             await client.gone()
         serving.keep_connections()
+        clients = await clients_at_every_worker(team)
+        assert await serving.count_lasting() == {}, "a move costs idle clients nothing"
+        await serving.cut_addresses([team.address.host], delivery_s=0)
+        for client in clients:
+            await client.gone()
         assert await ask(await team.client())
 
 

@@ -394,10 +394,21 @@ FastPath_relay(FastPath *self, PyObject *args)
     return failed ? NULL : Py_NewRef(Py_None);
 }
 
+static int
+is_open_relay(PyObject *tunnel)
+{
+    const Owned *client = (Owned *)tunnel;
+    return Py_IS_TYPE(tunnel, &Owned_Type) && client->kind == &RELAY && client->among;
+}
+
+PyObject *
+FastPath_client_fd_of(FastPath *Py_UNUSED(self), PyObject *tunnel)
+{
+    return PyLong_FromLong(is_open_relay(tunnel) ? ((Relay *)tunnel)->ends[CLIENT_END].fd : -1);
+}
+
 PyObject *
 FastPath_key_of(FastPath *Py_UNUSED(self), PyObject *tunnel)
 {
-    const Owned *client = (Owned *)tunnel;
-    int is_open = Py_IS_TYPE(tunnel, &Owned_Type) && client->kind == &RELAY && client->among;
-    return Py_NewRef(is_open ? ((Relay *)tunnel)->key : Py_None);
+    return Py_NewRef(is_open_relay(tunnel) ? ((Relay *)tunnel)->key : Py_None);
 }

@@ -54,6 +54,7 @@ int close_end(FastPath *self, RelayEnd *end, int resets);
 
 void clear_relay(Owned *client);
 
-/* `FastPath.key_of` and `FastPath.relay`; see `net/reactor.py`. */
+/* Methods of `FastPath`; see `net/reactor.py`. */
+PyObject *FastPath_client_fd_of(FastPath *self, PyObject *tunnel);
 PyObject *FastPath_key_of(FastPath *self, PyObject *tunnel);
 PyObject *FastPath_relay(FastPath *self, PyObject *args);

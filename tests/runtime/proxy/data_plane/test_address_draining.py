@@ -1,18 +1,25 @@
 """Clients of an address that moves to another node go, and those of other addresses stay."""
 
+import socket
 from functools import partial
 
+import pytest
 import trio
 
+from meshlb.net.sockets.tcp import local_host, unacked_bytes
 from meshlb.proxy.data_plane.address_draining import (
+    NEW_TUNNEL_S,
     close_after_response,
+    cut_addresses,
     drain_addresses,
     keep_connections,
+    udp_flows,
     wait_for_long_requests,
 )
+from tests.runtime.proxy.http2_client import Http2Client, opened_websocket
 from tests.runtime.proxy.messages import get, ok
-from tests.runtime.proxy.rig import Rig, eventually
-from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, tunnel
+from tests.runtime.proxy.rig import Rig, eventually, running, scripted, tcp
+from tests.runtime.proxy.tunnels.opening import CLOSE_REPLY, GOING_AWAY, goes_on, tcp_tunnel, tunnel
 
 HERE = ["127.0.0.1"]
 PATIENCE_S = 60.0
@@ -94,3 +101,97 @@ async def test_websockets_are_told(rig: Rig):
             await backend.close()
             await client.gone()
             await client.close()
+
+
+async def test_a_websocket_in_an_http2_stream_is_at_the_address_of_its_connection(tmp_path):
+    sock = socket.create_server(("127.0.0.2", 0))
+    sock.setblocking(False)
+    async with scripted(tmp_path, listener="http2 = true", sockets={"web": sock}) as rig:
+        client = await Http2Client.at(rig)
+        _, backend = await opened_websocket(rig, client)
+        await eventually(lambda: len(rig.plane.tunnels) == 1)
+        assert rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.2": 1}
+        await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
+        await backend.gone()
+
+
+@pytest.mark.parametrize(
+    ("family", "host"), [(socket.AF_INET, "127.0.0.2"), (socket.AF_INET6, "::1")]
+)
+def test_the_local_address_of_either_family_is_recognised(family, host):
+    with socket.create_server((host, 0), family=family) as sock:
+        assert local_host(sock.fileno()) == host
+
+
+async def test_only_a_new_tcp_connection_delays_the_move(tmp_path):
+    async with tcp(tmp_path) as rig:
+        client, backend = await tcp_tunnel(rig)
+        (found,) = rig.plane.tunnels
+        found.began_at += PATIENCE_S  # It stays new, however slow the machine is.
+        with trio.move_on_after(0.2) as waiting:
+            await drain_addresses(rig.plane, HERE, timeout_s=PATIENCE_S)
+        assert waiting.cancelled_caught
+        found.began_at -= PATIENCE_S + NEW_TUNNEL_S
+        with trio.fail_after(PATIENCE_S):
+            await drain_addresses(rig.plane, HERE, timeout_s=2 * PATIENCE_S)
+        assert await goes_on(client, backend)
+
+
+async def test_a_tcp_connection_is_reset_at_both_ends_only_with_its_own_address(tmp_path):
+    async with tcp(tmp_path) as rig:
+        client, backend = await tcp_tunnel(rig)
+        owned = rig.plane.tunnels.owned.count
+        assert rig.plane.clients.count_lasting(PATIENCE_S) == {"127.0.0.1": 1}
+        await cut_addresses(rig.plane, ["127.0.0.2"], delivery_s=0)
+        assert rig.plane.tunnels.owned.count == owned, "it keeps the fast path"
+        assert await goes_on(client, backend)
+        await cut_addresses(rig.plane, HERE, delivery_s=0)
+        await client.broken()
+        await backend.broken()
+
+
+async def test_a_slow_backend_gets_all_that_was_acknowledged_to_a_cut_client(tmp_path):
+    async with tcp(tmp_path) as rig:
+        client, backend = await tcp_tunnel(rig)
+        (found,) = rig.plane.tunnels
+        sent_bytes = 0
+        while not found.upstream.backlog or found.downstream.is_receive_queue_empty:
+            with trio.move_on_after(0.01):
+                sent_bytes += await client.stream.socket.send(bytes(65_536))
+        acknowledged_bytes = sent_bytes - unacked_bytes(client.stream.socket)
+        await cut_addresses(rig.plane, HERE, delivery_s=0)
+        await client.broken()
+        assert len(await backend.broken()) >= acknowledged_bytes
+
+
+async def test_a_slow_client_gets_what_the_node_has_read_and_then_a_reset(rig: Rig):
+    client, backend = await rig.asked(receive_bytes=4_096)
+    await backend.say(ok(bytes(20_001))[:-1])
+    await client.head()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(partial(cut_addresses, rig.plane, HERE, delivery_s=PATIENCE_S))
+        await backend.silent()
+        assert len(await client.broken()) == 20_000
+    await backend.gone()
+
+
+@pytest.mark.parametrize("bind", ["127.0.0.1", "0.0.0.0"])
+async def test_a_udp_flow_is_found_by_the_address_that_its_client_sends_to(tmp_path, bind):
+    listening = socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    listening.bind((bind, 0))
+    with (
+        trio.socket.socket(type=socket.SOCK_DGRAM) as backend,
+        trio.socket.socket(type=socket.SOCK_DGRAM) as client,
+    ):
+        await backend.bind(("127.0.0.1", 0))
+        ports = {"s1": backend.getsockname()[1]}
+        settings = {"sockets": {"web": listening}, "health": 'protocol = "udp"\ntimeout = "50ms"'}
+        async with running(tmp_path, ports, protocol="udp", **settings) as rig:
+            host = "127.0.0.2" if bind == "0.0.0.0" else bind
+            await client.sendto(b"value", (host, rig.address.port))
+            while not await backend.recv(99):
+                pass  # Probes are empty.
+            ((found_at, flow),) = udp_flows(rig.plane)
+            assert found_at == host
+            flow.leave_address()
+            assert not rig.backend().connections

@@ -107,6 +107,16 @@ async def test_it_follows_the_node_to_its_next_process_and_leaves_an_address(tmp
         following.close()
 
 
+async def test_it_counts_and_cuts_the_clients_of_an_address(tmp_path):
+    async with with_websocket(tmp_path) as (node, client, backend):
+        await node.send(Parcel("long", {"number": 7, "hosts": [], "for_s": 1, "counts": True}))
+        assert (await heard(node, "answer"))["lasting"] == {"127.0.0.1": 1}
+        leave = {"number": 8, "hosts": ["127.0.0.1"], "within_s": 0, "cuts": True}
+        await node.send(Parcel("leave", leave))
+        await backend.gone()
+        await client.gone()
+
+
 async def test_the_next_process_learns_of_all_counts_and_open_requests_at_the_pause(tmp_path):
     async with scripted(tmp_path) as rig:
         client, backend = await rig.answered()

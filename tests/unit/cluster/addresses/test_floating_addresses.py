@@ -22,10 +22,12 @@ from meshlb.cluster.addresses.floating_addresses import (
     NAMED_MAX,
     REFUSED_S,
     TAKEN,
+    UPGRADE_S_MAX,
     FloatingAddresses,
+    LeaseReply,
 )
 from meshlb.cluster.addresses.site_reports import SITE, SiteReports
-from meshlb.core.addresses.holder import ASK_S, USE_S, VALID_S
+from meshlb.core.addresses.holder import ASK_S, STEADY_S, USE_S, VALID_S
 from meshlb.core.addresses.leases import LEASE_S, LeaseRequest, read_snapshot
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Duty
@@ -120,6 +122,33 @@ class FakeCleanup:
         self.found = left
 
 
+class FakeClients:
+    """Clients that take a second to go. The highest address has the fewest."""
+
+    def __init__(self, actions):
+        self.actions = actions
+        self.are_changing_process = False
+        self.stranded = []
+
+    async def least_used(self, hosts):
+        return max(hosts)
+
+    @asynccontextmanager
+    async def drained(self, hosts):
+        self.actions.append(("drain clients", *hosts))
+        await trio.sleep(1.0)
+        yield
+        self.actions.append(("admit clients",))
+
+    @asynccontextmanager
+    async def cut(self, hosts):
+        self.actions.append(("cut clients", *hosts))
+        yield
+
+    async def close_stranded(self, hosts):
+        self.stranded += hosts
+
+
 def peer_request(number=5, *, held=(), sought=(), able=()):
     return LeaseRequest(number, voters=(1, 7), place=2, held=held, sought=sought, able=able)
 
@@ -132,6 +161,7 @@ class LeasingMember:
         self.mesh.post = lambda topic, message, to=None: self.actions.append((topic, message, to))
         self.interfaces = FakeInterfaces(self.actions, present)
         self.neighbours, self.cleanup = FakeNeighbours(self.actions), FakeCleanup()
+        self.clients = FakeClients(self.actions)
         self.voters = VotersList(number=1, origin=7, names=voters or ("a",), may_lease=True)
         self.floating = FloatingAddresses(
             self.mesh,
@@ -142,18 +172,11 @@ class LeasingMember:
             lacks=lacks,
             voters=lambda: self.voters,
             may_serve=lambda: self.serves,
-            without_clients=self.without_clients,
+            clients=self.clients,
             will=self.cleanup,
             sites=SiteReports(self.mesh, None, lambda since: False, 0.0),
         )
         self.actions.clear()
-
-    @asynccontextmanager
-    async def without_clients(self, hosts):
-        self.actions.append(("drain clients", *hosts))
-        await trio.sleep(1.0)
-        yield
-        self.actions.append(("admit clients",))
 
     def kinds(self):
         """Return the kind of each action, except the history, which only operators see."""
@@ -257,6 +280,67 @@ async def test_an_inherited_address_is_kept_until_this_process_serves(autojump_c
     await trio.sleep(0.1)
     request = next(message for topic, message, _ in member.actions if topic == REQUEST)
     assert request.held == (VIP,)
+
+
+@pytest.mark.parametrize("left", [[f"{VIP}/24"], []], ids=["still there", "expired"])
+async def test_an_upgrade_renews_its_address_before_it_serves_but_not_for_ever(
+    autojump_clock, nursery, left
+):
+    member = LeasingMember(
+        "b", addresses=[f"{VIP}/24", "10.0.0.102/24"], present=["10.0.0.1/24", *left]
+    )
+    member.serves = False
+    member.floating.recall({VIP: (0.0, "no node held it")})
+    for rival in "bc":
+        member.floating.receive_question(rival, peer_request(able=(VIP,)))
+    nursery.start_soon(member.floating.run)
+
+    async def lease_for(seconds):
+        for _ in range(round(seconds / 0.1)):
+            await trio.sleep(0.1)
+            request = [message for topic, message, _ in member.actions if topic == REQUEST][-1]
+            reply = LeaseReply(request.number, (*request.held, *request.sought))
+            member.floating.receive_answer("b", reply)
+
+    await lease_for(0.1)
+    assert ("add", VIP, ETH) in member.actions
+    await lease_for(UPGRADE_S_MAX - 1)
+    assert member.floating.holders() == {VIP: "a", "10.0.0.102": None}
+    assert member.cleanup.after_crash is None, "the previous process may have to resume"
+    await lease_for(2)
+    assert ("remove", VIP, ETH) in member.actions
+
+
+async def test_connections_outlast_a_lapsed_lease_until_another_member_has_the_address(
+    autojump_clock, member
+):
+    member.voters = member.voters._replace(names=("a", "b", "c"))
+    await trio.sleep(2 * LEASE_S)
+    assert member.floating.holders() == {VIP: None}
+    assert member.clients.stranded == []
+    member.clients.are_changing_process = True
+    member.floating.receive_question("b", peer_request(held=(VIP,)))
+    await trio.sleep(2 * ASK_S)
+    assert member.clients.stranded == []
+    member.clients.are_changing_process = False
+    await trio.sleep(3 * ASK_S)
+    assert member.clients.stranded == [VIP]
+
+
+async def test_a_stop_without_time_to_drain_cuts_before_the_address_leaves(autojump_clock, member):
+    member.actions.clear()
+    await member.floating.cut_and_give_up()
+    assert member.kinds() == ["cut clients", "remove", REQUEST]
+
+
+async def test_a_returning_member_gets_the_least_used_address(autojump_clock, nursery):
+    member = LeasingMember(addresses=[f"{VIP}/24", "10.0.0.102/24"])
+    nursery.start_soon(member.floating.run)
+    await trio.sleep(2 * LEASE_S)
+    for number in range(round(STEADY_S) + 3):
+        member.floating.receive_question("b", peer_request(number, able=(VIP, "10.0.0.102")))
+        await trio.sleep(1)
+    assert member.floating.holders() == {VIP: "a", "10.0.0.102": None}
 
 
 async def test_an_address_is_removed_from_its_interface_before_it_is_released(

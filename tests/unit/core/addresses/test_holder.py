@@ -127,7 +127,7 @@ def test_a_member_that_is_back_gets_an_address_after_a_while():
         now += 0.3
         member.receive("b", LeaseRequest(round(now), (1, 7), 2, (), (), (X, Y)), now)
         step = member.step(now, able=[X, Y], alive=EVERYBODY, voters=VOTERS)
-        surplus = step.surplus
+        surplus = min(step.surplus, default=None)
         for voter in "ab":
             member.answered(voter, step.question.number, step.question.held, now)
     assert now >= 10.0 + max(STEADY_S, MOVE_EVERY_S)

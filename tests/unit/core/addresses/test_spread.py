@@ -21,13 +21,13 @@ def test_each_member_takes_only_what_it_can_have():
 def test_a_member_with_two_more_addresses_than_another_gives_one_up():
     able = dict.fromkeys("abc", ALL)
     held = {"a": ("1", "2"), "b": ("3",)}
-    assert surplus("a", able, held) == "1"
-    assert surplus("b", able, held) is None
-    assert surplus("a", able, {"a": ("1",), "b": ("2",), "c": ("3",)}) is None
-    assert surplus("a", {"a": ALL, "b": ("2",)}, {"a": ALL}) == "2", "the other can have this one"
+    assert surplus("a", able, held) == ("1", "2")
+    assert surplus("b", able, held) == ()
+    assert surplus("a", able, {"a": ("1",), "b": ("2",), "c": ("3",)}) == ()
+    assert surplus("a", {"a": ALL, "b": ("2",)}, {"a": ALL}) == ("2",), "b can have only this one"
 
 
 def test_only_one_of_several_overloaded_members_gives_an_address_up():
     able = dict.fromkeys("abc", ("1", "2", "3", "4"))
     held = {"a": ("1", "2"), "b": ("3", "4")}
-    assert (surplus("a", able, held), surplus("b", able, held)) == ("1", None)
+    assert (surplus("a", able, held), surplus("b", able, held)) == (("1", "2"), ())
