@@ -69,7 +69,7 @@ FIND_S_MAX: Final = 10.0
 """How long a process may take to find long requests among those of its clients."""
 
 CUT_S_MAX: Final = 30.0
-"""How long a worker may take to cut the clients of some addresses, before it counts as stuck."""
+"""How long a worker may take to cut the clients of some addresses, before it is killed."""
 
 
 def workers_wanted(settings: Settings) -> int:

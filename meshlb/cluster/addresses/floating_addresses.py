@@ -77,7 +77,7 @@ READY_POLL_S: Final = 0.02
 
 UPGRADE_S_MAX: Final = 5.0
 """How long the new process of an upgrade keeps the addresses although it does not serve yet, while
-new clients wait. That outlasts its search for a member that is down. Then the addresses move."""
+new clients wait. It may look for an absent member for 3.5 s. After this time the addresses move."""
 
 INTERFACES_POLL_S: Final = 2.0
 """How often this member checks the networks of its interfaces."""
@@ -233,17 +233,22 @@ class FloatingAddresses:
         self._announcing: dict[str, tuple[float, int]] = {}
         """When each address was taken, and how often it has been announced."""
         self.taken, self._is_resting, self._is_away = 0, False, False
-        self._is_free = trio.Event()
-        """Set when a step is due early, for instance as another member has released an address."""
-        self._moving = trio.Lock()
         self._released: dict[str, str] = {}
         """Why this member last released each address, if that was its own decision."""
         self._used = set[str]()
         """The addresses at which this node may have connections."""
+        self._prepare_moves()
+        self._join(mesh)
+
+    def _prepare_moves(self) -> None:
+        """Create the state for addresses that pass to another member or process."""
+        self._moving = trio.Lock()
+        self._is_free = trio.Event()
+        """Set when a step is due early, for instance as another member has released an address."""
         self._inherited = frozenset[str]()
         """The addresses of the previous process, until this one serves."""
         self._is_hasty = False
-        self._join(mesh)
+        """Whether the next process is about to take over; see `prepare_rest`."""
 
     def _join(self, mesh: Mesh) -> None:
         mesh.broadcasts.handle(ADDRESSES, self.receive_question)
