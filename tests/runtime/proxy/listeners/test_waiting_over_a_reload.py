@@ -74,13 +74,13 @@ async def arrival(tmp_path, protocol: str, wait: str, key: str, event: str) -> s
         return arrived
 
 
-@cases("login", "inquiry", "pool_claim", "claim", "queue")
-async def test_a_client_that_waits_in_the_node(tmp_path, protocol, wait, key, event, expected):
+@cases("claim")
+async def test_a_client_that_waits_for_its_claim(tmp_path, protocol, wait, key, event, expected):
     assert await arrival(tmp_path, protocol, wait, key, event) == expected
 
 
-@cases("restart", "connect")
-async def test_a_client_that_waits_for_its_backend(tmp_path, protocol, wait, key, event, expected):
+@cases("login", "inquiry", "pool_claim", "queue", "restart", "connect")
+async def test_a_client_in_any_other_wait(tmp_path, protocol, wait, key, event, expected):
     assert await arrival(tmp_path, protocol, wait, key, event) == expected
 
 
