@@ -216,3 +216,10 @@ def _absent_address(admin: object) -> str:
         f"this machine does not have the address {host}, but its node may still serve clients;"
         " see `systemctl status meshlb`"
     )
+
+
+take_addresses_option = click.option(
+    "--take-addresses",
+    is_flag=True,
+    help="Take new floating addresses even if another machine answers for them, as under proxy ARP.",
+)

@@ -375,6 +375,7 @@ class Node:
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
+        from meshlb.node.addresses.new_addresses import NewAddressCheck
         from meshlb.node.config.common_file import CommonFile, taken_file
         from meshlb.node.config.pushing import ConfigPusher
 
@@ -387,7 +388,8 @@ class Node:
             kept=taken_file(folder, cluster_label(cluster.name)),
             folder=folder,
         )
-        return ConfigPusher(common, self.mesh, self.programs)
+        new_addresses = NewAddressCheck(self.mesh, self.addresses.addresses)
+        return ConfigPusher(common, self.mesh, self.programs, new_addresses)
 
     def _new_rotator(self, values: "NodeValues | None") -> "CredentialRotator | None":
         if self.pushing is None or values is None:
@@ -643,6 +645,7 @@ class Node:
             keep("checks before a session moves", self._opinions.run)
         if self.pushing is not None and self.rotator is not None:
             keep("pushed configuration", self.pushing.common.run)
+            keep("pushed configuration", self.pushing.new_addresses.run)
             keep("rotation of credentials", self.rotator.run)
         refresh, listeners = self.reloader.refresh, self.serving.plane.listeners
         keep("Kubernetes", parts.kubernetes.serve, refresh, self._is_first_member, listeners)

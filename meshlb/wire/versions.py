@@ -76,6 +76,8 @@ class Feature(enum.IntFlag):
     """This member takes part when a site keeps its floating addresses without a majority."""
     TIES = 8589934592
     """This member is a witness, or stands aside if it misses members that others still reach."""
+    ADDRESS_USE = 274877906944
+    """This member asks its neighbours about new floating addresses on request."""
 
 
 TERM_SHIFT: Final = 48
@@ -109,6 +111,7 @@ ALL_FEATURES: Final = (
     | Feature.ROOM_NAMES
     | Feature.SITES
     | Feature.TIES
+    | Feature.ADDRESS_USE
 )
 NO_FEATURES: Final = Feature(0)
 

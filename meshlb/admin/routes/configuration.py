@@ -25,6 +25,7 @@ PUSHED_BYTES_MAX: Final = 3 * FILE_BYTES_MAX
 """The largest body that pushes a configuration and its files, encoded in base64."""
 
 FORCE: Final = Parameter("force", bool, "Like `meshlb push --force`.")
+TAKE: Final = Parameter("take_addresses", bool, "Like `meshlb push --take-addresses`.")
 BY: Final = Parameter("by", str, "Who asks, for the events.")
 FILES: Final = (
     Parameter("configuration", str, "The file, in base64.", is_required=True),
@@ -59,6 +60,7 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     query=[
         FORCE,
         Parameter("for_upgrade", bool, "Also accept changes that need an upgrade."),
+        TAKE,
         BY,
     ],
     body=FILES,
@@ -78,7 +80,12 @@ async def _push(call: Call) -> PushView:
     if call.config.pushing is None:
         raise _no_cluster()
     return await call.config.pushing.push(
-        content, beside=beside, by=by, is_forced=is_forced, is_for_upgrade=is_for_upgrade
+        content,
+        beside=beside,
+        by=by,
+        is_forced=is_forced,
+        is_for_upgrade=is_for_upgrade,
+        takes_addresses=call.flag(TAKE.name),
     )
 
 
@@ -87,7 +94,7 @@ async def _push(call: Call) -> PushView:
     "/v1/configuration/preview",
     role=EVERYTHING,
     confirm=Change(exempt="it changes nothing"),
-    query=[FORCE, BY],
+    query=[FORCE, TAKE, BY],
     body=FILES,
     errors={409: "busy outdated no_majority no_cluster", 422: "faulty_configuration"},
 )
@@ -97,7 +104,9 @@ async def _preview(call: Call) -> PushPreviewView:
     content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
     if call.config.pushing is None:
         raise _no_cluster()
-    return await call.config.pushing.preview(content, beside=beside, by=by, is_forced=is_forced)
+    return await call.config.pushing.preview(
+        content, beside=beside, by=by, is_forced=is_forced, takes_addresses=call.flag(TAKE.name)
+    )
 
 
 def _author(call: Call) -> str:

@@ -19,7 +19,7 @@ from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, echo
-from meshlb.cli.options import admin_options
+from meshlb.cli.options import admin_options, take_addresses_option
 from meshlb.cli.setup.keygen import new_secret
 from meshlb.cli.setup.node_files import (
     CONFIG,
@@ -60,6 +60,8 @@ class _FirstNode(NamedTuple):
     folder: Path
     address: str | None
     pairs: tuple[str, ...]
+    without_floating: bool
+    take_addresses: bool
 
 
 def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
@@ -135,6 +137,12 @@ def backup(
 )
 @_folder_option
 @click.option("--address", help="For --init: this machine's IP address. Default: detected.")
+@click.option(
+    "--without-floating",
+    is_flag=True,
+    help="For --init: leave out the floating addresses, as for a rehearsal next to the live site.",
+)
+@take_addresses_option
 @click.argument("pairs", metavar="[OLD=NEW]...", nargs=-1)
 def restore(
     client: AdminClient,
@@ -148,6 +156,8 @@ def restore(
     folder: Path | None,
     address: str | None,
     pairs: tuple[str, ...],
+    without_floating: bool,
+    take_addresses: bool,
     **given: Any,
 ) -> None:
     """Load sessions into the cluster, from a backup, Redis or HAProxy.
@@ -167,6 +177,8 @@ def restore(
         raise CommandUsageError(
             "--folder, --address and OLD=NEW need --init, which restores a backup FILE"
         )
+    if (without_floating or take_addresses) and not init:
+        raise CommandUsageError("--without-floating and --take-addresses need --init")
     if haproxy_table:
         from meshlb.cli.backup.haproxy_table import load_table, read_table  # It is slow to import.
 
@@ -179,7 +191,9 @@ def restore(
     elif pool is not None:
         raise CommandUsageError("--pool needs --haproxy-table")
     elif "://" not in place:
-        first = _FirstNode(init, (folder or HOME).absolute(), address, pairs)
+        first = _FirstNode(
+            init, (folder or HOME).absolute(), address, pairs, without_floating, take_addresses
+        )
         _restore_file(client, place, first, options, tally, check=check)
     elif check:
         raise CommandUsageError("--check is for a file, not for Redis")
@@ -239,7 +253,7 @@ def _restore_file(
     *,
     check: bool,
 ) -> None:
-    from meshlb.cli.backup.configuration import check_init, first_node  # These are slow to import.
+    from meshlb.cli.backup import configuration  # These are slow to import.
     from meshlb.cli.setup.renumbering import parse_pairs
 
     key, changes = _key(options), parse_pairs(first.pairs)
@@ -249,14 +263,27 @@ def _restore_file(
         except ArchiveError as error:
             raise ArchiveError(f"{place}: {error.message}; nothing was changed") from None
         files = archive.saved_files(file, key)
+        if files is not None and first.without_floating:
+            files = configuration.without_floating(files, first.folder)
         if check:
             for subject, count in counts.items():
                 tally.add(subject, {"checked": count})
-            check_init(files, first.folder, changes if first.is_wanted else None, tally)
+            configuration.check_init(
+                files, first.folder, changes if first.is_wanted else None, tally
+            )
+            if files is not None and not first.take_addresses:
+                configuration.warn_of_conflicts(files, first.folder, changes, tally)
             return
         is_new = first.is_wanted and not os.path.exists(first.folder / CONFIG)
         if first.is_wanted:
-            client = first_node(files, first.folder, first.address, changes, client)
+            client = configuration.first_node(
+                files,
+                first.folder,
+                first.address,
+                changes,
+                client,
+                take_addresses=first.take_addresses,
+            )
         del counts["files"]
         cluster = ClusterStore(client, force=options.force, is_new=is_new)
         with tally.progress(counts.total()):

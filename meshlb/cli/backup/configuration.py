@@ -1,11 +1,10 @@
 """Saves a node's configuration files in a backup, and starts a new cluster from them."""
 
 import os
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from glob import glob
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_interface
 from pathlib import Path
 from typing import Any
 
@@ -28,12 +27,14 @@ from meshlb.cli.options import token_in, with_own_certificate
 from meshlb.cli.setup.joining import init_from
 from meshlb.cli.setup.new_node import has_node, is_service
 from meshlb.cli.setup.node_files import CONFIG, ENVIRONMENT
-from meshlb.cli.setup.own_lines import Renumbering
+from meshlb.cli.setup.own_lines import Renumbering, with_option
+from meshlb.cli.setup.site_addresses import TAKE_ANYWAY, describe_conflicts
 from meshlb.config import Settings, includes, load, paths
 from meshlb.config.common_files import all_named, needed_by, place_of
 from meshlb.config.credential_files import digest_of, history_path
 from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import proof_of_reading
+from meshlb.config.listed_addresses import floating_in
 from meshlb.config.loader import read_secrets
 from meshlb.config.own_file import lay_over
 from meshlb.config.values.include_patterns import patterns_in
@@ -41,6 +42,7 @@ from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
 from meshlb.net.sockets.tcp import can_bind
+from meshlb.text.saved_files import text_of
 from meshlb.wire.backup import PAGE_BYTES, CopyOutcome
 
 
@@ -165,6 +167,40 @@ def check_init(
     tally.remark(line, init_needs=needs)
 
 
+def warn_of_conflicts(
+    files: InvitationFiles, folder: Path, changes: Renumbering, tally: Tally
+) -> None:
+    """Warn if `restore --init` would now refuse the floating addresses on this machine."""
+    if os.path.exists(folder / CONFIG):
+        return  # This machine has a node, so `--init` would add no address.
+    if conflict := _address_conflict(files, folder, changes):
+        warning = f"--init is refused here while {conflict}"
+        tally.remark(f"warning: {warning}", warnings=[warning])
+
+
+def _address_conflict(files: InvitationFiles, folder: Path, changes: Renumbering) -> str:
+    """Return which machines use the floating addresses, and what to do; empty if none does."""
+    saved = [each.ip for each in floating_in(_stated(files, folder))]
+    conflicts = describe_conflicts([ip_interface(changes.get(ip, ip)) for ip in saved])
+    if not conflicts:
+        return ""
+    return (
+        f"{conflicts}. Leave the addresses out with --without-floating, or replace each with"
+        f" OLD=NEW; {TAKE_ANYWAY}"
+    )
+
+
+def without_floating(files: InvitationFiles, folder: Path) -> InvitationFiles:
+    """Return the files without `cluster.addresses`."""
+    content = dict(files.content)
+    for name in (files.config, files.own_file(folder)):
+        if floating_in(files.document(name)):
+            mode, saved = content[name]
+            text = with_option(text_of(Path(name), saved), "cluster.addresses", None)
+            content[name] = mode, text.encode()
+    return files._replace(content=content)
+
+
 def _stated(files: InvitationFiles, folder: Path) -> dict[str, Any]:
     stated = files.document(files.config)
     lay_over(stated, files.document(files.own_file(folder)))
@@ -191,15 +227,14 @@ def _folders_to_write(stated: dict[str, Any], folder: Path) -> list[str]:
 def _further_addresses(files: InvitationFiles, folder: Path) -> list[str]:
     """Return the lost machine's addresses that are bound, and that `--init` does not replace."""
     stated, own = _stated(files, folder), {*paths.texts(files.document(files.own_file(folder)))}
-    floating = "\n".join(str(each) for _, each in paths.find(stated, "cluster.addresses.*"))
+    floating = {each.ip for each in floating_in(stated)}
     binds = [each for key in ("*.bind", "listener.*.bind") for _, each in paths.find(stated, key)]
     hosts = set()
     for bind in paths.texts(binds):
         with suppress(ValueError):  # It is a Unix socket.
             host = ip_address(Address.parse(bind).host)
             is_replaced = bind in own and str(host) == files.own
-            floats = str(host) in re.findall(r"[\w.:]+", floating)
-            if not (host.is_unspecified or host.is_loopback or floats or is_replaced):
+            if not (host.is_unspecified or host.is_loopback or host in floating or is_replaced):
                 hosts.add(str(host))
     return sorted(hosts)
 
@@ -210,6 +245,8 @@ def first_node(
     address: str | None,
     changes: Renumbering,
     client: AdminClient,
+    *,
+    take_addresses: bool,
 ) -> AdminClient:
     """Start a node with these files, unless `folder` has one; return a client for that node."""
     sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
@@ -221,6 +258,10 @@ def first_node(
     if files is None:
         raise ArchiveError(
             "this backup has no configuration; start a node with its old files, and restore there"
+        )
+    if not take_addresses and (conflict := _address_conflict(files, folder, changes)):
+        raise ArchiveError(
+            f"expected unused floating addresses, but {conflict}. Nothing was written"
         )
     init_from(files, folder, address, changes)
     if not is_service(folder / CONFIG):

@@ -25,7 +25,7 @@ import click
 
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
-from meshlb.cli.options import secret_argument
+from meshlb.cli.options import secret_argument, take_addresses_option
 from meshlb.cli.setup.authority import CA, ISSUER, authority_files
 from meshlb.cli.setup.new_node import (
     is_service,
@@ -157,6 +157,7 @@ address_option = click.option(
     help="An unused IP address in the nodes' network, which always moves to a live node. For DNS"
     " round robin, repeat it for each node that you plan. Most clouds do not let addresses move.",
 )
+@take_addresses_option
 @click.option(
     "--tls",
     is_flag=True,
@@ -172,6 +173,7 @@ def init(
     health: str | None,
     floating: Sequence[str],
     *,
+    take_addresses: bool,
     tls: bool,
     redis: bool,
 ) -> None:
@@ -188,7 +190,7 @@ def init(
     _check_option("health", ("pool", "app", "health", "path"), health)
     _check_option("backend", ("pool", "app", "backend", 0, "address"), *backends)
     _check_option("floating", ("cluster", "addresses", 0), *floating)
-    check_unused(floating)
+    check_unused(floating, take_addresses=take_addresses)
     local_ip, tls_line = _local_ip(address), TLS if tls else ""
     wildcard = "[::]" if ":" in local_ip else "0.0.0.0"
     text = (

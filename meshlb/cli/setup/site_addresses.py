@@ -3,17 +3,21 @@
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from ipaddress import ip_interface
+from typing import Final
 
 import trio
 
 from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.run import homeless_addresses
 from meshlb.config import Settings
+from meshlb.config.values.kinds import IpInterface
+from meshlb.net.addresses.duplicates import machines_using
 from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
-from meshlb.net.addresses.neighbours import Neighbours
+
+TAKE_ANYWAY: Final = "--take-addresses takes them anyway, as under proxy ARP"
 
 
-def check_unused(floating: Sequence[str]) -> None:
+def check_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
     """Refuse an address that this machine cannot hold, or would take away from its owner."""
     with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
         for address in floating:
@@ -22,6 +26,17 @@ def check_unused(floating: Sequence[str]) -> None:
                     f"--floating {address}: expected an unused address in this machine's network,"
                     f" but {reason}. Choose another, or leave --floating out"
                 )
+    if not take_addresses and (conflicts := describe_conflicts([*map(ip_interface, floating)])):
+        raise CommandUsageError(
+            f"--floating: expected unused addresses, but {conflicts}. Choose others, or leave"
+            f" --floating out; {TAKE_ANYWAY}"
+        )
+
+
+def describe_conflicts(floating: Sequence[IpInterface]) -> str:
+    """Return which other machines answer for these addresses; empty if none does."""
+    users = trio.run(machines_using, floating) if floating else {}
+    return ", ".join(f"the machine {mac} answers for {host}" for host, mac in users.items())
 
 
 def _why_unusable(given: str, interfaces: Interfaces) -> str:
@@ -31,12 +46,8 @@ def _why_unusable(given: str, interfaces: Interfaces) -> str:
             return "this machine already has it"
         if address.ip in (own.network[0], own.network[-1]):
             return f"it is reserved in {own.network}"
-    index = interfaces_for([address], there).get(str(address.ip))
-    if index is None:
+    if not interfaces_for([address], there):
         return why_no_interface(address, there)
-    with suppress(OSError), closing(Neighbours()) as neighbours:  # It needs ARP and CAP_NET_RAW.
-        if other := trio.run(neighbours.other_with, address.ip, index):
-            return f"the machine {other.hardware_address} answers for it"
     return ""
 
 

@@ -20,7 +20,7 @@ from meshlb.cli.exit_codes import (
     echo,
     repeatable,
 )
-from meshlb.cli.options import admin_options
+from meshlb.cli.options import admin_options, take_addresses_option
 from meshlb.cli.queries import ask_members, ask_status
 from meshlb.cli.setup.node_files import letting_node_read
 from meshlb.cli.steer.rolling_upgrade import RollingUpgrade, by_line, own_member, refuse_if_any
@@ -72,6 +72,7 @@ NEEDS: Final = {
     is_flag=True,
     help="Send only FILE and its `include`: each node uses its own certificates and other files.",
 )
+@take_addresses_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 def push(
     client: AdminClient,
@@ -82,6 +83,7 @@ def push(
     upgrade: bool,
     for_upgrade: bool,
     is_alone: bool,
+    take_addresses: bool,
     file: str,
 ) -> None:
     """Apply the configuration FILE on all nodes, or on none.
@@ -109,6 +111,8 @@ def push(
 
     def send(method: str, path: str, **query: str) -> Any:
         query |= {"force": str(force).lower(), "by": _user_at_host()}
+        if take_addresses:
+            query["take_addresses"] = "true"
         with _printing_progress(client):
             return client.send(method, path, body=body, timeout_s=PUSH_S_MAX, **query)
 

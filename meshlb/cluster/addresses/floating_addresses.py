@@ -709,6 +709,11 @@ class FloatingAddresses:
         found = {str(each.address.ip): each.interface for each in there}
         return {address: found[address] for address in self.addresses if address in found}
 
+    def announce(self, address: str) -> None:
+        """Restart the announcements of an address, if this member holds it."""
+        if address in self._announcing:
+            self._announcing[address] = self._now(), 0
+
     def _announce_alone(self, address: str, now: float) -> None:
         """Repeatedly announce an address that this member holds without the other voter.
 

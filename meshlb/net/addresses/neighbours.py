@@ -16,6 +16,7 @@ import socket
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
@@ -151,6 +152,22 @@ class Neighbours:
         finally:
             if sock.fileno() >= 0:
                 free.append(sock)
+
+    def was_claimed(self, address: Ip, index: int) -> bool:
+        """Return whether another machine has announced `address` since the last call or probe.
+
+        This sends nothing, and hears nothing before the first probe for that address.
+        """
+        read = _read_arp if isinstance(address, IPv4Address) else _read_icmp
+        for sock in self._listening[address, index]:
+            with suppress(OSError):  # Everything has been read, or the interface is down.
+                for _ in range(_UNREAD_MAX):
+                    message, _ = _receive(sock)
+                    if message and (found := read(message, address.packed)):
+                        mac, has_it = found
+                        if has_it and mac not in own_hardware_addresses():
+                            return True
+        return False
 
     def listen(self, address: IPv6Address, index: int) -> None:
         """Record the machines that look for an address from now on, and those that already have.
@@ -328,7 +345,7 @@ async def _answers(sock: socket.socket, wanted: dict[bytes, str], ends_at: float
             if not message or (is_arp and message[20:22] != struct.pack("!H", _REPLY)):
                 continue
             answer = (_read_arp if is_arp else _read_icmp)(message, packed)
-            if answer is not None and answer[1] and answer[0] not in _own_hardware_addresses():
+            if answer is not None and answer[1] and answer[0] not in own_hardware_addresses():
                 found[host] = answer[0].hex(":")
     return found
 
@@ -350,7 +367,7 @@ async def _first(
                 await trio.lowlevel.wait_readable(sock)
             continue
         found = read(said, address.packed) if said else None
-        if found is not None and found[0] not in _own_hardware_addresses():
+        if found is not None and found[0] not in own_hardware_addresses():
             other = NeighbourMachine(found[0].hex(":"), found[1], found[0] < own)
             if other.has_it:
                 return other
@@ -384,9 +401,9 @@ def _read_icmp(said: bytes, address: bytes) -> tuple[bytes, bool] | None:
     return said[26:32], has_it
 
 
-def _own_hardware_addresses() -> set[bytes | None]:
+def own_hardware_addresses() -> list[bytes]:
     """Return this machine's hardware addresses: each interface may answer for all the others."""
-    return {_hardware_address(name) for _, name in socket.if_nameindex()}
+    return [mac for _, name in socket.if_nameindex() if (mac := _hardware_address(name))]
 
 
 def _hardware_address(name: str) -> bytes | None:

@@ -1,12 +1,13 @@
 """Watches the floating addresses for operators: what is wrong with them, and why.
 
 It reports why this node cannot hold an address, that no node holds one, or that another machine on
-the network answers for it too. It never moves an address.
+the network answers for it too. It never moves an address. When a conflict ends, it has the address
+announced again, because neighbours would go on sending to the other machine.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from ipaddress import IPv4Address, IPv6Address
+from functools import partial
 from typing import Final
 
 import structlog
@@ -27,12 +28,14 @@ CHECK_EVERY_S: Final = 2.0
 
 ASK_EVERY_S: Final = 60.0
 """How often to ask neighbours about an address that this node holds; the first time is right after
-the node has taken it."""
+the node has taken it. They are also asked once another machine announces the address."""
 
 SURE_AFTER_S: Final = 10.0
-"""How long to wait before asking the neighbours a second time. Another machine is reported only if
-it still answers then: switches that answer for others learn late, and a machine that was suspended
-keeps its addresses for another moment."""
+"""How long another machine must answer before it is reported: switches that answer for others learn
+late, and a machine that was suspended keeps its addresses for another moment."""
+
+SILENCES: Final = 3
+"""How many probes in a row must go unanswered before a conflict is reported as resolved."""
 
 UNHELD_S: Final = 10.0
 """How long an address may lack a holder before that is logged; a normal move is quicker."""
@@ -68,7 +71,8 @@ class AddressWatch:
         self._unheld_since: dict[str, float] = {}
         self._warned_of: set[str] = set()
         self._asked_at: dict[str, float] = {}
-        self.others: Mapping[str, str] = {}
+        self._asking: set[str] = set()
+        self.others: dict[str, str] = {}
         """Maps each address of this node that another machine also uses to that machine's MAC."""
 
     def view(self) -> dict[str, FloatingAddressView]:
@@ -107,28 +111,27 @@ class AddressWatch:
                 while True:
                     places = self._find_usable_interfaces()
                     self._warn_of_unheld()
-                    for address in self._to_ask():
-                        if address in places:
-                            nursery.start_soon(
-                                run_once,
-                                "floating addresses",
-                                self._ask_neighbours,
-                                address,
-                                places[address],
-                            )
+                    self._start_probes(nursery, places)
                     await trio.sleep(CHECK_EVERY_S)
         finally:
             self._interfaces.close()
             self._neighbours.close()
 
-    def _to_ask(self) -> list[str]:
-        """Return the addresses held by this node about which neighbours are to be asked now."""
+    def _start_probes(self, nursery: trio.Nursery, places: dict[str, int]) -> None:
+        """Ask the neighbours about each address of this node for which that is due."""
         held = {a for a, who in self._floating.holders().items() if who == self._name}
         self.others = {a: other for a, other in self.others.items() if a in held}
-        now, before = trio.current_time(), self._asked_at
-        due = [a for a in held if a not in before or now >= before[a] + ASK_EVERY_S]
-        self._asked_at = {a: now if a in due else before[a] for a in held}
-        return due
+        self._asked_at = {a: at for a, at in self._asked_at.items() if a in held}
+        now = trio.current_time()
+        for address in held.intersection(places) - self._asking:
+            ip = self._floating.addresses[address].ip
+            is_new = address not in self._asked_at
+            # What was heard before this node took the address came from its previous holder.
+            is_claimed = not is_new and self._neighbours.was_claimed(ip, places[address])
+            if is_new or is_claimed or now >= self._asked_at[address] + ASK_EVERY_S:
+                self._asked_at[address] = now
+                ask = partial(self._ask_neighbours, address, places[address], is_claimed=is_claimed)
+                nursery.start_soon(run_once, "floating addresses", ask)
 
     def _find_usable_interfaces(self) -> dict[str, int]:
         """Log what keeps addresses off this machine; return the interfaces of the others."""
@@ -171,22 +174,42 @@ class AddressWatch:
                     not_here=reason,
                 )
 
-    async def _ask(self, address: IPv4Address | IPv6Address, index: int) -> str | None:
+    async def _ask(self, address: str, index: int) -> str | None:
         """Return the hardware address of another machine that uses `address`, or None."""
-        other = await self._neighbours.other_with(address, index)
+        other = await self._neighbours.other_with(self._floating.addresses[address].ip, index)
         return other.hardware_address if other is not None and other.has_it else None
 
-    async def _ask_neighbours(self, address: str, index: int) -> None:
-        ip, before = self._floating.addresses[address].ip, self.others.get(address)
+    async def _ask_neighbours(self, address: str, index: int, *, is_claimed: bool) -> None:
+        self._asking.add(address)
         try:
-            other = await self._ask(ip, index)
-            if other is not None and other != before:
-                await trio.sleep(SURE_AFTER_S)
-                other = await self._ask(ip, index)
+            if is_claimed or address in self.others or await self._ask(address, index):
+                await self._follow_conflict(address, index)
         except OSError:
             return  # The interface is being removed.
-        if self._floating.holders().get(address) != self._name:
-            return  # The address has moved meanwhile, and its new holder answers.
+        finally:
+            self._asking.discard(address)
+
+    async def _follow_conflict(self, address: str, index: int) -> None:
+        """Probe until the other machine is gone, and then win the neighbours back."""
+        sure_at = trio.current_time() + SURE_AFTER_S
+        silences = 0
+        while silences < SILENCES:
+            other = await self._ask(address, index)
+            if self._floating.holders().get(address) != self._name:
+                return  # The address has moved meanwhile, and its new holder answers.
+            if other is None:
+                silences += 1
+                self._floating.announce(address)
+                continue
+            silences = 0
+            if trio.current_time() >= sure_at:
+                self._report(address, other)
+                sure_at += ASK_EVERY_S  # Two machines that take turns must not flood the log.
+            await trio.sleep(CHECK_EVERY_S)
+        self._report(address, None)
+
+    def _report(self, address: str, other: str | None) -> None:
+        before = self.others.get(address)
         if other is not None and other != before:
             log.error(
                 "address conflict: another machine, at this MAC address, answers for a floating"

@@ -27,12 +27,14 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.config import includes, paths
 from meshlb.config.changes import WITNESS_KEEPS
 from meshlb.config.common_files import named_in
+from meshlb.config.listed_addresses import floating_in
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.membership.members import Member
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import BootId, MemberState, NodeName, StickyBy
+from meshlb.node.addresses.new_addresses import NewAddressCheck
 from meshlb.node.config.common_file import NOT_RUN, TO_UPGRADE, CommonFile, FileVote, ProposalReply
 from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.push_effects import PushEffects
@@ -78,12 +80,16 @@ class ConfigPusher:
 
     Attributes:
         common: this node's part in the common file.
+        new_addresses: finds the machines that use a floating address which a push adds.
         waiting_for: the members for which the current push is waiting; None if there is no push.
     """
 
-    def __init__(self, common: CommonFile, mesh: Mesh, programs: Tag) -> None:
+    def __init__(
+        self, common: CommonFile, mesh: Mesh, programs: Tag, new_addresses: NewAddressCheck
+    ) -> None:
         """Push to the other members in `mesh`; `programs` holds the release that each one runs."""
         self.common, self._mesh, self._programs = common, mesh, programs
+        self.new_addresses = new_addresses
         self._answers: dict[tuple[NodeName, BootId], ProposalReply] = {}
         self._effects: dict[NodeName, PushEffects] = {}
         self._ident = b""
@@ -105,6 +111,7 @@ class ConfigPusher:
         by: str,
         is_forced: bool,
         is_for_upgrade: bool,
+        takes_addresses: bool = False,
     ) -> PushView:
         """Make all live members switch to `content`, or none.
 
@@ -115,6 +122,7 @@ class ConfigPusher:
             is_forced: push even if that undoes a manual change or a later push.
             is_for_upgrade: accept settings that need an upgrade; each node that needs one keeps its
                 former configuration until then.
+            takes_addresses: add floating addresses even if other machines answer for them.
 
         Raises:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
@@ -123,6 +131,8 @@ class ConfigPusher:
             file, included, documents = await self._checked(
                 content, beside, by=by, is_forced=is_forced
             )
+            if not takes_addresses and (conflicts := await self._address_conflicts(documents)):
+                raise _refused(conflicts)
             former = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
@@ -146,6 +156,16 @@ class ConfigPusher:
             )
             view = await self._await_applied(agreed, tuple(sorted(removed)), names)
             return replace(view, for_witnesses=self._for_witnesses(documents[0], names))
+
+    async def _address_conflicts(self, documents: Iterable[Mapping[str, Any]]) -> list[str]:
+        """Return a fault for each new floating address that another machine uses."""
+        listed = [address for document in documents for address in floating_in(document)]
+        return [
+            f"cluster.addresses: expected an unused address, but the machine {mac} answers for"
+            f" {host}. Remove it from the list; or take it anyway with --take-addresses, as under"
+            " proxy ARP"
+            for host, mac in (await self.new_addresses.conflicts(listed)).items()
+        ]
 
     def _for_witnesses(
         self, document: Mapping[str, Any], changed: Iterable[str]
@@ -171,13 +191,19 @@ class ConfigPusher:
         return not any(each.may_write(os.path.relpath(folder / name, folder)) for each in effects)
 
     async def preview(
-        self, content: bytes, *, beside: Mapping[str, bytes], by: str, is_forced: bool
+        self,
+        content: bytes,
+        *,
+        beside: Mapping[str, bytes],
+        by: str,
+        is_forced: bool,
+        takes_addresses: bool = False,
     ) -> PushPreviewView:
         """Have all live members try out a file as `push` does, and then withdraw it."""
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=True):
             file, _, documents = await self._checked(content, beside, by=by, is_forced=is_forced)
+            faults = [] if takes_addresses else await self._address_conflicts(documents)
             former = await self._propose(file, is_forced=is_forced)
-            faults: list[str] = []
             try:
                 await self._await_prepared()
             except AdminError as error:

@@ -11,6 +11,7 @@ from meshlb.cli.backup.configuration import file_frames
 from meshlb.cli.backup.tally import Tally
 from meshlb.config import load
 from tests.fuzz.backups import KEY, frames
+from tests.peers.harness.network import Network
 from tests.unit.cli.setup.first_steps import INIT
 
 
@@ -80,3 +81,35 @@ def test_only_a_backup_suggests_a_new_key(ask, tmp_path: Path):
     assert "name a new file" in ask("backup", saved).stderr
     assert ask("restore", saved).stderr.endswith("that `meshlb backup` was given\n")
     assert ask("restore", saved, f"--key-file={saved}.key").stderr.endswith("of that backup\n")
+
+
+@pytest.mark.parametrize(
+    ("remedy", "floating"),
+    [
+        ("--without-floating", []),
+        ("--take-addresses", ["10.77.0.2"]),
+        ("10.77.0.2=10.78.0.2", ["10.78.0.2"]),
+    ],
+)
+def test_a_restore_takes_no_address_of_another_machine(invoke, tmp_path: Path, remedy, floating):
+    old, new, key, saved = (tmp_path / name for name in ("old", "new", "key", "saved"))
+    invoke("init", "--folder", str(old), *INIT)
+    config = old / "node.toml"
+    config.write_text(config.read_text().replace("[admin]", 'addresses = ["10.77.0.2"]\n[admin]'))
+    with saved.open("wb") as file:
+        files = file_frames(files_beside(config, "10.0.0.1"), Tally())
+        write_frames(file, KEY, [next(frames()), *files])
+    key.write_bytes(base64.b64encode(KEY))
+    flags = f"--key-file={key}", f"--folder={new}", "--address=10.77.0.1"
+    restore = "restore", "--init", str(saved), *flags
+    with Network() as network:
+        spare, live = network.host(), network.host()
+        conflict = f"{live.hardware_address} answers for 10.77.0.2"
+        with spare.entered():
+            checked = invoke(*restore, "--check")
+            assert (checked.exit_code, conflict in checked.stdout) == (0, True), checked.output
+            assert conflict in invoke(*restore).stderr
+            assert not new.exists()
+            assert "repeat this command" in invoke(*restore, remedy).stderr
+            assert conflict not in invoke(*restore).output
+    assert [str(each.ip) for each in load(new / "node.toml").cluster.addresses] == floating

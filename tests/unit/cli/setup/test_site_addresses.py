@@ -36,7 +36,7 @@ def test_without_floating_addresses_the_machine_gets_a_record(init):
 def test_an_address_that_cannot_float_is_refused(init, tmp_path: Path):
     for address, reason in {
         "10.77.0.1": "this machine already has it",
-        "10.77.0.2": "answers for it",
+        "10.77.0.2": "answers for 10.77.0.2",
         "10.77.0.0": "it is reserved",
         "10.99.0.1": "no interface of this machine",
         "shop.example": "expected an IP address",

@@ -204,3 +204,24 @@ def test_only_the_beginning_of_an_oversized_message_is_read() -> None:
         sock.bind(("127.0.0.1", 0))
         sock.sendto(bytes(2 * _MESSAGE_BYTES_MAX), sock.getsockname())
         assert _receive(sock) == (bytes(_MESSAGE_BYTES_MAX), "")
+
+
+@pytest.mark.parametrize(("address", "length"), LOOKED_FOR)
+def test_only_the_announcement_of_another_machine_is_a_claim(address: str, length: int) -> None:
+    ip = ip_address(address)
+
+    def take(host: Host) -> None:
+        host.ip(f"address add {address}/{length} dev eth0{NODAD[length]}")
+        with host.entered(), closing(Neighbours()) as sender:
+            sender.announce(ip, socket.if_nametoindex("eth0"))
+
+    with Network() as network:
+        here, stranger = network.host(), network.host()
+        wait_for_ipv6(here)
+        with here.entered(), closing(Neighbours()) as neighbours:
+            index = socket.if_nametoindex("eth0")
+            trio.run(neighbours.other_with, ip, index, 0)
+            take(here)
+            assert not neighbours.was_claimed(ip, index)
+            take(stranger)
+            wait_until(lambda: neighbours.was_claimed(ip, index), "the claim is heard")

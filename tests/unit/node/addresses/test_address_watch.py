@@ -24,6 +24,8 @@ class WatchingNode:
     def __init__(self) -> None:
         self.holding: dict[str, str | None] = {X: "lb-1", Y: "lb-2"}
         self.held_for_s = 1.0
+        self.announced: list[str] = []
+        self.claims: list[bool] = []
         self.floating = SimpleNamespace(
             addresses={each: ip_interface(f"{each}/24") for each in (X, Y)},
             holders=lambda: self.holding,
@@ -32,6 +34,7 @@ class WatchingNode:
                 for address, name in self.holding.items()
             },
             held_for_s=lambda: dict.fromkeys(self.holding, self.held_for_s),
+            announce=self.announced.append,
             lacks="",
             why_not=lambda address: "",
             is_held_unheard=lambda address: False,
@@ -46,13 +49,18 @@ class WatchingNode:
             name="lb-1",
             interfaces=SimpleNamespace(addresses=lambda: self.there, close=lambda: None),
             why_away=lambda: self.away,
-            neighbours=SimpleNamespace(other_with=self.ask, close=lambda: None),
+            neighbours=SimpleNamespace(
+                other_with=self.ask, was_claimed=self.was_claimed, close=lambda: None
+            ),
         )
 
     async def ask(self, address, index):
         self.asked.append(str(address))
         await trio.sleep(1)
         return self.other and NeighbourMachine(self.other, has_it=True, is_first=False)
+
+    def was_claimed(self, address, index) -> bool:
+        return bool(self.claims) and self.claims.pop()
 
     def why_not(self) -> dict[str, str]:
         return {address: known.why_not for address, known in self.watch.view().items()}
@@ -123,12 +131,12 @@ async def test_an_address_conflict_is_shown_until_the_other_machine_is_gone(auto
     assert len(log) == 2
 
 
-async def test_a_single_reply_from_another_machine_is_not_a_conflict(autojump_clock, rig):
+async def test_replies_for_a_few_seconds_are_not_a_conflict(autojump_clock, rig):
     await trio.sleep(ASK_EVERY_S / 2)
     rig.other = STRANGER
     with capture_logs() as log:
         await trio.sleep(ASK_EVERY_S / 2 + 2 * CHECK_EVERY_S)
-        assert len(rig.asked) == 2
+        assert len(rig.asked) >= 2
         rig.other = None
         await trio.sleep(2 * ASK_EVERY_S)
     assert (log, rig.watch.others) == ([], {})
@@ -142,3 +150,15 @@ async def test_a_conflict_is_cleared_when_the_address_moves_to_another_node(auto
     assert rig.watch.view()[X].also_at is None
     await trio.sleep(2 * CHECK_EVERY_S)
     assert rig.watch.others == {}
+
+
+@pytest.mark.parametrize("lasts_s", [0, 5, 3 * ASK_EVERY_S])
+async def test_an_address_is_announced_again_when_a_conflict_ends(autojump_clock, rig, lasts_s):
+    await trio.sleep(ASK_EVERY_S / 4)
+    rig.other = STRANGER
+    rig.claims.append(True)
+    await trio.sleep(lasts_s)
+    assert rig.announced == []
+    rig.other = None
+    await trio.sleep(2 * CHECK_EVERY_S)
+    assert set(rig.announced) == {X}

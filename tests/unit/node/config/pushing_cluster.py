@@ -18,6 +18,7 @@ from meshlb.core.consensus.value import Change, Value
 from meshlb.core.membership.members import Member as ClusterMember
 from meshlb.errors import ConfigError
 from meshlb.model import MemberState, NodeName
+from meshlb.node.addresses.new_addresses import NewAddressCheck
 from meshlb.node.config import common_file
 from meshlb.node.config.common_file import CommonFile, taken_file
 from meshlb.node.config.pushing import ConfigPusher
@@ -64,7 +65,8 @@ class Member:
             folder=folder,
         )
         programs = SimpleNamespace(of={NodeName("lb-3"): "0.1.0"}.get)
-        self.pushing = ConfigPusher(self.common, self, programs)  # type: ignore[arg-type]  # likewise
+        new_addresses = NewAddressCheck(self, ())  # type: ignore[arg-type]  # likewise
+        self.pushing = ConfigPusher(self.common, self, programs, new_addresses)  # type: ignore[arg-type]  # likewise
 
     # These methods stand in for the mesh, the replicated values and the reloader.
 
