@@ -221,5 +221,5 @@ def _absent_address(admin: object) -> str:
 take_addresses_option = click.option(
     "--take-addresses",
     is_flag=True,
-    help="Take new floating addresses even if another machine answers for them, as under proxy ARP.",
+    help="Take new floating addresses even if other machines answer for them, as under proxy ARP.",
 )

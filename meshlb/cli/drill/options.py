@@ -100,6 +100,8 @@ class DrillOptions:
     """The URLs at which the model clients begin."""
     unreachable: Sequence[str] = ()
     """The addresses of the site that are left out, because this machine has no route to them."""
+    hosts: Sequence[str] = ()
+    """The IP addresses to which the URLs led at the start."""
     sessions: int = 50
     room_size: int | None = None
     rate: float = 20.0

@@ -3,7 +3,7 @@
 Changes nothing at the nodes, so that a mistake in the options is found before any fault.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -60,6 +60,7 @@ def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillO
         options["connect"] = _destination(options["connect"])
     urls = with_path(parse_urls(urls) or listener_urls(clients, listener), path)
     plan = _with_addresses(DrillOptions(urls=urls, **options))
+    plan = replace(plan, hosts=[*_hosts_of(plan)])
     if plan.client_cert:
         tls_for(plan)  # This refuses unusable files.
     if path and not (plan.has_cookies or plan.probe):
@@ -96,6 +97,12 @@ def _with_addresses(plan: DrillOptions) -> DrillOptions:
         return plan
     # The resolver may always put one address first, but stickiness must hold at all nodes.
     return replace(plan, urls=addresses, host=plan.site_host)
+
+
+def _hosts_of(plan: DrillOptions) -> Iterator[str]:
+    for url in plan.addresses:
+        for resolved in resolve(url, plan.first_source).urls:
+            yield resolved.host
 
 
 def _destination(text: str) -> httpx.URL:

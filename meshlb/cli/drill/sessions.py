@@ -42,6 +42,7 @@ from meshlb.cli.drill.traffic.visit import (
     reason_of,
 )
 from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.local_shortcuts import names_without_dns, reached_locally
 from meshlb.errors import first_of
 from meshlb.testbed.clients import RequestPacer
 from meshlb.testbed.judgement import Limits, ReportedPin, SessionRecord, may_clear
@@ -109,6 +110,8 @@ class SessionGroup:
             session = DrillSession(plan.header, next(sources), name=name if joins else "")
             self._records[session], name = SessionRecord(), session.name
             self._rooms.setdefault(name, DrilledRoom(session))
+        self._local_at_start = {*reached_locally(plan.hosts)}
+        """The warnings about local addresses, which may float away during the drill."""
         self._requests = 0
         self._has_seen_names = False
         self._is_ending = False
@@ -168,6 +171,9 @@ class SessionGroup:
     def _warnings(self) -> Iterator[str]:
         for silence, advice in self.clients.dead_addresses():
             yield f"{silence.address} stayed dead for {silence}. {advice}"
+        urls = [self.plan.site] if self.plan.site else self.plan.urls
+        yield from names_without_dns(url.raw_host.decode() for url in urls)
+        yield from sorted(self._local_at_start.union(reached_locally(self.plan.hosts)))
         for address in self.plan.unreachable:
             source = self.plan.first_source or "this machine"
             yield (

@@ -14,6 +14,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from meshlb.cli.inspect.diagnosis import CONNECT_S, NodeAnswers, places_of, problem
+from meshlb.cli.local_shortcuts import names_without_dns, reached_locally
 from meshlb.config import Settings
 from meshlb.model import Address
 from meshlb.monitoring.findings.finding import Finding
@@ -43,6 +44,7 @@ class RecordCheck:
             yield problem("the DNS records were not checked", "run this on a node that answers")
             return
         recorded, unexplained = set[str](), set[str]()
+        self._notes += names_without_dns(site.host for site in sites)
         for site in sites:
             hosts = [each.host for each in places_of(site)]
             if not hosts:
@@ -62,6 +64,7 @@ class RecordCheck:
                         else f"remove that {'AAAA' if ':' in host else 'A'} record, or make a node"
                         " serve there",
                     )
+            self._notes += reached_locally([host for host in hosts if not faults[host]])
             recorded.update(hosts)
         delegated = self._settings.dns.names if self._settings.dns else ()
         if (

@@ -182,7 +182,7 @@ def init(
     Writes its configuration and secrets, starts it if the systemd unit is installed, and prints the
     DNS records to create and the command to run on the next machine.
     """
-    from meshlb.cli.setup.site_addresses import check_unused, print_records
+    from meshlb.cli.setup.site_addresses import check_unused, print_ports, print_records
     from meshlb.config.json_schema import LINK
 
     refuse_second(folder)
@@ -215,6 +215,7 @@ def init(
         token = _token(folder / CONFIG, settings)
     if tls:
         echo(f"Clients such as Prometheus need the CA in {folder / CA}.", err=True)
+    print_ports(settings)
     print_records(settings, local_ip)
     click.echo("On the next machine:\n")
     click.echo(f"    meshlb join {token}\n")
@@ -326,11 +327,12 @@ def join(
         raise NodeRefusedError(str(error)) from None
     local_ip = _local_ip(address, to=urlsplit(invitation.members[0]).hostname)
     if witness:
-        with new_node(folder, dict(_witness_files(files, local_ip, folder))):
+        with new_node(folder, dict(_witness_files(files, local_ip, folder))) as settings:
             pass
         echo(
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
+        site_addresses.print_ports(settings)
         return
     made = _member_files(files, local_ip, folder, is_first=False, changes=changes)
     with new_node(folder, made) as settings:
@@ -339,6 +341,7 @@ def join(
             files, settings.node.name, local_ip, will_start=is_service(folder / CONFIG)
         )
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
+    site_addresses.print_ports(settings)
     site_addresses.print_records(settings, local_ip)
 
 
@@ -630,6 +633,13 @@ def _request_files(members: Sequence[str], until: int, proof: str) -> bytes:
             return base64.b64decode(answer["sealed"])
         except NodeRefusedError as error:
             refusal = error
+            if not error.code:  # The member has not answered.
+                refusal = NodeRefusedError(
+                    f"{error.message}. Check that its node runs, and that its firewall admits this"
+                    f" machine at TCP port {urlsplit(member).port}. All members also need the"
+                    f" cluster's port (usually {CLUSTER_PORT}) open for TCP and UDP, and the"
+                    " listeners' ports, such as 80, open to clients"
+                )
     raise refusal
 
 

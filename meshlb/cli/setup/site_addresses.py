@@ -1,4 +1,4 @@
-"""The addresses at which clients reach a new node, and the DNS records to create for them."""
+"""The addresses at which clients reach a new node, and their DNS records and ports."""
 
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -11,6 +11,7 @@ from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.run import homeless_addresses
 from meshlb.config import Settings
 from meshlb.config.values.kinds import IpInterface
+from meshlb.model import Address
 from meshlb.net.addresses.duplicates import machines_using
 from meshlb.net.addresses.interfaces import Interfaces, interfaces_for, why_no_interface
 
@@ -49,6 +50,28 @@ def _why_unusable(given: str, interfaces: Interfaces) -> str:
     if not interfaces_for([address], there):
         return why_no_interface(address, there)
     return ""
+
+
+def print_ports(settings: Settings) -> None:
+    """Print the ports that the firewall of a new node must admit."""
+    rows: list[tuple[object, str, str]] = [
+        (each.bind, "UDP" if each.protocol == "udp" else "TCP", "clients")
+        for each in settings.listeners
+    ]
+    if settings.redis is not None:
+        rows.append((settings.redis.bind, "TCP", "Redis clients"))
+    if settings.dns is not None:
+        rows += [(bind, "TCP and UDP", "resolvers") for bind in settings.dns.bind]
+    if settings.cluster is not None:
+        rows.append((settings.cluster.bind, "TCP and UDP", "the other members"))
+    rows.append((settings.admin.bind, "TCP", "operators, and machines that join"))
+    lines = [
+        f"    {bind.port} ({protocol}) to {whom}\n"
+        for bind, protocol, whom in rows
+        if isinstance(bind, Address) and bind.port and not ip_interface(bind.host).ip.is_loopback
+    ]
+    echo("If this machine has a firewall, open these ports:\n", err=True)
+    echo("".join(dict.fromkeys(lines)), err=True)
 
 
 def print_records(settings: Settings, own: str) -> None:

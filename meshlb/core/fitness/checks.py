@@ -89,6 +89,8 @@ class Check(enum.StrEnum):
     """Its packets on the clients' network are delayed or lost."""
     CLIENT_PORT = "client-port"
     """A listener's port or the Redis port no longer answers; the subject is `port N in NETWORK`."""
+    UNOPENED_PORT = "unopened-port"
+    """A listener's port has never answered, but does at another member; the subject is as above."""
     GATEWAY = "gateway"
     """It has no default route, or none with a router; the subject is `IPv4` or `IPv6`."""
     DESCRIPTORS = "descriptors"
@@ -157,6 +159,7 @@ RULES: Final[Mapping[Check, CheckRule]] = {
     Check.CLIENT_NETWORK: replace(_LOST, is_shown_unproven=True),
     Check.CLIENT_NETWORK_POOR: CheckRule(NO_DUTY, needs_proof=True, is_shown_unproven=True),
     Check.CLIENT_PORT: replace(_LOST, after_s=6.0, may_be_load=True),
+    Check.UNOPENED_PORT: CheckRule(NO_DUTY, after_s=6.0, over_s=0.0),
     Check.GATEWAY: _LOST,
     Check.DESCRIPTORS: CheckRule(Duty.DNS | Duty.REDIS, may_be_load=True),
 }

@@ -122,6 +122,12 @@ SYMPTOMS: Final = {
     Check.CLIENT_PORT: Symptom(
         "clients", WARNING, "Member {member} no longer answers at {subjects}", "check its firewall"
     ),
+    Check.UNOPENED_PORT: Symptom(
+        "ports",
+        WARNING,
+        "Member {member} has never answered at {subjects}, unlike other members",
+        "open the port in its firewall, or run `meshlb drain --node` there until you have",
+    ),
     Check.GATEWAY: Symptom(
         "clients",
         WARNING,

@@ -342,6 +342,15 @@ class _Link(NamedTuple):
     vlan: int
 
 
+def local_ips() -> set[IPv4Address | IPv6Address]:
+    """Return the IP addresses that this machine has now; none if a sandbox hides them."""
+    try:
+        with contextlib.closing(Interfaces()) as interfaces:
+            return {each.address.ip for each in interfaces.addresses()}
+    except OSError:
+        return set()
+
+
 def removal(address: IpInterface, index: int) -> bytes:
     """Return the request with which another process can do the same as `Interfaces.remove`."""
     body = _about(address, index)

@@ -8,7 +8,7 @@ import copy
 import io
 import os
 import struct
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
@@ -29,6 +29,7 @@ import trio
 from meshlb.config.values.kinds import BackendSource
 from meshlb.errors import NameServerError
 from meshlb.model import Address
+from meshlb.net.dns.hosts_file import in_hosts_file
 from meshlb.records import dataclass
 
 ANSWER_S: Final = 10.0
@@ -45,7 +46,6 @@ HOSTS_TTL_S: Final = 5.0
 """How long an address from /etc/hosts, which has no TTL, is valid."""
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
-HOSTS: Final = Path("/etc/hosts")
 
 PAYLOAD_BYTES: Final = 1_232
 """The largest answer by UDP; larger ones come by TCP.
@@ -107,7 +107,7 @@ async def look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswe
         NameServerError: the name does not exist, or the name servers do not answer.
     """
     host = source.name.removesuffix(".")
-    if source.port is not None and not servers and (own := list(_in_hosts_file(host))):
+    if source.port is not None and not servers and (own := list(in_hosts_file(host))):
         places = tuple(ServiceAddress(host, source.port, ip) for ip in own)
         return DnsAnswer(host.lower(), places, HOSTS_TTL_S)
     resolver = _resolver(servers)
@@ -253,23 +253,6 @@ def _search_domain(text: str) -> str:
         return dns.name.from_text(text.removeprefix(".")).to_text()
     except _BAD_NAME:
         return "."
-
-
-def _in_hosts_file(host: str) -> Iterator[str]:
-    """Yield the addresses that /etc/hosts has for a name: the IPv4 ones, else the IPv6 ones."""
-    try:
-        lines = HOSTS.read_text(errors="replace").splitlines()
-    except OSError:
-        return
-    found: dict[int, dict[str, None]] = {4: {}, 6: {}}
-    for line in lines:
-        ip, *names = line.partition("#")[0].split() or [""]
-        if host.lower() in map(str.lower, names):
-            try:
-                found[ip_address(ip).version][ip] = None
-            except ValueError:
-                continue
-    yield from found[4] or found[6]
 
 
 def _names(resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool) -> list[Name]:

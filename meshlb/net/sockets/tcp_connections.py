@@ -37,12 +37,14 @@ _REQUEST_ONE, _REQUEST_DUMP = 0x1, 0x301
 _ESTABLISHED: Final = 1 << 1
 _ENDING: Final = 1 << 4 | 1 << 9 | 1 << 11
 """FIN_WAIT1, LAST_ACK and CLOSING, by their numbers in include/net/tcp_states.h."""
+_ACCEPTED: Final = _ESTABLISHED | _ENDING | 1 << 5 | 1 << 6 | 1 << 8
+"""Also FIN_WAIT2, TIME_WAIT and CLOSE_WAIT: all states after the handshake."""
 HELD: Final = frozenset({1, 4, 5, 8})
 """States of a connection that both ends know: established, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
 _ANY_COOKIE: Final = 0xFFFFFFFF
 _BYTECODE: Final = 1
 _INET_DIAG_INFO: Final = 2
-_JUMP, _LOCAL_IS = 1, 7
+_JUMP, _LOCAL_IS, _REMOTE_IS = 1, 7, 8
 
 _LOCAL_PORT, _REMOTE_PORT, _LOCAL, _REMOTE = 20, 22, 24, 40
 """The offsets of the two ends in a message; an IPv4 address is in the first four bytes of
@@ -112,6 +114,20 @@ def is_ending_at(addresses: Collection[Address], ports: Collection[int]) -> bool
     return any(connections_to(addresses, ports, states=_ENDING))
 
 
+def recent_clients(addresses: Collection[Address], port: int) -> set[Address]:
+    """Return some clients of a port at these addresses of this machine, open or in TIME_WAIT.
+
+    Only the end that closes first stays in TIME_WAIT. So a remote client may leave no trace, but a
+    local one does, as both of its ends are listed.
+    """
+    sample = next(connections_to(addresses, [port], states=_ACCEPTED), frozenset[bytes]())
+    clients = {ip_address(each[len(each) // 2 : -2]) for each in sample}
+    for family, length, program in _queries(addresses, [port], _REMOTE_IS):
+        answer = next(_ask(family, _ACCEPTED, program), b"")
+        clients.update(map(ip_address, _read(answer, range(_LOCAL, _LOCAL + length))))
+    return clients
+
+
 def connections_to(
     addresses: Collection[Address], ports: Collection[int], *, states: int = _ESTABLISHED
 ) -> Iterator[frozenset[bytes]]:
@@ -134,14 +150,14 @@ def connections_to(
 
 
 def _queries(
-    addresses: Collection[Address], ports: Collection[int]
+    addresses: Collection[Address], ports: Collection[int], test: int = _LOCAL_IS
 ) -> Iterator[tuple[int, int, bytes]]:
     """Yield each family to ask for, with the length of its addresses and the kernel's filter."""
     # One family at a time: `bind_tcp` accepts no IPv4 client at an IPv6 address.
     for family, version, length in ((socket.AF_INET, 4, 4), (socket.AF_INET6, 6, 16)):
         there = [each for each in addresses if each.version == version]
         if there and ports:
-            yield family, length, _filter(there, sorted(ports)[:PORTS_MAX])
+            yield family, length, _filter(there, sorted(ports)[:PORTS_MAX], test)
 
 
 def owner_of(local: tuple[str, int], remote: tuple[str, int]) -> int | None:
@@ -161,9 +177,9 @@ def owner_of(local: tuple[str, int], remote: tuple[str, int]) -> int | None:
     return int(user) if inode and answer[_STATE] in HELD else None
 
 
-def _filter(addresses: Collection[Address], ports: Collection[int]) -> bytes:
+def _filter(addresses: Collection[Address], ports: Collection[int], test: int) -> bytes:
     """Return the kernel's filter for connections to one of the addresses and one of the ports."""
-    at_port = _any([_END.pack(socket.AF_UNSPEC, 0, port) for port in ports], before=b"")
+    at_port = _any([_END.pack(socket.AF_UNSPEC, 0, port) for port in ports], test, before=b"")
     return _any(
         [
             _END.pack(
@@ -172,20 +188,21 @@ def _filter(addresses: Collection[Address], ports: Collection[int]) -> bytes:
             + each.packed
             for each in addresses
         ],
+        test,
         before=at_port,
     )
 
 
-def _any(ends: Sequence[bytes], *, before: bytes) -> bytes:
-    """Return filter code that rejects local ends not in `ends`, followed by the code `before`."""
+def _any(ends: Sequence[bytes], test: int, *, before: bytes) -> bytes:
+    """Return filter code that requires `test` to hold for one of `ends`, and then `before`."""
     steps = b""
     for end in reversed(ends):
         size = _STEP.size + len(end)
         if steps:
             found = _STEP.pack(_JUMP, _STEP.size, _STEP.size + len(steps))
-            steps = _STEP.pack(_LOCAL_IS, size, size + len(found)) + end + found + steps
+            steps = _STEP.pack(test, size, size + len(found)) + end + found + steps
         else:
-            steps = _STEP.pack(_LOCAL_IS, size, size + len(before) + 4) + end
+            steps = _STEP.pack(test, size, size + len(before) + 4) + end
     return steps + before
 
 

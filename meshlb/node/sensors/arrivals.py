@@ -115,6 +115,10 @@ class ClientArrivals:
     def _connections(self, names: Collection[str]) -> Sequence[TcpActivity]:
         return self._sample({port for name, port in self._tcp_ports().items() if name in names})
 
+    def has_new_client(self, listener: str) -> bool:
+        """Return whether a listener has accepted a connection in the last round."""
+        return self._round > LATE_ROUNDS and self._rounds[-1][listener] > 0
+
     def would_cut_many(self) -> bool:
         """Return whether a move would cut more connections of listeners than monitors have."""
         return len(self._connections(self._serving.plane.addresses)) > MONITORS_MAX

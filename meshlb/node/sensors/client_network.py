@@ -5,7 +5,7 @@ The members ping each other at their own addresses there, whichever network the 
 machine, nor a firewall that drops pings. A node whose lines are all bad asks the gateway, or else
 other neighbours, which end is at fault. The members also probe each other's TCP ports, which a
 firewall may have closed. If a port is closed in both directions, the gateway again shows at which
-end.
+end. A port that has never answered is *unopened*: its firewall rule may have been forgotten.
 
 Spec: protocol/spec/addresses.md, A17 and A18.
 """
@@ -55,6 +55,8 @@ class NetworkEnd(NamedTuple):
     """The TCP ports at which it accepts clients there."""
     probed: tuple[tuple[NodeName, int, bool], ...]
     """(member, port, whether it is open now) for each port of a peer that has ever answered."""
+    unopened: tuple[tuple[NodeName, int], ...] = ()
+    """(member, port) for each port of a peer that was probed, and has never answered."""
 
 
 NETWORKS: Final = Topic("address-networks", dict[str, NetworkEnd], in_lockdown=True)
@@ -128,6 +130,7 @@ class ClientNetwork:
         if not ends or not all(
             (self._mesh.name, port, False) in end.probed
             and self._is_open.get(Address(end.ip, port)) is False
+            and self._has_answered(end, port)
             for end in ends
         ):
             return
@@ -143,8 +146,42 @@ class ClientNetwork:
             self._pings.note_working(str(place))
         # A firewall that closes a port often drops pings too, so a silent line is no excuse.
         is_line_poor = self._pings.state(place.host) in (PathState.LOSSY, PathState.SLOW)
-        if is_open is not None and not is_line_poor and str(place) in self._pings.worked:
+        if is_open is not None and not is_line_poor:
             found[place] = is_open
+
+    def _has_answered(self, end: NetworkEnd, port: int) -> bool:
+        return str(Address(end.ip, port)) in self._pings.worked
+
+    def _probe_results(
+        self, ends: Mapping[NodeName, NetworkEnd]
+    ) -> tuple[list[tuple[NodeName, int, bool]], list[tuple[NodeName, int]]]:
+        """Return the last results for these members, as `probed` and `unopened` of a report."""
+        probed = []
+        unopened = []
+        for name, end in ends.items():
+            for port in end.ports[:PORTS_MAX]:
+                is_open = self._is_open.get(Address(end.ip, port))
+                if is_open is None:
+                    continue
+                if is_open or self._has_answered(end, port):
+                    probed.append((name, port, is_open))
+                else:
+                    unopened.append((name, port))
+        return probed, unopened
+
+    def unopened_ports(self) -> Iterator[tuple[str, int]]:
+        """Yield each (network, port) that answers at another member, and has never done so here."""
+        me = self._mesh.name
+        for network, own in self._own().items():
+            if (told := self._told.get(network)) is None:
+                continue
+            ends = [told, *self._partners(network, own).values()]
+            probed = [each for end in ends for each in end.probed]
+            answered_here = {port for name, port, _ in probed if name == me}
+            only_elsewhere = {port for _, port, is_open in probed if is_open} - answered_here
+            for port in told.ports:
+                if port in only_elsewhere and any((me, port) in end.unopened for end in ends):
+                    yield network, port
 
     def _port_readings(self, network: str, ends: Iterable[NetworkEnd]) -> Iterator[Reading]:
         me = self._mesh.name
@@ -166,12 +203,7 @@ class ClientNetwork:
                 continue
             ends = self._partners(network, own)
             bad = {n: e.ip in pings.worked for n, e in ends.items() if pings.state(e.ip).is_bad}
-            probed = tuple(
-                (name, port, is_open)
-                for name, end in ends.items()
-                for port in end.ports[:PORTS_MAX]
-                if (is_open := self._is_open.get(Address(end.ip, port))) is not None
-            )
+            probed, unopened = self._probe_results(ends)
             hosts = str(own.address.ip), "0.0.0.0" if own.address.version == 4 else "::", "::"
             ports = [*dict.fromkeys(each.port for each in self._listeners() if each.host in hosts)]
             ips = [end.ip for end in ends.values()]
@@ -185,7 +217,9 @@ class ClientNetwork:
                 for n, port, is_open in probed
                 if is_open or is_sure or n not in bad
             )
-            told[network] = NetworkEnd(hosts[0], bad, tuple(ports[:PORTS_MAX]), sure)
+            told[network] = NetworkEnd(
+                hosts[0], bad, tuple(ports[:PORTS_MAX]), sure, tuple(unopened)
+            )
             is_cut_off = bad and all(
                 name in bad and me in end.bad_lines and (bad[name] or end.bad_lines[me])
                 for name, end in ends.items()

@@ -25,6 +25,7 @@ from meshlb.node.sensors.gateways import GatewaySensor
 from meshlb.node.sensors.parents import ParentSensor
 from meshlb.node.sensors.pings import Pings
 from meshlb.node.sensors.pools import PoolSensor
+from meshlb.node.sensors.unopened_ports import unopened_port_readings
 from meshlb.node.serving import Serving
 
 ROUND_S: Final = 1.0
@@ -57,6 +58,7 @@ class ServingSensors:
             serving, redis, self._gateways, self._clients, self._sample_connections
         )
         self._demand = Demand(mesh.fitness, serving, self._gateways, self._arrivals)
+        self._unopened: list[Reading] = []
 
     async def run(self) -> None:
         """Measure until cancelled."""
@@ -100,6 +102,9 @@ class ServingSensors:
             wanted = {*self._clients.update(), *self._backends.update(), *routers, *doubted}
             self.pings.tick(wanted, doubted)
             self._arrivals.update(self._mesh.fitness.own_troubles())
+            self._unopened = unopened_port_readings(
+                self._mesh.name, self._serving, self._clients, self._arrivals, self.pings
+            )
         self._demand.update()
         return ROUND_S
 
@@ -135,5 +140,6 @@ class ServingSensors:
         yield from self._parents.readings()
         if self._sends_pings:
             yield from self._clients.readings()
+            yield from self._unopened
             yield from self._backends.readings()
             yield from self._gateways.readings()

@@ -1,8 +1,12 @@
 """An administrator's slips at real nodes with floating addresses."""
 
+import json
+import subprocess
 from pathlib import Path
 
 from tests.peers.addresses.floating_tier import FloatingTier
+from tests.peers.harness.backends import tool
+from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.network import Network
 
@@ -29,3 +33,24 @@ def test_a_push_takes_no_address_of_another_machine(tmp_path: Path) -> None:
             assert refusal.count("answers for") == len(used), refusal
         assert (first.folder / "node.toml").read_text() == text
         assert "answers for" not in command(*push, "--dry-run", "--take-addresses").stderr
+
+
+def test_a_port_that_never_answers_is_named_until_a_client_arrives(tmp_path: Path) -> None:
+    with Network() as network:
+        tier = FloatingTier(network, tmp_path)
+        first, _, third = tier.machines
+        rule = f"iif eth0 ip saddr != {tier.client.address} tcp dport 80 drop"
+        table = f"table ip wall {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
+        with third.host.entered():
+            subprocess.run([tool("nft"), table], check=True)
+
+        def warns() -> bool:
+            status = command("status", "--json", "--admin", f"unix:{first.folder}/admin").stdout
+            return "lb-3 has never answered at port 80" in str(
+                json.loads(status or "{}").get("findings")
+            )
+
+        with tier:
+            wait_until(warns, "the port is named")
+            assert tier.answers(third.host.address, within_s=60)
+            wait_until(lambda: not warns(), "the warning has ended")

@@ -58,6 +58,17 @@ def test_a_drill_warns_of_an_address_of_the_site_that_it_cannot_reach(
     assert "warning: the site's address ::1 was not tested" in result.stdout
 
 
+def test_a_drill_warns_of_a_name_in_the_hosts_file(
+    ask: Invoke, door: Door, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    look_up = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: look_up("127.0.0.1", *a, **k))
+    (tmp_path / "hosts").write_text("127.0.0.1 lb-1 Shop.test\n")
+    monkeypatch.setattr("meshlb.net.dns.hosts_file.HOSTS", tmp_path / "hosts")
+    result = ask("drill", *FEW, f"--url=shop.test:{door.server_port}", "--seconds=1")
+    assert "warning: shop.test is in this machine's /etc/hosts" in result.stdout
+
+
 def test_a_session_that_two_nodes_send_elsewhere_is_exit_1(
     ask: Invoke, node: FakeNode, door: Door
 ) -> None:

@@ -47,6 +47,7 @@ def machine():
         ([A, B, FROZEN, WITNESS], {}, ["f is away", "w is a witness"], 0),
         ([AT_A], {AT_A: "a"}, [], 0),
         ([AT_A], {AT_A: "a", AT_B: "b"}, ["no record leads to node b"], 0),
+        (["10.77.0.1"], {"10.77.0.1": "a"}, [], 1),  # It is reached locally.
         ([BALANCER], {}, [], 1),
         ([OUTSIDE, STRAY], {}, [], 2),
         ([], {}, ["does not resolve"], 0),

@@ -44,3 +44,12 @@ def test_an_address_that_cannot_float_is_refused(init, tmp_path: Path):
         done = init(address)
         assert (done.exit_code, reason in done.stderr) == (2, True), done.stderr
     assert not [*tmp_path.iterdir()]
+
+
+def test_init_and_a_join_that_gets_no_answer_name_the_ports(init, invoke, tmp_path: Path):
+    done = init()
+    for port in ("80 (TCP)", "7946 (TCP and UDP)", "7900 (TCP)"):
+        assert port in done.stderr
+    refusal = invoke("join", f"--folder={tmp_path}/next", done.stdout.split()[-1]).stderr
+    assert "TCP port 7900" in refusal
+    assert "7946" in refusal

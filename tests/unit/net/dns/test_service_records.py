@@ -139,7 +139,7 @@ def system(
     kind = asking._NameServer
     monkeypatch.setattr(asking, "_NameServer", lambda ip, port=53: kind(ip, server.port))
     monkeypatch.setattr(asking, "RESOLV_CONF", tmp_path / "resolv.conf")
-    monkeypatch.setattr(asking, "HOSTS", tmp_path / "hosts")
+    monkeypatch.setattr("meshlb.net.dns.hosts_file.HOSTS", tmp_path / "hosts")
 
     def write(resolv_conf: str = "", hosts: str = "") -> None:
         (tmp_path / "resolv.conf").write_text(resolv_conf)

@@ -100,7 +100,9 @@ async def test_ports_are_probed_where_no_pings_pass(
 
 
 async def test_a_neighbour_stands_in_for_the_gateway_where_pings_and_a_port_are_dropped():
-    made = sensor({LAN: NetworkEnd(OTHER, {"a": True}, (80,), ())}, other=SILENT)
+    made = sensor(
+        {LAN: NetworkEnd(OTHER, {"a": True}, (80,), ())}, other=SILENT, worked=[f"{OTHER}:80"]
+    )
     made._floating.others_at = lambda _, only_gateway=False: [] if only_gateway else [GATEWAY]
     made._is_open = {Address(OTHER, 80): False}
     made.update()
@@ -124,3 +126,27 @@ async def test_a_listener_that_is_full_of_clients_is_not_probed():
     assert sensors._listeners() == [redis.address, place]
     counters.full_by_limit = 1
     assert sensors._listeners() == [redis.address]
+
+
+@pytest.mark.parametrize(
+    ("probed", "unopened", "is_open_there", "expected"),
+    [
+        ((), (("a", 80),), True, [(LAN, 80)]),
+        ((), (("a", 80),), False, []),  # All firewalls admit only clients.
+        ((("a", 80, False),), (), True, []),  # It has answered before.
+        ((), (), True, []),  # The other member has not probed yet, or runs an older release.
+    ],
+)
+async def test_a_port_is_unopened_if_it_has_only_ever_answered_elsewhere(
+    autojump_clock, nursery, monkeypatch, probed, unopened, is_open_there, expected
+):
+    async def is_port_open(ip, port, *, timeout_s):
+        return is_open_there
+
+    monkeypatch.setattr("meshlb.node.sensors.client_network.is_port_open", is_port_open)
+    made = sensor({LAN: NetworkEnd(OTHER, {}, (80,), probed, unopened)})
+    nursery.start_soon(made.probe_ports)
+    await trio.sleep(3)
+    made.update()
+    assert [*made.unopened_ports()] == expected
+    assert made._told[LAN].unopened == (() if is_open_there else (("b", 80),))

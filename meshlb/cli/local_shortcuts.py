@@ -1,0 +1,23 @@
+"""Says what a test of a site misses because this machine does not take the clients' path."""
+
+from collections.abc import Collection, Iterable, Iterator
+
+from meshlb.net.addresses.interfaces import local_ips
+from meshlb.net.dns.hosts_file import in_hosts_file
+
+
+def names_without_dns(names: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each name that this machine finds in /etc/hosts."""
+    for name in dict.fromkeys(names):
+        if name != "localhost" and any(in_hosts_file(name)):
+            yield f"{name} is in this machine's /etc/hosts, so its DNS records were not tested"
+
+
+def reached_locally(hosts: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each of these IP addresses that this machine has now, except loopback."""
+    own = {str(ip) for ip in local_ips() if not ip.is_loopback}
+    for host in sorted(own.intersection(hosts)):
+        yield (
+            f"this machine reached its own address {host} locally, so the network and the firewall"
+            " in front of it were not tested; repeat this from another machine"
+        )
