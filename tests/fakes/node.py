@@ -598,6 +598,7 @@ class FakeNode:
         by: str,
         is_forced: bool,
         is_for_upgrade: bool,
+        takes_addresses: bool,
     ) -> PushView:
         if self.faults:
             raise AdminError(422, "faulty_configuration", "not pushed", faults=self.faults)

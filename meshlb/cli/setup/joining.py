@@ -217,6 +217,10 @@ def init(
         echo(f"Clients such as Prometheus need the CA in {folder / CA}.", err=True)
     print_ports(settings)
     print_records(settings, local_ip)
+    _print_invitation(token)
+
+
+def _print_invitation(token: str) -> None:
     click.echo("On the next machine:\n")
     click.echo(f"    meshlb join {token}\n")
     click.echo(
@@ -328,11 +332,10 @@ def join(
     local_ip = _local_ip(address, to=urlsplit(invitation.members[0]).hostname)
     if witness:
         with new_node(folder, dict(_witness_files(files, local_ip, folder))) as settings:
-            pass
+            site_addresses.print_ports(settings)
         echo(
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
-        site_addresses.print_ports(settings)
         return
     made = _member_files(files, local_ip, folder, is_first=False, changes=changes)
     with new_node(folder, made) as settings:
@@ -340,8 +343,8 @@ def join(
         _refuse_duplicate_name(
             files, settings.node.name, local_ip, will_start=is_service(folder / CONFIG)
         )
+        site_addresses.print_ports(settings)  # The start waits for members behind these ports.
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
-    site_addresses.print_ports(settings)
     site_addresses.print_records(settings, local_ip)
 
 

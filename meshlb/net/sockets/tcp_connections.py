@@ -122,7 +122,7 @@ def recent_clients(addresses: Collection[Address], port: int) -> set[Address]:
     """
     sample = next(connections_to(addresses, [port], states=_ACCEPTED), frozenset[bytes]())
     clients = {ip_address(each[len(each) // 2 : -2]) for each in sample}
-    for family, length, program in _queries(addresses, [port], _REMOTE_IS):
+    for family, length, program in _queries(addresses, [port], at_remote_end=True):
         answer = next(_ask(family, _ACCEPTED, program), b"")
         clients.update(map(ip_address, _read(answer, range(_LOCAL, _LOCAL + length))))
     return clients
@@ -150,9 +150,10 @@ def connections_to(
 
 
 def _queries(
-    addresses: Collection[Address], ports: Collection[int], test: int = _LOCAL_IS
+    addresses: Collection[Address], ports: Collection[int], *, at_remote_end: bool = False
 ) -> Iterator[tuple[int, int, bytes]]:
     """Yield each family to ask for, with the length of its addresses and the kernel's filter."""
+    test = _REMOTE_IS if at_remote_end else _LOCAL_IS
     # One family at a time: `bind_tcp` accepts no IPv4 client at an IPv6 address.
     for family, version, length in ((socket.AF_INET, 4, 4), (socket.AF_INET6, 6, 16)):
         there = [each for each in addresses if each.version == version]

@@ -34,7 +34,7 @@ class AddressUse(NamedTuple):
     users: tuple[tuple[str, str], ...] = ()
     """(IP address, MAC address) for each address that another machine answers for."""
     member_macs: tuple[str, ...] = ()
-    """The MAC addresses of this node, and those of older nodes, which cannot report their own."""
+    """The MAC addresses of this node, and of nodes with releases up to 0.7.1, which report none."""
 
 
 class NewAddressCheck:

@@ -7,10 +7,13 @@ import asyncio
 import os
 import re
 import signal
+import socket
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from ipaddress import ip_address
 
+from meshlb.net.addresses.neighbours import Neighbours
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.mesh import Node
@@ -91,6 +94,18 @@ def firewall(dropped: str, *, all_nodes: bool = False) -> Event:
 def forgotten_port(site: ReleaseSite) -> Proof:
     """Do nothing more: `Setup.forgotten_port` has never answered at the node with the address."""
     return lambda: "the rule is in force" * ("drop" in site.firewall(site.sick))
+
+
+def address_conflict(site: ReleaseSite) -> Proof:
+    """Let another machine take the floating address for three seconds."""
+    stranger = site.add_machine()
+    card = f"eth{Cable.CLIENTS.value}"
+    stranger.ip(f"address add {FLOATING}/24 dev {card}")
+    with stranger.entered(), closing(Neighbours()) as neighbours:
+        neighbours.announce(ip_address(FLOATING), socket.if_nametoindex(card))
+    time.sleep(3)
+    stranger.ip(f"address delete {FLOATING}/24 dev {card}")
+    return lambda: "another machine has announced the address"
 
 
 def lost_link(site: ReleaseSite) -> Proof:

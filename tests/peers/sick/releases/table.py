@@ -112,6 +112,7 @@ FAULTS = [
     EventRow("backends-unplugged", "pair", faults.unplugged(Cable.BACKENDS)),
     EventRow("web-closed", "pair", firewall(f"tcp dport {WEB_PORT}")),
     EventRow("redis-closed", "pair", firewall(f"tcp dport {REDIS_PORT}")),
+    EventRow("address-conflict", "pair", events.address_conflict),
     EventRow("disk-full", "pair", faults.full_disk),
     EventRow("power-cut", "three", events.power_cut, watched_s=25),
     EventRow("crash", "witness", events.crash, watched_s=25),

@@ -10,6 +10,7 @@ import trio
 from meshlb.config.values.kinds import BackendSource
 from meshlb.errors import NameServerError
 from meshlb.model import Address
+from meshlb.net.dns import hosts_file
 from meshlb.net.dns import service_records as asking
 from meshlb.net.dns.service_records import ServiceAddress, find_host, look_up
 from tests.fakes.name_server import NameServer
@@ -139,7 +140,7 @@ def system(
     kind = asking._NameServer
     monkeypatch.setattr(asking, "_NameServer", lambda ip, port=53: kind(ip, server.port))
     monkeypatch.setattr(asking, "RESOLV_CONF", tmp_path / "resolv.conf")
-    monkeypatch.setattr("meshlb.net.dns.hosts_file.HOSTS", tmp_path / "hosts")
+    monkeypatch.setattr(hosts_file, "HOSTS", tmp_path / "hosts")
 
     def write(resolv_conf: str = "", hosts: str = "") -> None:
         (tmp_path / "resolv.conf").write_text(resolv_conf)
