@@ -22,8 +22,8 @@ ANSWER_S_MAX: Final = 5.0
 """How long the nodes may take to probe; it usually takes them little more than a second."""
 
 INTERFACES_MAX: Final = 256
-"""How many of its MAC addresses a node reports, so that its answer fits a payload. Those left out
-belong to the newest interfaces, usually those of containers."""
+"""How many of its MAC addresses a node reports, so that its answer fits a payload. It leaves out
+the newest interfaces, which usually belong to containers."""
 
 
 class AddressUse(NamedTuple):
