@@ -155,9 +155,11 @@ async def test_a_slow_backend_gets_all_that_was_acknowledged_to_a_cut_client(tmp
         client, backend = await tcp_tunnel(rig)
         (found,) = rig.plane.tunnels
         sent_bytes = 0
-        while not found.upstream.backlog or found.downstream.is_receive_queue_empty:
-            with trio.move_on_after(0.01):
+        is_blocked = False
+        while not (is_blocked and found.upstream.backlog):
+            with trio.move_on_after(0.05) as sending:
                 sent_bytes += await client.stream.socket.send(bytes(65_536))
+            is_blocked = sending.cancelled_caught
         acknowledged_bytes = sent_bytes - unacked_bytes(client.stream.socket)
         await cut_addresses(rig.plane, HERE, delivery_s=0)
         await client.broken()
