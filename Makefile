@@ -226,11 +226,11 @@ soak: $(STAMP) ## use, reload, upgrade and kill three nodes, and check every byt
 model: $(STAMP) ## check the models of the protocol with Spin
 	$(BIN)/python protocol/model/check.py
 
-fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, http, imports, members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates, backups, tables (default: all, one on each core), SECONDS=600 each
+fuzz: $(STAMP) ## fuzz with atheris: TARGET=codec, fast_frames, fast_http2, fast_path, http, imports, json_ids, members, names, pins, redis, scripts, sealing, soap, turns, merges, certificates, backups, tables (default: all, one on each core), SECONDS=600 each
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || $(BIN)/pip install --quiet --disable-pip-version-check \
 			--only-binary=atheris 'atheris>=3' \
 		|| { echo "fuzz: nothing is fuzzed, as there is no atheris for $$($(BIN)/python --version)" >&2; exit; }; \
-	printf '%s\n' $(or $(TARGET),codec fast_frames fast_http2 fast_path http imports members names pins redis scripts sealing soap turns merges certificates backups tables) \
+	printf '%s\n' $(or $(TARGET),codec fast_frames fast_http2 fast_path http imports json_ids members names pins redis scripts sealing soap turns merges certificates backups tables) \
 		| xargs --max-procs=$$(nproc) -I{} sh -c '$(BIN)/python -m tests.fuzz {} --seconds $(or $(SECONDS),600) \
 			|| { echo "fuzz: found a fault in {}; its input is in tests/fuzz/found" >&2; exit 1; }'
 

@@ -24,7 +24,7 @@ from meshlb.config.credential_files import (
     why_refused,
 )
 from meshlb.config.faults.origins import with_file
-from meshlb.config.schema import ClusterSettings, Settings
+from meshlb.config.schema import ClusterSettings, ListenerSettings, RouteSettings, Settings
 from meshlb.config.values.log_destinations import looks_foreign
 from meshlb.core.access.destinations import ANY
 from meshlb.core.affinity.key_kinds import KeyCarrier
@@ -50,6 +50,7 @@ def _of_merged_files(settings: Settings) -> Iterator[str]:
     if settings.cluster is not None:
         yield from _other_families(settings.cluster)
     yield from _no_stickiness(settings)
+    yield from _keys_that_clients_lack(settings)
     yield from _forbidden_tls_1_2(settings)
     yield from _lowered_security_level(settings)
     yield from _splits_before_login(settings)
@@ -163,7 +164,7 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
                     "matches every client by its address; put that rule last"
                 )
                 break
-            if rule.kind.names_page and rule.regex is None:
+            if rule.kind.names_page and rule.regex is None and rule.learn is None:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
                     "matches every path; give that rule a `regex`, or put it last"
@@ -174,6 +175,28 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
                 yield (
                     f"pool.{name}.sticky[{index}]: keeps each client at its own backend, so those "
                     "of a `shared` key do not meet; put the `shared` rule first"
+                )
+
+
+def _keys_that_clients_lack(settings: Settings) -> Iterator[str]:
+    """Find sticky rules for a header that meshlb only adds after the rules have been applied."""
+    added: dict[tuple[PoolName, str], str] = {}
+    for listener in settings.listeners:
+        places: list[ListenerSettings | RouteSettings] = [listener, *listener.routes]
+        for place in places:
+            fields = {name: "set_request" for name, _ in place.headers.set_request}
+            if isinstance(place, RouteSettings) and place.auth is not None:
+                fields |= {name: "auth.fields" for name, _ in place.auth.granted}
+            for pool in place.pools:
+                added |= {(pool, name.lower()): option for name, option in fields.items()}
+    for name, pool_settings in settings.pools.items():
+        for index, rule in enumerate(pool_settings.sticky):
+            field = rule.key_name.lower()
+            is_set = rule.kind.carrier is KeyCarrier.FIELD and (name, field) in added
+            if is_set and field != "host":  # Every client sends that one.
+                yield (
+                    f"pool.{name}.sticky[{index}]: reads {rule.name} as the client has sent it, not"
+                    f" the value from `{added[name, field]}`; stick by something that clients send"
                 )
 
 

@@ -184,7 +184,8 @@ def _recognized_by(pool: object) -> str:
     described = []
     for rule in map(_keys, _list(_keys(pool).get("sticky"))):
         regex = f" with regex '{rule['regex']}'" if "regex" in rule else ""
-        described.append(_key_source(rule) + regex + _key_form(rule))
+        learn = " with `learn`" if "learn" in rule else ""
+        described.append(_key_source(rule) + regex + learn + _key_form(rule))
     return ", ".join(described) or "none"
 
 
@@ -486,6 +487,11 @@ def _sticky_key(place: OptionPath, rule: Document, earlier: list[Document]) -> I
         yield (
             f"{shown}: expected the same `shared` and `ignore_case` as in the earlier rule for"
             f" {_key_source(rule)}, because both use the same pins"
+        )
+    if "learn" in rule and any(each.get("by") == "cookie" for each in earlier):
+        yield (
+            f"{shown}.learn: the `cookie` rule before it would keep each client at one backend,"
+            " whichever has issued its ids; put this rule first"
         )
     if not rule.get("shared"):
         for option in sorted(rule.keys() & {"save_time", "finish_time"}):

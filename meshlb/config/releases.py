@@ -13,7 +13,9 @@ from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_token
 
-_SINCE_0_6_1: Final = ("pool.*.sticky.*.finish_time", "pool.*.sticky.*.save_time")
+_SINCE_0_7_1: Final = ("pool.*.sticky.*.learn",)
+
+_SINCE_0_6_1: Final = (*_SINCE_0_7_1, "pool.*.sticky.*.finish_time", "pool.*.sticky.*.save_time")
 
 _SINCE_0_5_1: Final = (
     *_SINCE_0_6_1,
@@ -52,8 +54,8 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.5.1": _SINCE_0_5_1,
     "0.6.0": _SINCE_0_6_1,
     "0.6.1": _SINCE_0_6_1,
-    "0.7.0": (),
-    "0.7.1": (),
+    "0.7.0": _SINCE_0_7_1,
+    "0.7.1": _SINCE_0_7_1,
 }
 
 

@@ -52,7 +52,7 @@ def build_monitor(
     outlook = Outlook(mesh, node.voting, node.addresses, own.limits)
     left_behind = LeftBehind(mesh.overrides, lambda: serving.plane.pools)
     rule_checks = RuleChecks(state.rule_faults)
-    sources = LiveSources(member, serving, outlook, left_behind, rule_checks, webhook)
+    sources = LiveSources(member, serving, outlook, left_behind, rule_checks, sessions, webhook)
     monitor = Monitor(
         own=own,
         state=state,

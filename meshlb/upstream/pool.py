@@ -477,6 +477,7 @@ def _rules(settings: PoolSettings, related: Sequence[PoolName]) -> list[KeyRule]
             shared_before=sum(each.shared for each in settings.sticky[:number]),
             regex=s.regex,
             ignores_case=s.ignore_case,
+            learn=s.learn or "",
             prefixes=s.prefixes,
             cookie=CookieOptions(
                 persistent=s.persistent,

@@ -9,6 +9,7 @@ from collections import Counter, deque
 from typing import Final
 
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.json_ids import IdOutcome
 from meshlb.core.affinity.samples import SessionSample
 from meshlb.model import BackendState
 from meshlb.native import c_struct
@@ -56,12 +57,12 @@ class SessionMeter:
     keyless: int
     sample_at: float
 
-    __slots__ = ("_moved", "begun", "keyless", "known", "quick_runs", "sample_at", "sampled")
+    __slots__ = ("_events", "begun", "keyless", "known", "quick_runs", "sample_at", "sampled")
 
     def __init__(self, *, is_sticky: bool) -> None:
         self.known = self.begun = self.keyless = self.sampled = 0
         self.sample_at = -math.inf if is_sticky else math.inf
-        self._moved = Counter[str]()
+        self._events = Counter[str]()
         self.quick_runs = QUICK_RUNS
 
     def sample_more(self) -> None:
@@ -89,13 +90,17 @@ class SessionMeter:
             reason = MoveReason.UNREACHABLE
         else:
             reason = MoveReason(left.state)
-        self._moved[reason.value] += 1
+        self._events[reason.value] += 1
+
+    def count_id(self, outcome: IdOutcome) -> None:
+        """Count a response in which a rule with `learn` has looked for an id."""
+        self._events[outcome.value] += 1
 
     def counts(self) -> dict[str, int]:
-        """Return the counts by `ARRIVALS` and `MoveReason`; nothing for an unused pool."""
+        """Return the counts by `ARRIVALS`, `MoveReason` and `IdOutcome`, if the pool is in use."""
         if not (self.known or self.begun or self.keyless):
-            return self._moved
-        return {"known": self.known, "new": self.begun, "keyless": self.keyless, **self._moved}
+            return self._events
+        return {"known": self.known, "new": self.begun, "keyless": self.keyless, **self._events}
 
 
 class SampleQueue(deque[SessionSample]):

@@ -376,6 +376,10 @@ POOL_ROWS = {
         sticky='{ by = "url-path", shared = true, ignore_case = true }',
         load=asking("/docs/{session}?token={page}"),
     ),
+    "sticky-learn": Row(
+        sticky='{ by = "url-path", regex = "^/jobs/([^/]+)", learn = "id" }',
+        load=asking("/docs/{page}"),
+    ),
     "sticky-regex": Row(
         sticky='{ by = "url-path", regex = "^/docs/([^/]+)", shared = true,'
         ' save_time = "5s", finish_time = "10s" }',

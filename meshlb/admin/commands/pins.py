@@ -180,8 +180,8 @@ class PinCommands:
         begin = bytes.fromhex(digits)
         if len(begin) == SESSION_KEY_BYTES:
             return [SessionKey(begin)]
-        # The pin of the session's endpoint has a key that differs only at its end.
-        page, _ = self._store.search(None, None, SessionKey(begin), 2)
+        # The keys of the session's endpoint and of an inquiry differ only at their ends.
+        page, _ = self._store.search(None, None, SessionKey(begin), 3)
         return [
             key for key, pin in page if key.startswith(begin) and _is_listed(pin.pool, pin.backend)
         ]

@@ -69,7 +69,9 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
         remarks.append("cluster.addresses is not set: the drill uses three sample addresses")
     backends = [str(backend.name) for backend in chosen.backends[:BACKENDS_MAX]]
     sticky = {"by": "cookie"}
-    whole = (it for it in chosen.sticky if it.regex is None and it.key_name.lower() != "host")
+    whole = (
+        it for it in chosen.sticky if not (it.regex or it.learn) and it.key_name.lower() != "host"
+    )
     rule = next((rule for rule in whole if rule.by in _KNOWN), None)
     if rule is None:
         remarks.append(

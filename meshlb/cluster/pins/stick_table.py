@@ -22,7 +22,7 @@ from functools import partial
 import trio
 
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
-from meshlb.core.pins.pin import Pin, Proposal, is_in_grace
+from meshlb.core.pins.pin import INQUIRED, Pin, Proposal, inquiry_key, is_in_grace
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.net.callbacks import answer_of
@@ -71,11 +71,23 @@ class MemberTable:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
         if proposal.is_shared:
             self.claim_shared(proposal, on_done)
+        elif proposal.backend == INQUIRED:
+            self._inquire(proposal, on_done)
         elif proposal.is_failover and self.look_up(proposal.key, self._now()) is not None:
             then = partial(self._move, proposal, on_done)
             self.check_move(proposal.pool, proposal.moved_from, then)
         else:
             self.claim_balanced(proposal, on_done)
+
+    def _inquire(self, inquiry: Proposal, on_done: OnClaimed) -> None:
+        """Answer with the pin that is asked about, if any. A worker may be unable to read that."""
+        key = inquiry_key(inquiry.key)
+        if (pin := self.look_up(key, self._now())) is not None:
+            on_done(pin)
+        else:
+            self.claim_as_proposed(
+                inquiry, lambda it: on_done(self.look_up(key, self._now()) or it)
+            )
 
     def _move(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
         pin = None if may_move else self.look_up(proposal.key, self._now())

@@ -65,6 +65,10 @@ _COOKIE_PATH = public_text(
 )
 
 FINISH_TIME_S: Final = 30.0
+_JSON_PATH = public_text(
+    r"(?!\$\.)[^.\[\]\s]{1,100}(?:\.[^.\[\]\s]{1,100}){0,15}",
+    'the names of nested JSON members, joined by dots, such as "value.sessionId"',
+)
 
 
 class StickySettings(Table):
@@ -87,7 +91,8 @@ class StickySettings(Table):
 
     Keys are also learned from responses, and pinned to the backend that sent them: from
     `Set-Cookie: NAME=` for `app-cookie`, `query` and `path` rules with that name, from the
-    response's header for `header`, and from its SOAP Header for `soap`.
+    response's header for `header`, and from its SOAP Header for `soap`. Unless the pool
+    balances by hash, `url-path`, `query` and `path` also read the `Location` of a 201 or 202.
 
     Of several cookies with one name, the first that has a pin decides. A `cookie` rule also follows
     [ids that servers issue](stickiness.md#session-ids-that-servers-issue), but cannot find them in
@@ -115,6 +120,12 @@ class StickySettings(Table):
     expression, or the whole match if it has no group. Without a match in the first 4,096 bytes, the
     next rule is tried. `shared` rules search the decoded text. Only for `url-path`, `header`
     and `query`."""
+
+    learn: Annotated[str, _JSON_PATH] | None = None
+    """The member of a JSON response in which a backend [returns a new
+    id](stickiness.md#ids-that-a-post-returns), such as `"value.sessionId"`. That id is pinned to
+    the backend. A key that no backend has issued gets no pin, and the next rule is tried. Only for
+    `url-path`, `header` and `query`."""
 
     ignore_case: Annotated[bool, FLAG] = False
     """Treat keys that differ only in letter case as one key; `regex` then ignores case too. Not for

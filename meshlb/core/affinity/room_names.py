@@ -23,7 +23,12 @@ from meshlb.model import KeySource
 LOCATION: Final = "(location)"
 """The name of a `Location` among the values that a response issues; no rule can have it."""
 
-CREATED: Final = (201, 202)
+CREATED_AT: Final = "(created at)"
+"""The same for the `Location` of a 201 or 202, in which rules without `shared` look for an id."""
+
+STATUS_CREATED: Final = 201
+STATUS_ACCEPTED: Final = 202
+CREATED: Final = (STATUS_CREATED, STATUS_ACCEPTED)
 REDIRECTS: Final = (301, 302, 303, 307, 308)
 
 

@@ -50,9 +50,9 @@ def rules_asked(rules: Sequence[KeyRule], *, takes_connections: bool) -> Iterato
 
 
 def given_by_applications(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:
-    """Return the rules that can be reached and whose keys a response can issue."""
+    """Return the rules that can be reached and whose keys a response issues by their name."""
     asked = takewhile(lambda rule: not rule.kind.is_always_found, rules)
-    return (rule for rule in asked if rule.kind.given is not None)
+    return (rule for rule in asked if rule.kind.given is not None and not rule.learn)
 
 
 def rules_handed_out(rules: Sequence[KeyRule]) -> Iterator[KeyRule]:

@@ -17,7 +17,7 @@ from functools import lru_cache
 from typing import Final
 
 from meshlb.core.affinity.key_form import KeyForm, NameForm
-from meshlb.core.affinity.key_kinds import KINDS, KeyKind
+from meshlb.core.affinity.key_kinds import KINDS, KeyCarrier, KeyKind
 from meshlb.core.pins.pin import touch_interval_s
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.set_cookie import SetCookie, kept_cookies, parse_cookie_date
@@ -93,6 +93,8 @@ class KeyRule:
     """The expression that finds the key within the text that the rule reads."""
     ignores_case: bool = False
     """Whether keys that differ only in letter case are the same."""
+    learn: str = ""
+    """The dotted path of the id in a response's JSON. If set, only issued ids are keys."""
     prefixes: tuple[int, int] | None = None
     """The leading bits of an IPv4 and of an IPv6 address that are the key; None for all."""
     form: KeyForm = field(init=False, repr=False, compare=False)
@@ -119,7 +121,8 @@ class KeyRule:
     def __post_init__(self) -> None:
         assert isinstance(self.by, StickyBy)
         kind = KINDS[self.by]
-        decode = kind.decode if self.is_shared else None
+        is_escaped_by_clients = self.learn and kind.carrier is KeyCarrier.TARGET
+        decode = kind.decode if self.is_shared or is_escaped_by_clients else None
         form = KeyForm(decode, self.regex, ignores_case=self.ignores_case)
         object.__setattr__(self, "form", form)
         reads_host = (self.by, self.name.lower()) == (StickyBy.HEADER, "host")
@@ -139,8 +142,8 @@ class KeyRule:
 
     @property
     def identifies_client(self) -> bool:
-        """Whether a key stands for one client, and not for a room or a page."""
-        return not (self.is_shared or self.kind.names_page)
+        """Whether a key stands for one client, and not for a room, a job or a page."""
+        return not (self.is_shared or self.learn or self.kind.names_page)
 
     @property
     def names_rooms(self) -> bool:

@@ -8,7 +8,7 @@ makes pins.
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from meshlb.core.affinity.cookie import CookieSealer, LbCookie
@@ -32,6 +32,9 @@ from meshlb.records import dataclass
 COOKIES_TRIED_MAX: Final = 180
 """The most cookies of one name whose pins are looked up; further ones are ignored. Chromium and
 Firefox keep no more for a whole domain."""
+
+PRESUMED_S: Final = 1.0
+"""How long `presume_issued` applies; the request that needs it is routed at once."""
 
 _COOKIE: Final[StickyBy] = StickyBy.COOKIE
 _APP_COOKIE: Final[StickyBy] = StickyBy.APP_COOKIE
@@ -74,6 +77,7 @@ class SessionFinder:
 
     Attributes:
         id_rules: the rules for issued ids that may outrank cookies.
+        learning_rules: the rules with `learn`, which find only ids that a backend has issued.
     """
 
     def __init__(
@@ -85,17 +89,22 @@ class SessionFinder:
         hash_value: Callable[[KeyRule, bytes, PoolName | None], SessionKey],
         earlier_keys: Callable[[KeyRule, bytes], Iterable[SessionKey]],
         usable_backend: Callable[[Pin], Routable | None],
+        has_moved_here: Callable[[FoundSession, float], bool],
         takes_connections: bool,
     ) -> None:
         """Take the arguments of `BackendChooser`; `usable_backend` maps a pin to its backend."""
         self._rules, self._table, self._sealer = tuple(rules), table, sealer
         self._hash, self._usable_backend = hash_value, usable_backend
+        self._has_moved_here = has_moved_here
         self._earlier_keys = earlier_keys
         later = dict(rules_of_first_visits(rules, takes_connections=takes_connections))
         asked = rules_asked(rules, takes_connections=takes_connections)
         self._asked = tuple((place, rule, later.get(rule)) for place, rule in enumerate(asked))
         self._soap_place = next((at for at, r, _ in self._asked if r.by is StickyBy.SOAP), None)
         self.id_rules = tuple(rules_before_cookies(rules))
+        self.learning_rules = tuple(rule for _, rule, _ in self._asked if rule.learn)
+        self._presumed: tuple[SessionKey | None, float] = None, 0.0
+        """The latest key of `presume_issued`, and until when that applies."""
         self._id_fields = tuple(r for r in self.id_rules if r.by is StickyBy.HEADER)
         self._id_parameters = tuple(r for r in self.id_rules if r.by is StickyBy.QUERY)
         self._searched: tuple[bytes, tuple[tuple[KeyRule, bytes], ...]] = b"", ()
@@ -141,6 +150,8 @@ class SessionFinder:
                     continue
             elif (value := extract(rule, request, client)) is not None:
                 session = self._of_value(rule, value, now)
+                if rule.learn and not self._is_issued(session, now):
+                    continue
                 if session.pin is None and rule.by is _APP_COOKIE:
                     further = find_further_cookies(request.cookies, rule.token)
                     session = self._among_cookies(session, further, now)
@@ -195,9 +206,9 @@ class SessionFinder:
                 return key, pin
         return None
 
-    def has_pin(self, rule: KeyRule, name: bytes, now: float) -> bool:
-        """Return whether the room `name` has a pin that a request would follow or renew."""
-        return self.has_begun(self._of_value(rule, name, now), now)
+    def pin_of(self, rule: KeyRule, value: bytes, now: float) -> Pin | None:
+        """Return the pin that a request with the key `value` would follow or renew."""
+        return self.renewable_pin(self._of_value(rule, value, now), now)
 
     def has_begun(self, session: FoundSession, now: float) -> bool:
         """Return whether the cluster knows `session`, so that no client has just made it up."""
@@ -262,7 +273,36 @@ class SessionFinder:
             tried.append(session)
         return next((each for each in tried if self.renewable_pin(each, now)), first)
 
-    # Ids that backends have issued
+    # Ids of rules with `learn`
+
+    def _is_issued(self, session: FoundSession, now: float) -> bool:
+        key, until = self._presumed
+        if self.has_begun(session, now) or (session.key == key and now < until):
+            return True
+        return self._has_moved_here(session, now)
+
+    def presume_issued(self, key: SessionKey, now: float) -> None:
+        """Treat `key` as issued for a moment, so that its request claims it like any other key."""
+        self._presumed = key, now + PRESUMED_S
+
+    def unknown_ids(self, request: RequestHead, now: float) -> Iterator[FoundSession]:
+        """Yield the keys that rules with `learn` pass over, because they have no pin here."""
+        for rule in self.learning_rules:
+            if (value := extract(rule, request, b"")) is not None:
+                session = self._of_value(rule, value, now)
+                if self.has_begun(session, now):
+                    return
+                yield session
+
+    def rules_to_learn(self, request: RequestHead, now: float) -> list[KeyRule]:
+        """Return the rules with `learn` of which `request` has no pinned key."""
+        return [
+            rule
+            for rule in self.learning_rules
+            if not ((value := extract(rule, request, b"")) and self.pin_of(rule, value, now))
+        ]
+
+    # Ids that backends have issued, next to cookies
 
     def _by_issued_id(self, request: RequestHead, now: float) -> FoundSession | None:
         for rule, value in self.ids_in(request):

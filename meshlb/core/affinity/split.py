@@ -30,7 +30,7 @@ from meshlb.core.affinity.version_pins import first_version_pin, pool_named_by, 
 from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.upstream.balancing import FindPlace, first_place, score
-from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName
+from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName, SessionKey
 
 _GOLDEN_RATIO: Final = (math.sqrt(5) - 1) / 2
 """Draw n uses the fractional part of n times this. Consecutive draws spread evenly over 0 to 1, so
@@ -180,13 +180,19 @@ class Split(Generic[V]):
 
     # Requests
 
-    def inquiry(self, request: RequestHead, now: float) -> Proposal | None:
+    def inquiry(
+        self, request: RequestHead, now: float, asked: Collection[SessionKey] = ()
+    ) -> Proposal | None:
         """Return a claim to await before `choose`; see `BackendChooser.inquiry`."""
         first, look_up = self.pools[0], self._shared.table.look_up
-        for rule, value in first.chooser.sessions.ids_to_ask_about(request):
+        sessions = first.chooser.sessions
+        ids = sessions.ids_to_ask_about(request)
+        if sessions.learning_rules:
+            ids = [(each.rule, each.value) for each in sessions.unknown_ids(request, now)] + ids
+        for rule, value in ids:
             key = first.chooser.hash_in(self.name, rule, value)
             keys = (key, *(pool.chooser.hash(rule, value) for pool in self.pools))
-            if all(look_up(each, now) is None for each in keys):
+            if key not in asked and all(look_up(each, now) is None for each in keys):
                 name = version_name(first.name)
                 return Proposal(key, first.name, name, KeySource.COOKIE, UNKNOWN_ID_TTL_S, None)
         return None
@@ -194,7 +200,7 @@ class Split(Generic[V]):
     def follow(self, request: RequestHead | None, client: bytes, now: float) -> V | None:
         """Return the pool of a session that stays where it is; None: `choose` has to decide."""
         sessions = self._sessions(request, client, now)
-        issuer = self._issuer(request, now, ()) if _yield_to_ids(sessions) else None
+        issuer = self._issuer(sessions, request, now, ())
         if issuer is not None:
             return issuer
         begun = _begun(sessions)
@@ -219,7 +225,7 @@ class Split(Generic[V]):
             failed: the pools whose backends this request could not reach.
         """
         sessions = self._sessions(request, client, now)
-        issuer = self._issuer(request, now, failed) if _yield_to_ids(sessions) else None
+        issuer = self._issuer(sessions, request, now, failed)
         if issuer is not None:
             return issuer, None
         if begun := _begun(sessions):
@@ -258,10 +264,23 @@ class Split(Generic[V]):
         ]
         return sorted(found, key=_precedence) if len(found) > 1 else found
 
-    def _issuer(self, request: RequestHead | None, now: float, failed: Collection[V]) -> V | None:
+    def _issuer(
+        self,
+        sessions: Sequence[tuple[PoolSession, V]],
+        request: RequestHead | None,
+        now: float,
+        failed: Collection[V],
+    ) -> V | None:
         """Return the pool that has issued a session id in `request`, if it can still be used."""
+        if request is None:
+            return None
         first = self.pools[0].chooser
-        for rule, value in () if request is None else first.sessions.ids_in(request):
+        ids = first.sessions.ids_in(request) if _yield_to_ids(sessions) else []
+        if first.learning_rules:  # The pin of such an id may arrive after its version pin.
+            passed = first.rules_asked[: sessions[0][0].found.place if sessions else None]
+            unknown = first.sessions.unknown_ids(request, now)
+            ids = [(each.rule, each.value) for each in unknown if each.rule in passed] + ids
+        for rule, value in ids:
             for pool in self.pools:
                 if pool.chooser.sessions.issued(rule, value, now) is not None:
                     return None if pool in failed or self.loses_sessions(pool) else pool

@@ -40,6 +40,9 @@ ANY_IF_UNPINNED = BackendName("@unpinned")
 """The `by_hash` of a proposal that follows another proxy. The member makes a choice of its own only
 if the key has a tombstone, so that a client cannot undo `meshlb unpin`."""
 
+INQUIRED = BackendName("@inquired")
+"""The backend of the short-lived record of an `inquiry_key`. Lists and counts leave it out."""
+
 MS_PER_S = 1000
 
 NEVER = math.inf
@@ -156,6 +159,15 @@ def endpoint_key(key: SessionKey) -> SessionKey:
     It starts with the same bytes as `key`, so both pins have the same slot and the same primary.
     """
     return SessionKey(key[:-1] + bytes((key[-1] ^ 0xFF,)))
+
+
+def inquiry_key(key: SessionKey) -> SessionKey:
+    """Return the key whose claim fetches the pin of `key` without making one, and vice versa.
+
+    Both keys have the same primary, which sends all its earlier pins ahead of its answer. A record
+    under `key` itself could win against a real pin from the other side of a partition.
+    """
+    return SessionKey(key[:-1] + bytes((key[-1] ^ 0x0F,)))
 
 
 # Merge -------------------------------------------------------------------------------------

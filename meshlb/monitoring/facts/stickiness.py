@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import BackendReports, Until
+from meshlb.core.affinity.json_ids import IdOutcome
 from meshlb.core.affinity.rule_check import SILENT_S, RuleCheck, RuleFault
 from meshlb.core.affinity.samples import RuleFlaw, SessionSample
 from meshlb.model import BackendName, NodeName, PoolName
@@ -80,6 +81,13 @@ class SessionFigures:
                 moved={why.value: n for why in MoveReason if (n := counts[f"{pool}/{why}"])},
             )
             for pool in sticky
+        }
+
+    def duplicate_ids(self) -> dict[str, int]:
+        """Return by pool how many ids this node has lately got from a second backend."""
+        suffix = f"/{IdOutcome.DUPLICATE}"
+        return {
+            key.removesuffix(suffix): n for key, n in self._here().items() if key.endswith(suffix)
         }
 
     def _here(self) -> Counter[str]:

@@ -5,6 +5,7 @@
 
 import re
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client.core import Metric
@@ -13,6 +14,7 @@ from meshlb import __version__
 from meshlb.cluster import rebalancing
 from meshlb.cluster.addresses.lost_clients import LostClients
 from meshlb.cluster.mesh import Mesh
+from meshlb.core.affinity.json_ids import IdOutcome
 from meshlb.core.configuration.acme_schedule import SECOND_MS, next_order_ms
 from meshlb.core.fitness.checks import Duty
 from meshlb.counters import ProxyCounters, WorkerCounters
@@ -200,6 +202,9 @@ counter meshlb_sticky_requests{pool, session}: Requests, TCP connections and UDP
   pool, whose session was `known` or `new`, or that were `keyless`.
 counter meshlb_sessions_moved{pool, reason}: Sessions that this node moved, because their backend
   was `down`, `unreachable`, `draining`, in `maintenance` or `removed`.
+counter meshlb_learned_ids{pool, outcome}: Responses in which a sticky rule with `learn` has `found`
+  an id, or in which it was `absent` or `unreadable`. A found id that is pinned to another backend
+  also counts as `duplicate`.
 gauge meshlb_connections_apart{pool}: WebSockets and TCP connections of this node at another
   backend than their pin, for pools that have any. Sessions by meshlb's cookie are not counted.
 gauge meshlb_pins_live{pool, backend}: Live pins in this node's stick table.
@@ -597,12 +602,14 @@ def _of_pins(own: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
 def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
     """Export zeros too for each used pool, so that Prometheus sees a first move as an increase."""
     pools = dict.fromkeys(key.partition("/")[0] for key in proxy.sessions)
+    learning = [pool for pool in pools if any(proxy.sessions[f"{pool}/{it}"] for it in IdOutcome)]
     names = {
-        "meshlb_sticky_requests": ARRIVALS,
-        "meshlb_sessions_moved": tuple(map(str, MoveReason)),
+        "meshlb_sticky_requests": product(pools, ARRIVALS),
+        "meshlb_sessions_moved": product(pools, map(str, MoveReason)),
+        "meshlb_learned_ids": product(learning, map(str, IdOutcome)),
     }
     return {
-        metric: [((pool, it), proxy.sessions[f"{pool}/{it}"]) for pool in pools for it in labels]
+        metric: [((pool, it), proxy.sessions[f"{pool}/{it}"]) for pool, it in labels]
         for metric, labels in names.items()
     }
 

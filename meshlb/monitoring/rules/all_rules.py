@@ -28,7 +28,7 @@ from meshlb.monitoring.rules.fallbacks import fallback_findings
 from meshlb.monitoring.rules.fitness import with_sick_members
 from meshlb.monitoring.rules.internal_errors import of_bugs
 from meshlb.monitoring.rules.outages import of_outages
-from meshlb.monitoring.rules.stickiness import of_split_rooms, of_stickiness
+from meshlb.monitoring.rules.stickiness import of_duplicate_ids, of_split_rooms, of_stickiness
 from meshlb.monitoring.rules.tracing import of_tracing
 from meshlb.monitoring.rules.unserved import of_absent_addresses
 from meshlb.net.containment import Contained
@@ -36,7 +36,7 @@ from meshlb.net.containment import Contained
 if TYPE_CHECKING:
     from meshlb.monitoring.facts.headroom import Outlook
     from meshlb.monitoring.facts.member_parts import MemberParts
-    from meshlb.monitoring.facts.stickiness import RuleChecks
+    from meshlb.monitoring.facts.stickiness import RuleChecks, SessionFigures
     from meshlb.monitoring.messages.webhook import Webhook
     from meshlb.monitoring.rules.left_behind import LeftBehind
     from meshlb.node.serving import Serving
@@ -50,6 +50,7 @@ class LiveSources(NamedTuple):
     outlook: "Outlook"
     left_behind: "LeftBehind"
     rule_checks: "RuleChecks"
+    sessions: "SessionFigures"
     webhook: "Webhook"
 
 
@@ -93,6 +94,7 @@ RULES: Final = (
         wakes_witness=lambda it: it.absent.hosts(),
     ),
     Rule(live=lambda it, _: of_stickiness(it.rule_checks.failing())),
+    Rule(live=lambda it, _: of_duplicate_ids(it.sessions.duplicate_ids())),
     Rule(live=lambda it, _: of_split_rooms(it.serving.rooms.apart())),
     Rule(live=lambda it, _: it.webhook.findings()),
     Rule(live=lambda it, _: of_bugs(bugs.all()), wakes_witness=lambda it: bugs.all()),

@@ -38,6 +38,14 @@ NOT_STICKY: Final = {
     for flaw in RuleFlaw
 }
 
+DUPLICATE_IDS: Final = Trouble(
+    "duplicate_ids",
+    WARNING,
+    "{pool}",
+    text="Backends of pool {pool} issue the same ids",
+    detail="{count} at this node in the last minutes; their requests go to the first issuer",
+)
+
 SPLIT: Final = Trouble(
     "split_rooms",
     WARNING,
@@ -74,6 +82,12 @@ def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
         if check.fault is not None:
             keys = [_key_of(rule) for rule in check.rules]
             yield NOT_STICKY[check.fault.flaw](pool=pool, cookie=check.fault.cookie, keys=keys)
+
+
+def of_duplicate_ids(counts: Mapping[str, int]) -> Iterator[Finding]:
+    """Yield a finding for each pool in which a rule with `learn` got an id from two backends."""
+    for pool, count in counts.items():
+        yield DUPLICATE_IDS(pool=pool, count=count)
 
 
 def _key_of(rule: KeyRule) -> str:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from meshlb.bounded import ENTRY_BYTES, HostMemo
 from meshlb.cache_budget import GRANT_BYTES, budget
 from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.table import place_of_moves
 from meshlb.core.protocols.http.request import RequestHead, plain_name
@@ -88,7 +89,8 @@ class KnownSession(NamedTuple):
     other_place: int = 0
     """The `place` of a second pin that the decision depends on, and that `moves` includes; or 0."""
     pinned_name: bytes = b""
-    """The field or SOAP element whose value in the request is known to have a pin; or empty."""
+    """The field or SOAP element whose value in the request is known to have a pin; for a rule
+    with `learn`, its label; or empty."""
 
 
 class Remembered(dict[bytes, T]):
@@ -353,7 +355,7 @@ class Decisions:
             moves,
             spreads,
             other_place,
-            rule.token if rule is not None and rule.kind.is_echoed else b"",
+            b"" if rule is None else _pinned_name(rule),
         )
         self.sessions.keep(key, session)
         return session
@@ -364,6 +366,12 @@ class Decisions:
         for count in Count:
             self.counts[count] = 0
         return taken
+
+
+def _pinned_name(rule: KeyRule) -> bytes:
+    if rule.learn:
+        return rule.label.encode()
+    return rule.token if rule.kind.is_echoed else b""
 
 
 def packed_names(cookies: Sequence[bytes]) -> bytes:

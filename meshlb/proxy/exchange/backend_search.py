@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
-from meshlb.core.affinity.backend_chooser import Decision
+from meshlb.core.affinity.backend_chooser import BackendChooser, Decision
 from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
@@ -17,6 +17,7 @@ from meshlb.core.affinity.version_pins import pool_named_by
 from meshlb.core.pins.pin import NO_BACKEND, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
+from meshlb.model import SessionKey
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.exchange.claims_in_c import AwaitedClaim
@@ -81,14 +82,10 @@ class BackendSearch:
     async def _choose_after_inquiry(
         self, split: Split[Pool], dispatch: Dispatch[Pool, Backend]
     ) -> tuple[Pool, Proposal | None] | None:
-        table = self._context.table
-        inquiry = await table.decide(partial(split.inquiry, self._request, self._context.table_now))
-        if inquiry is not None:
-            await split.pools[0].connector.inquire(inquiry)
-        self._context.reactor.catch_up()
+        await self._inquire(split, split.pools[0])
         if not dispatch.recheck():
             return None
-        return await table.decide(partial(self._choose_version, split))
+        return await self._context.table.decide(partial(self._choose_version, split))
 
     def _use_version(self, pool: Pool) -> None:
         """Continue on the route to `pool`, which the split has chosen."""
@@ -101,13 +98,10 @@ class BackendSearch:
         """Choose a backend in `pool` for a request that has missed the decision cache."""
         context, self._state.connector = self._context, pool.connector
         if not context.table.is_paused:
-            if (
-                has_inquired
-                or (inquiry := pool.chooser.inquiry(self._request, context.table_now)) is None
-            ):
+            if has_inquired or pool.chooser.inquiry(self._request, context.table_now) is None:
                 self._follow(self._route(pool))
             else:
-                self._exchange.wait_in_task(AWAITING_PIN, partial(self._inquire, inquiry))
+                self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_after_inquiry, pool))
         elif (
             self._exchange.kept is not None
             and (decision := self._exchange.kept.decide_as_before(pool)) is not None
@@ -116,10 +110,17 @@ class BackendSearch:
         else:
             self._exchange.wait_in_task(AWAITING_PIN, partial(self._route_in_upgrade, pool))
 
-    async def _inquire(self, inquiry: Proposal) -> None:
-        """Ask the cluster about the session id in the request, which this node does not know."""
-        await self._state.connector.inquire(inquiry)
+    async def _inquire(self, chooser: Split[Pool] | BackendChooser[Backend], pool: Pool) -> None:
+        """Ask the cluster about each session id in the request that this node does not know."""
+        asked: list[SessionKey] = []
+        next_inquiry = partial(chooser.inquiry, self._request, self._context.table_now, asked)
+        while (inquiry := await self._context.table.decide(next_inquiry)) is not None:
+            asked.append(inquiry.key)
+            await pool.connector.inquire(inquiry)
         self._context.reactor.catch_up()
+
+    async def _route_after_inquiry(self, pool: Pool) -> None:
+        await self._inquire(pool.chooser, pool)
         if not self._exchange.closed:
             self._exchange.await_pin(self._request, has_inquired=True)
 
@@ -131,6 +132,7 @@ class BackendSearch:
 
     async def _route_in_upgrade(self, pool: Pool) -> None:
         """Choose a backend, asking the node's new process for pins; see `PinsDuringUpgrade`."""
+        await self._inquire(pool.chooser, pool)
         decision = await self._context.table.decide(partial(self._route, pool))
         self._context.reactor.catch_up()
         if not self._exchange.closed:

@@ -22,7 +22,7 @@ owns the client's wire protocol; the exchange only uses the interface `ClientCon
 about the current request, and its phase, are in its `RequestState`.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -36,6 +36,7 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
 from meshlb.core.affinity.issued_session_ids import has_id_place, rest_of_event_stream, rule_out_id
+from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.protocols.http.envelope import Envelope
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead
@@ -503,22 +504,24 @@ class Exchange(ResponseReceiver):
         if state.route.filters.wants_retry and self._retry(response, upstream):
             return True
         connector = state.connector
-        holds = connector.learns and (
-            (connector.reads_locations and self._holds_for_room(response, upstream))
-            or connector.holds(response, state.request, upstream)
+        located = (
+            self._keys_in_location(response, upstream) if connector.reads_locations else NO_IDS
         )
+        holds = connector.learns and connector.holds(response, state.request, upstream, located)
         if holds:
             state.wait_for(Wait.PIN)
         return holds
 
-    def _holds_for_room(self, response: ResponseHead, upstream: Upstream) -> bool:
-        """Pin the room that `response` creates, by the `Location` that the client is to get."""
+    def _keys_in_location(self, response: ResponseHead, upstream: Upstream) -> Mapping[str, bytes]:
+        """Return what `response` may have created, by the `Location` that the client is to get."""
         state, request = self.state, self.state.request
-        if request is None or response.status == 200:
-            return False
+        if request is None or response.status == 200 or state.route.pool is None:
+            return NO_IDS
         if (prefix := state.route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, upstream.backend.address)
-        return state.connector.holds_for_room(response, request.target, upstream)
+        return state.route.pool.chooser.location_in(
+            response.status, response.forward, request.target
+        )
 
     def _retry(self, response: ResponseHead, upstream: Upstream) -> bool:
         """Send the request again if that is safe and a filter asks for it; return whether it is."""
@@ -549,9 +552,8 @@ class Exchange(ResponseReceiver):
     def learn_from(self, response: ResponseHead, envelope: Envelope, upstream: Upstream) -> bool:
         """Like `learn`, for session ids found in the start of the body (`envelope`)."""
         self.state.note_issued(envelope.found)
-        return self.state.connector.learn(
-            response.forward, upstream.backend, upstream, envelope.found
-        )
+        new_ids = {**envelope.found, **self._keys_in_location(response, upstream)}
+        return self.state.connector.learn(response.forward, upstream.backend, upstream, new_ids)
 
     def challenged(self) -> None:
         """Note that the backend authenticates the connection, which takes several requests."""

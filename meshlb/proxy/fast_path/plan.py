@@ -207,6 +207,9 @@ def _look_for_session(pool: Pool) -> Iterator[Step]:
         yield from dict.fromkeys(
             Step(Do.LEARN_IF_TARGET_HAS, each.hint, each.continues) for each in PROTOCOLS
         )
+    if chooser.creation_rules:
+        yield Step(Do.LEARN_IF_CREATED)
+    yield from (Step(Do.LEARN_IF_POST, rule.label.encode()) for rule in chooser.learning_rules)
     if names := _soap_names(pool):
         yield Step(Do.LEARN_IF_SOAP, names)
 

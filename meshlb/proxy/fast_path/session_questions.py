@@ -94,7 +94,8 @@ def which_session(
 
     If the key is new, the decision has `Count.PINS_CLAIMED`, and `claim_for_request` comes next.
     Return None if the session has to move, or if the cluster has to be asked about an id.
-    Return False if the request has only cookies of other pools, and is to get no session.
+    Return False if the request counts as one without keys: it has only ids that nobody has issued,
+    or only cookies of other pools and is to get no session.
 
     Args:
         elements: see `Fact.SOAP_ELEMENTS`.
@@ -108,14 +109,18 @@ def which_session(
         return None
     if elements:
         request.soap_elements = unpack_elements(route.pools[0].chooser.soap_names, elements)
-    if split is not None and not (has_id and split.inquiry(request, now)):
+    is_learning = bool(route.pools[0].chooser.learning_rules)
+    may_inquire = has_id or is_learning
+    if split is not None and not (may_inquire and split.inquiry(request, now)):
         pool = split.follow(request, client, now)
-    if pool is None or (has_id and pool.chooser.inquiry(request, now)):
+    if pool is None or (may_inquire and pool.chooser.inquiry(request, now)):
         return None
     decision = pool.chooser.follow(request, client, now, may_begin=split is None)
     if decision is None:
-        only_follows = split is None and not any(rule.cookie.begins_sessions for rule in pool.rules)
-        if only_follows and not has_id and pool.chooser.sessions.find(request, client, now) is None:
+        is_first_visit = is_learning and not lb_cookies and pool.chooser.old_cookie is None
+        only_follows = not any(rule.cookie.begins_sessions for rule in pool.rules)
+        may_be_keyless = split is None and not has_id and (is_first_visit or only_follows)
+        if may_be_keyless and pool.chooser.sessions.find(request, client, now) is None:
             return False
         return None
     if (proposal := decision.proposal) is not None:
@@ -220,10 +225,15 @@ def claim_for_response(
         return False  # The id has to be kept alive for as long as the response lasts.
     if envelope is None and chooser.soap_names:
         envelope = open_envelope(parse(), chooser.soap_names)
+    if envelope is None and chooser.learning_rules and request.method == b"POST":
+        if after is not None and is_over:
+            envelope = session.connector.json_envelope(request, parse())
+        elif chooser.sessions.rules_to_learn(request, context.table_now):
+            return False
     if envelope is not None and not envelope.feed(body):
         return False
     new_ids = NO_IDS if envelope is None else envelope.found
-    if chooser.location_rules:
+    if chooser.reads_locations and field_value(received[:head_bytes], b"location"):
         response = parse()
         if (prefix := route.filters.find(Prefix)) is not None:
             response = prefix.edit_switch(request, response, session.backend.address)

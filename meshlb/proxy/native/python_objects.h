@@ -23,6 +23,8 @@
     LIMIT(long, REPEATED_BYTES_MAX, "proxy.exchange.retries") \
     LIMIT(long, FAILURE_STATUS_MIN, "upstream.backend") \
     LIMIT(double, IDLE_MARGIN_S, "core.protocols.http.response") \
+    LIMIT(int, STATUS_CREATED, "core.affinity.room_names") \
+    LIMIT(int, STATUS_ACCEPTED, "core.affinity.room_names") \
     LIMIT(int, SWITCHING_PROTOCOLS, "core.protocols.http.response") \
     LIMIT(long, EXTENSIONS_MAX, "core.protocols.tls.names_and_tickets") \
     LIMIT(long, TICKET_NAME_BYTES, "core.protocols.tls.names_and_tickets") \

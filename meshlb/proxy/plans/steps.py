@@ -88,6 +88,10 @@ class Do(IntEnum):
     """Ask if a Set-Cookie field contains a name (lower-case name)."""
     LEARN_IF_TARGET_HAS = auto()
     """Ask if the request may be for a new id (`hint` and `continues` of a `SessionProtocol`)."""
+    LEARN_IF_CREATED = auto()
+    """Ask if the status is 201 or 202, and there is a Location field."""
+    LEARN_IF_POST = auto()
+    """Ask after 200 to 202 to a POST, unless that has followed a pin of a rule (its label)."""
     LEARN_IF_SOAP = auto()
     """Ask if its SOAP Header may have an element that does not repeat the request's key (names)."""
 

@@ -32,13 +32,16 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
 from meshlb.core.affinity.issued_session_ids import (
+    EVENT_STREAM,
     begins_event_stream,
     begins_session,
     has_id_field,
 )
+from meshlb.core.affinity.json_ids import CREATING_STATUSES, IdOutcome, JsonIdReader
 from meshlb.core.affinity.session_key import NO_IDS
 from meshlb.core.affinity.table import StickTable
-from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.pins.pin import INQUIRED, Pin, Proposal, inquiry_key
+from meshlb.core.protocols.http.envelope import Envelope, is_searchable
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.protocols.http.response import ResponseHead, ResponseParser
 from meshlb.core.protocols.http.soap import open_envelope
@@ -175,7 +178,7 @@ class Connector:
             pool, context.table, context.table_now, context.find_place, chooser.gate
         )
         self.learns = chooser.learns or chooser.knows_handed_out
-        self.reads_locations = bool(chooser.location_rules)
+        self.reads_locations = chooser.reads_locations
         self.names_hosts = settings.tls is not None and settings.tls.use_request_host
         self.meter, self.samples = SessionMeter(is_sticky=bool(settings.sticky)), context.samples
         self._pool = pool
@@ -248,11 +251,16 @@ class Connector:
         return backend
 
     def holds(
-        self, response: ResponseHead, request: RequestHead | None, upstream: Upstream
+        self,
+        response: ResponseHead,
+        request: RequestHead | None,
+        upstream: Upstream,
+        located: Mapping[str, bytes],
     ) -> bool:
         """Return whether `upstream` holds `response`, which may begin a session; see `learn`.
 
-        Some responses name that session only in their body.
+        Some responses name that session only in their body. `located` is the result of
+        `BackendChooser.location_in`.
         """
         chooser = self._chooser
         if response.is_without_id and request and request.is_without_id and not chooser.learns:
@@ -272,12 +280,24 @@ class Connector:
             if envelope is not None:
                 upstream.hold_for(envelope)
                 return True
-        return self.learn(response.forward, upstream.backend, upstream)
+        if chooser.learning_rules and request and (body := self.json_envelope(request, response)):
+            if response.body.length >= 0:
+                upstream.hold_for(body)
+                return True
+            upstream.watch_for(response, body)  # A stream must not wait for an id that it lacks.
+        return self.learn(response.forward, upstream.backend, upstream, located)
 
-    def holds_for_room(self, response: ResponseHead, asked: bytes, upstream: Upstream) -> bool:
-        """Do as `holds`, for a room in the `Location` of the response to the target `asked`."""
-        new_ids = self._chooser.location_in(response.status, response.forward, asked)
-        return bool(new_ids) and self.learn(response.forward, upstream.backend, upstream, new_ids)
+    def json_envelope(self, request: RequestHead, response: ResponseHead) -> Envelope | None:
+        """Return an envelope that reads the ids of rules with `learn`; None if there are none."""
+        if request.method != b"POST" or response.status not in CREATING_STATUSES:
+            return None
+        rules = self._chooser.sessions.rules_to_learn(request, self._table_now())
+        if rules and is_searchable(response):
+            is_stream = (response.field(b"content-type") or b"").lower().startswith(EVENT_STREAM)
+            return Envelope(response, JsonIdReader(rules, self.meter.count_id, is_stream=is_stream))
+        for _ in rules:
+            self.meter.count_id(IdOutcome.UNREADABLE if response.body.length else IdOutcome.ABSENT)
+        return None
 
     def learn(
         self,
@@ -293,7 +313,7 @@ class Connector:
         Args:
             lines: the field lines of the response, which may have a session key.
             backend: the sender of the response.
-            new_ids: the elements of the SOAP Header that rules refer to, with their values.
+            new_ids: the keys in its body or its `Location`; see `BackendChooser.learn`.
 
         Returns:
             Whether `claimant.claimed` will be called, once all claims are decided.
@@ -301,6 +321,7 @@ class Connector:
         proposals = self._chooser.learn(lines, backend, self._table_now(), new_ids)
         proposals += self.endpoints.endpoint_proposals(proposals, backend)
         undecided, waits = len(proposals), False
+        checks_issuer = new_ids and self._chooser.learning_rules
 
         def decided(_: Pin | NoQuorumError) -> None:
             nonlocal undecided
@@ -308,6 +329,8 @@ class Connector:
             if not undecided and waits:
                 self._reactor.catch_up()
                 try:
+                    if checks_issuer:
+                        self._report_duplicate(new_ids, backend)
                     claimant.claimed()
                 except Exception:
                     end_failed(claimant)
@@ -315,12 +338,32 @@ class Connector:
         for proposal in proposals:
             self._table.claim_soon(proposal, decided)
         waits = undecided > 0
+        if checks_issuer and not waits:
+            self._report_duplicate(new_ids, backend)
         return waits
+
+    def _report_duplicate(self, new_ids: Mapping[str, bytes], backend: Backend) -> None:
+        pin = self._chooser.other_issuer(new_ids, backend, self._table_now())
+        if pin is None:
+            return
+        self.meter.count_id(IdOutcome.DUPLICATE)
+        if times := self._throttle.due(self._reactor.now, IdOutcome.DUPLICATE):
+            log.warning(
+                "two backends issued the same id",
+                pool=self._pool,
+                backend=backend.name,
+                pinned_to=pin.backend,
+                times=times,
+            )
 
     async def inquire(self, inquiry: Proposal) -> None:
         """Fetch the pin of a session id, if the cluster has one; see `BackendChooser.inquiry`."""
-        with suppress(NoQuorumError):
-            await self._table.claim(inquiry)
+        try:
+            may_be_issued = (await self._table.claim(inquiry)).backend != INQUIRED
+        except NoQuorumError:
+            may_be_issued = self._table.is_strict  # The request's own claim is then refused too.
+        if may_be_issued and inquiry.backend == INQUIRED:
+            self._chooser.sessions.presume_issued(inquiry_key(inquiry.key), self._table_now())
 
     def has_issued_id(self, request: RequestHead) -> bool:
         """Return whether `request` may have a session id that a backend has issued."""

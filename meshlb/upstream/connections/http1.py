@@ -556,11 +556,11 @@ class Upstream(ReactorStream):
         self.watch_reading(False)
 
     def hold_for(self, envelope: Envelope) -> None:
-        """Hold the response until `envelope` has read the SOAP Header in its body."""
+        """Hold the response until `envelope` has looked for a session key in its body."""
         self._envelope = envelope
 
     def _read_envelope(self, client: ResponseReceiver, piece: bytes) -> None:
-        """Hold `piece` of the body as well, until the SOAP Header has been read."""
+        """Hold `piece` of the body as well, until the envelope has been read."""
         envelope, held = self._envelope, self._held
         assert envelope is not None
         assert held is not None

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.config.advice import warnings
+from meshlb.config.loader import load
 from meshlb.config.releases import unknown_options
 from tests.unit.config.samples import COOKIE, FORWARD, MINIMAL, UDP, advice, faults_of
 
@@ -25,6 +27,9 @@ REFUSED = {
     "save_time: has no effect": pool('{ by = "url-path", save_time = "1s" }'),
     "name: not used": pool('{ by = "url-path", name = "a" }'),
     "regex: only for": pool('{ by = "source-ip", regex = "a" }'),
+    "learn: only for": pool('{ by = "app-cookie", name = "a", learn = "id" }'),
+    "learn: the `cookie` rule": pool('{ by = "cookie" }, { by = "url-path", learn = "id" }'),
+    "joined by dots": pool('{ by = "url-path", learn = "$.jobs[0].id" }'),
     "may take too long": pool('{ by = "url-path", regex = "a.{900}b" }'),
     "ignore_case: has no effect": pool('{ by = "cookie", ignore_case = true }'),
     "sticky[1]: is never used": pool('{ by = "url-path" }, ' + PART),
@@ -47,6 +52,24 @@ def test_a_rule_that_hides_a_later_one_gets_a_warning() -> None:
     assert "matches every path" in advice("http", ROOM, COOKIE)[0]
     assert "do not meet" in advice("http", '{ by = "app-cookie", name = "a" }', ROOM)[0]
     assert advice("http", PART, COOKIE) == []
+
+
+@pytest.mark.parametrize(
+    ("options", "source"),
+    [
+        ('headers.set_request = { x-user = "{client}" }', "set_request"),
+        ('auth = { pool = "app", path = "/", fields = ["X-User=Remote-User"] }', "auth.fields"),
+    ],
+)
+def test_a_rule_for_a_header_that_meshlb_adds_gets_a_warning(tmp_path, options, source) -> None:
+    rule = '{ by = "header", name = "X-User" }'
+    route = f'[[listener.routes]]\npath = "/a"\npool = "a"\n{options}\n'
+    other = '[[listener.routes]]\npath = "/b"\npool = "b"\n'
+    path = tmp_path / "meshlb.toml"
+    path.write_text(MINIMAL + route + other + pool(rule) + pool(rule, name="b"))
+    (warning,) = warnings(load(path))
+    assert warning.startswith("pool.a.sticky[0]: reads X-User")
+    assert source in warning
 
 
 def test_udp_flows_and_parents_share_no_keys() -> None:

@@ -206,7 +206,7 @@ choose_and_send(FastPath *self, Passage *passage, PyObject *template, PyObject *
     PyObject *session = has_key ? find_session(self, facts, key, has_id, opens_websocket)
                                 : next_turn(self, facts, turns);
     Py_DECREF(key);
-    if (session == Py_False) { /* Its cookies are those of other pools. */
+    if (session == Py_False) { /* Its cookies are those of other pools, or its ids unknown. */
         has_key = 0;
         Py_SETREF(session, next_turn(self, facts, turns));
     }

@@ -138,6 +138,23 @@ asks_for_id(Span target, Span hint, Span unless)
     return 1;
 }
 
+static int
+names_created_resource(FastPath *self, const Exchange *exchange, Span head)
+{
+    int status = exchange->response.status;
+    return (status == STATUS_CREATED || status == STATUS_ACCEPTED) &&
+           has_new_key_field(self, exchange, head, TEXT("location"));
+}
+
+/* Returns whether the JSON of the response may have an id for the rule with this `label`. */
+static int
+may_return_id(const Exchange *exchange, Span label)
+{
+    int status = exchange->response.status;
+    return status <= STATUS_ACCEPTED && begins_with(exchange->facts.head, TEXT("POST ")) &&
+           !equals(label, span_at(exchange->session, PINNED_NAME));
+}
+
 /* Returns -1 with an exception. */
 static int
 may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObject *steps)
@@ -157,6 +174,12 @@ may_begin_session(FastPath *self, const Exchange *exchange, Span received, PyObj
         case DO_LEARN_IF_TARGET_HAS:
             may = asks_for_id(target_of(exchange->facts.head), span_of(first),
                               span_at(step, STEP_SECOND));
+            break;
+        case DO_LEARN_IF_CREATED:
+            may = names_created_resource(self, exchange, head);
+            break;
+        case DO_LEARN_IF_POST:
+            may = may_return_id(exchange, span_of(first));
             break;
         default:
             assert(integer_at(step, STEP_DO) == DO_LEARN_IF_SOAP);

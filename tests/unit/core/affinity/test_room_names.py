@@ -134,4 +134,5 @@ def test_a_redirect_takes_no_document_away_from_its_hash():
 
     assert learning(PATH, "round-robin") == [201, 303]
     assert learning(PATH, "rendezvous") == [201]
-    assert learning(replace(PATH, is_shared=False), "round-robin") == []
+    assert learning(replace(PATH, is_shared=False), "round-robin") == [201]
+    assert learning(replace(PATH, is_shared=False), "rendezvous") == []

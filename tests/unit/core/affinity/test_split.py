@@ -372,3 +372,24 @@ def test_nodes_at_different_turns_have_the_same_choice_by_hash() -> None:
         (name,) = {node.split.choose(request, b"", NOW)[1].by_hash for node in nodes}
         chosen[name] += 1
     assert 70 < chosen["@pool:canary"] == 400 - chosen["@pool:stable"] < 130
+
+
+@pytest.mark.parametrize("has_pins", [True, False])
+def test_a_learned_id_leads_to_its_pool_even_before_its_pin_arrives(has_pins: bool) -> None:
+    cluster, rules = Cluster(), (replace(QUERY, learn="id"), COOKIE)
+    node = Node(cluster, rules, None if has_pins else Table()).weigh(stable=1, canary=0)
+    Node(cluster, rules).issue("canary", b"", **{rules[0].label: b"job"})
+    client = Client("ann", "/?key=unknown")
+    assert node.visit(client) == "stable"
+    client.target = b"/?key=job"
+    assert node.visit(client) == "canary"
+
+
+def test_a_learned_id_that_leaves_its_pool_gets_a_pin_in_the_next_one() -> None:
+    cluster, rule = Cluster(), replace(QUERY, learn="id")
+    node = Node(cluster, (rule,)).weigh(stable=1, canary=0, moves_sessions=True)
+    stable = node.pools["stable"].chooser
+    stable.versions = [pool.chooser for pool in node.pools.values()]
+    node.issue("canary", b"", **{rule.label: b"job"})
+    assert node.visit(Client("ann", "/?key=job")) == "stable"
+    assert stable.sessions.pin_of(rule, b"job", cluster.now) is not None

@@ -1,0 +1,173 @@
+"""Reads the id that a server returns in JSON, for a sticky rule with `learn`.
+
+Suppose `POST /session` gets `{"value": {"capabilities": {…}, "sessionId": "7f"}}`. The path
+`value.sessionId` leads to `7f`. The reader walks along the members of the objects on that path, and
+lets `json` skip all other values. So text that only looks like the member is never taken for it.
+The rest of the body need not have arrived. In an event stream, the JSON is the first event's data.
+
+The limits are those of `issued_session_ids`.
+
+Spec: protocol/spec/sealing.md, "Ids that servers return".
+"""
+
+import enum
+import json
+import re
+from codecs import BOM_UTF8
+from collections.abc import Callable, Sequence
+from typing import Final
+from urllib.parse import quote_from_bytes
+
+from meshlb.core.affinity.issued_session_ids import ANSWER_BYTES_MAX
+from meshlb.core.affinity.key_kinds import KeyCarrier
+from meshlb.core.affinity.session_key import KeyRule
+
+ID_BYTES_MAX: Final = 256
+"""The longest id, in UTF-8; a UUID has 36 bytes."""
+
+CREATING_STATUSES: Final = range(200, 203)
+"""The statuses of the responses to a POST that are read; see also `may_return_id` in C."""
+
+_decode_value: Final = json.JSONDecoder().raw_decode
+_next_token: Final = re.compile(r"[^ \t\r\n]").search
+
+
+class IdOutcome(enum.StrEnum):
+    """What has become of a response that a rule with `learn` has looked at."""
+
+    FOUND = "found"
+    ABSENT = "absent"
+    """It has no body, or its JSON lacks the member."""
+    UNREADABLE = "unreadable"
+    """It is not JSON, its id comes too late, or the member is not a string of a valid length."""
+    DUPLICATE = "duplicate"
+    """Its id was found, but another backend has the pin."""
+
+
+class _MemberSearch:
+    """Follows one dotted path through a JSON text that grows.
+
+    Attributes:
+        outcome: None while more text is needed.
+        value: the id, if it was found.
+    """
+
+    def __init__(self, path: str) -> None:
+        self.outcome: IdOutcome | None = None
+        self.value = b""
+        self._names = path.split(".")
+        self._depth = 0
+        self._at = 0
+        self._is_at_value = True
+        """Whether a value on the path is at `_at`; otherwise the next member of its object is."""
+
+    def read(self, text: str) -> None:
+        """Continue in `text`, which begins with the text of the last call."""
+        try:
+            while self.outcome is None:
+                if self._is_at_value:
+                    self._enter_value(text)
+                else:
+                    self._read_member(text)
+        except json.JSONDecodeError:
+            return  # The value may just be incomplete.
+        except (RecursionError, ValueError):
+            self.outcome = IdOutcome.UNREADABLE
+
+    def _enter_value(self, text: str) -> None:
+        at = _token_at(text, self._at)
+        is_id = self._depth == len(self._names)
+        if is_id and text[at] == '"':
+            self.value = _decode_value(text, at)[0].encode()
+            is_valid = 0 < len(self.value) <= ID_BYTES_MAX
+            self.outcome = IdOutcome.FOUND if is_valid else IdOutcome.UNREADABLE
+        elif is_id:
+            self.outcome = IdOutcome.ABSENT if text[at] == "n" else IdOutcome.UNREADABLE
+        elif text[at] == "{":
+            self._at = at + 1
+            self._is_at_value = False
+        elif self._depth or text[at] == "[":
+            self.outcome = IdOutcome.ABSENT
+        else:
+            self.outcome = IdOutcome.UNREADABLE
+
+    def _read_member(self, text: str) -> None:
+        """Enter the next member if it is on the path, and otherwise skip it and its comma."""
+        at = _token_at(text, self._at, expected='"}')
+        if text[at] == "}":
+            self.outcome = IdOutcome.ABSENT
+            return
+        name, at = _decode_value(text, at)
+        at = _token_at(text, at, expected=":") + 1
+        if name == self._names[self._depth]:
+            self._at = at
+            self._depth += 1
+            self._is_at_value = True
+            return
+        _, at = _decode_value(text, _token_at(text, at))
+        at = _token_at(text, at, expected=",}")  # Until then, a number may have more digits.
+        self._at = at + 1 if text[at] == "," else at
+
+
+def _token_at(text: str, start: int, expected: str = "") -> int:
+    """Return the index of the next character that is not white space, which must be `expected`."""
+    found = _next_token(text, start)
+    if found is None or (expected and found[0] not in expected):
+        raise json.JSONDecodeError("expected more JSON", text, start)
+    return found.start()
+
+
+class JsonIdReader:
+    """Looks for the ids of some rules in the body of one response.
+
+    Attributes:
+        found: the ids by `KeyRule.label`, in the form in which they are hashed.
+    """
+
+    def __init__(
+        self, rules: Sequence[KeyRule], count: Callable[[IdOutcome], None], *, is_stream: bool
+    ) -> None:
+        """`count` gets the outcome for each rule; `is_stream` means Server-Sent Events."""
+        self.found: dict[str, bytes] = {}
+        self._searches = [(rule, _MemberSearch(rule.learn)) for rule in rules]
+        self._count = count
+        self._is_stream = is_stream
+        self._begun = b""
+
+    def feed(self, piece: bytes, *, ended: bool = False) -> bool:
+        """Read the next piece of the body, and return whether `found` is complete."""
+        self._begun += piece[: ANSWER_BYTES_MAX - len(self._begun)]
+        ended = ended or len(self._begun) >= ANSWER_BYTES_MAX
+        content = b"" if BOM_UTF8.startswith(self._begun) else self._begun.removeprefix(BOM_UTF8)
+        if self._is_stream:
+            content, is_whole = _data_of_first_event(content)
+            ended = ended or is_whole
+        text = content.decode(errors="surrogateescape")
+        for _, search in self._searches:
+            search.read(text)
+        if not (ended or all(search.outcome for _, search in self._searches)):
+            return False
+        for rule, search in self._searches:
+            self._count(search.outcome or (IdOutcome.UNREADABLE if text else IdOutcome.ABSENT))
+            if search.outcome is IdOutcome.FOUND:
+                self.found[rule.label] = _key_of(rule, search.value)
+        self._searches.clear()
+        return True
+
+
+def _key_of(rule: KeyRule, issued: bytes) -> bytes:
+    """Return the key that `rule` finds when a client sends the id `issued`."""
+    if rule.kind.carrier is KeyCarrier.TARGET:
+        issued = quote_from_bytes(issued).encode()
+    return rule.form.normalize(issued)
+
+
+def _data_of_first_event(stream: bytes) -> tuple[bytes, bool]:
+    """Return the data of the first event that has any, so far, and whether that event is over."""
+    content = b""
+    for line in stream.splitlines():
+        if line.startswith(b"data:"):
+            content += b"\n" + line.removeprefix(b"data:")
+        elif not line and content.strip():
+            return content, True
+    return content, False
