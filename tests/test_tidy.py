@@ -121,6 +121,10 @@ UNMIRRORED = {
     "meshlb/net/tls/ssl_internals.py": "tests/peers/node/test_changed_library_internals.py",
     "meshlb/monitoring/rules/tracing.py": "tests/runtime/proxy/traces/test_tracers.py",
     "meshlb/monitoring/rules/fallbacks.py": "tests/peers/node/test_changed_library_internals.py",
+    "meshlb/monitoring/rules/transparency.py": (
+        "tests/runtime/proxy/listeners/test_udp_transparency.py"
+    ),
+    "meshlb/net/sockets/transparent.py": "tests/runtime/proxy/listeners/test_udp_transparency.py",
     "meshlb/_revision.py": "tests/unit/test_version.py",
     "meshlb/node/backend_usage.py": "tests/peers/cli/test_deploying.py",
     "meshlb/tunnel/backend_closing.py": "tests/runtime/proxy/tunnels/test_backend_closing.py",

@@ -60,6 +60,7 @@ def _of_merged_files(settings: Settings) -> Iterator[str]:
     yield from _listener_as_backend(settings)
     yield from _admin_as_backend(settings)
     yield from _open_proxies(settings)
+    yield from _sources_of_datagrams(settings)
     yield from _auth_without_path(settings)
     yield from _redirecting_pages(settings)
     yield from _impossible_certificates(settings)
@@ -309,6 +310,31 @@ def _open_proxies(settings: Settings) -> Iterator[str]:
                     "connect can reach any host on the Internet; list the hosts, or set "
                     "`users_file`"
                 )
+
+
+def _sources_of_datagrams(settings: Settings) -> Iterator[str]:
+    """Find mistakes in how the backends of UDP listeners are to learn a client's address."""
+    by_udp: set[PoolName] = set()
+    for index, listener in enumerate(settings.listeners):
+        if listener.protocol != "udp":
+            continue
+        by_udp.update(listener.pools)
+        for name in listener.pools:
+            pool = settings.pools[name]
+            has_header = pool.proxy_protocol or any(each.proxy_protocol for each in pool.backends)
+            if pool.transparent and not listener.from_:
+                yield (
+                    f"listener[{index}]: has no `from`, and pool.{name} is `transparent`, so the"
+                    " node passes on any forged source address; list the devices' networks"
+                )
+            if has_header and not pool.transparent:
+                yield (
+                    f"listener[{index}]: `proxy_protocol` of pool.{name} does nothing for UDP, so"
+                    " backends see the node's address; for a one-way protocol, set `transparent`"
+                )
+    for name, pool in settings.pools.items():
+        if pool.transparent and name not in by_udp:
+            yield f"pool.{name}.transparent: has no effect, as no UDP listener uses the pool"
 
 
 def _auth_without_path(settings: Settings) -> Iterator[str]:

@@ -13,7 +13,7 @@ from meshlb.config import paths
 from meshlb.config.checks import Document
 from meshlb.config.loader import read_token
 
-_SINCE_0_7_1: Final = ("pool.*.sticky.*.learn",)
+_SINCE_0_7_1: Final = ("pool.*.sticky.*.learn", "pool.*.transparent")
 
 _SINCE_0_6_1: Final = (*_SINCE_0_7_1, "pool.*.sticky.*.finish_time", "pool.*.sticky.*.save_time")
 

@@ -451,6 +451,7 @@ ROWS = LISTENER_ROWS | CONDITION_ROWS | HEADER_ROWS | ROUTE_ROWS | POOL_ROWS
 NOT_MEASURED = {
     "These are for other listeners than those of HTTP": (
         "listener.split",
+        "pool.transparent",
         *("listener.protocol", "listener.sni", "listener.from", "listener.not_from"),
         *("listener.access", "listener.request_limit"),
         *("listener.allow", "listener.users_file", "listener.parent"),

@@ -7,6 +7,7 @@ from pydantic import Field
 from meshlb.config.schema.declarations import (
     HTTP,
     TCP,
+    UDP,
     WITH_POOLS,
     DeclaredTable,
     option_for,
@@ -532,6 +533,13 @@ class PoolSettings(DeclaredTable):
     it the client's address. Probes send a header without a client. Such a connection is reused only
     for requests from the same client connection. All backends must expect the header; if only some
     do, set the option on those backends instead."""
+
+    transparent: Annotated[bool, FLAG] = option_for(UDP, default=False)
+    """Send datagrams [from their client's address and port](udp.md#keeping-the-clients-address),
+    so that a collector can tell devices apart. It is only for one-way protocols, such as syslog,
+    traps and NetFlow, because replies bypass the node. Without `CAP_NET_RAW`, or between IPv4 and
+    IPv6, the node uses its own address and raises a finding. TCP clients and probes always have the
+    node's address."""
 
     connect_timeout_s: Annotated[float, duration("10ms", "1m")] = option_for(
         HTTP + TCP, default=5.0, alias="connect_timeout"

@@ -30,6 +30,7 @@ from meshlb.monitoring.rules.internal_errors import of_bugs
 from meshlb.monitoring.rules.outages import of_outages
 from meshlb.monitoring.rules.stickiness import of_duplicate_ids, of_split_rooms, of_stickiness
 from meshlb.monitoring.rules.tracing import of_tracing
+from meshlb.monitoring.rules.transparency import of_transparency
 from meshlb.monitoring.rules.unserved import of_absent_addresses
 from meshlb.net.containment import Contained
 
@@ -87,6 +88,7 @@ RULES: Final = (
     ),
     Rule(live=lambda it, evidence: it.left_behind.findings(evidence)),
     Rule(live=lambda it, _: fallback_findings()),
+    Rule(live=lambda it, _: of_transparency(it.serving.plane.listeners.transparency_faults())),
     Rule(
         live=lambda it, _: of_absent_addresses(
             it.member.absent.hosts(), it.member.reloader.settings

@@ -95,6 +95,13 @@ def _answering(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:
     return level, kind, value
 
 
+def sending_from(packed_host: bytes) -> Ancillary:
+    """Return the ancillary data that gives a datagram this source address."""
+    if len(packed_host) == 4:
+        return [(socket.IPPROTO_IP, _IP_PKTINFO, _IPV4_INFO.pack(0, packed_host, bytes(4)))]
+    return [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, packed_host + bytes(4))]
+
+
 def answering_host(answering: Ancillary) -> str:
     """Return the IP address from which replies leave; empty if the socket is bound to one."""
     if not answering:

@@ -41,6 +41,7 @@ from meshlb.proxy.listeners.reopening import reopen
 from meshlb.proxy.listeners.udp_flow import MovingFlow, UdpFlow
 from meshlb.proxy.listeners.udp_plan import FlowPlan, FlowTable, UdpPlan
 from meshlb.proxy.listeners.udp_ports import FlowPorts
+from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import forget_outcomes
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.registry import RENEWALS_PER_TTL
@@ -109,6 +110,7 @@ class UdpListener:
         self._is_wildcard = False
         self._is_compiled = self.reactor.fast_path is not None
         self._plan = UdpPlan(self, self._flows)
+        self._sock: socket.socket | None = None
         self.set_socket(sock)
         self.apply(settings, pools)
 
@@ -195,11 +197,14 @@ class UdpListener:
 
     def set_socket(self, sock: socket.socket) -> None:
         """Own `sock`, which may be the current socket."""
-        self._sock: socket.socket | None = sock
+        enlarge_queue(sock)
+        if sock is self._sock:
+            return
+        self._sock = sock
         self._unread = dropped_by_kernel(sock)
         self._plan.use_socket(sock.fileno(), self._unread)
         self.address: Address = address_of(sock)
-        enlarge_queue(sock)
+        self.transparent = TransparentSender(sock.family)
 
     def release_socket(self, *, close: bool) -> None:
         """Give up the current socket, and end its flows, because nothing could send their replies.
@@ -215,8 +220,7 @@ class UdpListener:
             self.stop_accepting()
         elif self._sock is not None:
             self._stop_reading()
-            self._sock = None
-            self._plan.forget_socket()
+            self._forget_socket()
 
     def park(self) -> None:
         """Leave new datagrams in the kernel's queue, for another process or for `unpark`."""
@@ -394,8 +398,12 @@ class UdpListener:
         self._stop_reading()
         if self._sock is not None:
             self._sock.close()
-            self._sock = None
-            self._plan.forget_socket()
+            self._forget_socket()
+
+    def _forget_socket(self) -> None:
+        self._sock = None
+        self._plan.forget_socket()
+        self.transparent.close()
 
     def _stop_reading(self) -> None:
         if self._reading and self._sock is not None:

@@ -50,6 +50,7 @@ from meshlb.model import BackendName, PoolName
 from meshlb.net.containment import Contained, run_for
 from meshlb.net.reactor import READ, Reactor
 from meshlb.net.sockets.tcp import is_ip
+from meshlb.net.sockets.transparent import Envelope, send_in_envelope
 from meshlb.net.sockets.udp import (
     Ancillary,
     Source,
@@ -62,6 +63,7 @@ from meshlb.proxy.admission.client_register import ListenerClients
 from meshlb.proxy.context.listener_context import RECHECK_S_MAX, ListenerContext
 from meshlb.proxy.listeners.pool_choice import agreed_pool, pool_at_once, route_to
 from meshlb.proxy.listeners.udp_ports import FlowPorts
+from meshlb.proxy.listeners.udp_transparency import TransparentSender
 from meshlb.proxy.logs.request_counts import place_of
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.tunnel.backend_closing import position
@@ -177,6 +179,7 @@ class FlowHost(Protocol):
     reactor: Reactor
     recheck_s: float
     timeouts: TimeoutSettings
+    transparent: TransparentSender
 
     def reply(self, source: Source, answering: Ancillary, size: int) -> None: ...
     def watch_port(self, pool: Pool, backend: Backend) -> None: ...
@@ -205,6 +208,7 @@ class UdpFlow:
         "_decision",
         "_dispatch",
         "_due_at",
+        "_envelope",
         "_failed_endpoints",
         "_is_held",
         "_latest",
@@ -254,6 +258,7 @@ class UdpFlow:
         self._sock: socket.socket | None = None
         self._waiting: list[bytearray] = []
         self._latest: bytearray | None = None
+        self._envelope: Envelope | None = None
         self._is_held = False
         self._pool: Pool | None = None
         self._target = listener.pools.target
@@ -313,7 +318,7 @@ class UdpFlow:
             self._wait_or_move(UNUSED)
             return
         try:
-            size = self._sock.send(datagram)
+            self._send(self._sock, datagram)
         except ConnectionRefusedError as error:
             # The error belongs to an earlier datagram; this one has not been sent.
             self._enqueue(datagram)
@@ -323,8 +328,19 @@ class UdpFlow:
             # datagrams, too.
             listener.count_dropped("unsent")
         else:
-            listener.counters.relayed_up_bytes += size
-            self._latest = datagram if size <= KEPT_BYTES_MAX else None
+            listener.counters.relayed_up_bytes += len(datagram)
+
+    def _send(self, sock: socket.socket, datagram: bytearray) -> None:
+        """Send a datagram from the client's address if the pool asks for that, else by `sock`."""
+        if self._current_pool.settings.transparent:
+            sender = self._listener.transparent
+            if self._envelope is None or sender.sock is None:
+                self._envelope = sender.envelope_for(self.source, sock.getpeername())
+            if self._envelope is not None and sender.sock is not None:
+                send_in_envelope(sender.sock, self._envelope, datagram)
+                return
+        sock.send(datagram)
+        self._latest = datagram if len(datagram) <= KEPT_BYTES_MAX else None
 
     def _enqueue(self, datagram: bytearray, *, is_first: bool = False) -> None:
         if self.closed:
@@ -589,6 +605,7 @@ class UdpFlow:
             if self._is_held:
                 self._listener.closed_ports.get(backend, {}).pop(self, None)
         self._is_held, self._latest = False, None
+        self._envelope = None
 
     # Datagrams from the backend
 

@@ -19,7 +19,7 @@ from meshlb.net.connection_rate import key_of_address
 from meshlb.net.containment import end_failed
 from meshlb.net.owned_clients import OwnedClient
 from meshlb.net.sockets.connecting import known_place, packed_place
-from meshlb.net.sockets.udp import unpack_ends
+from meshlb.net.sockets.udp import pack_ends, unpack_ends
 from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.decision_cache.backend_turns import BackendTurns
@@ -74,6 +74,7 @@ class FlowPlan:
     backend: Backend
     address: bytes
     is_sticky: bool
+    is_transparent: bool
     flows: int
     received_bytes: int
     sent_bytes: int
@@ -85,6 +86,7 @@ class FlowPlan:
         "backend",
         "flows",
         "is_sticky",
+        "is_transparent",
         "listener",
         "pool",
         "received_bytes",
@@ -96,6 +98,7 @@ class FlowPlan:
     def __init__(self, listener: "UdpPlan", pool: Pool, backend: Backend) -> None:
         self.listener, self.pool, self.backend = listener, pool, backend
         self.is_sticky = backend.whole.is_sticky
+        self.is_transparent = pool.settings.transparent
         place = known_place(backend.address)
         self.address = b"" if place is None else packed_place(place)
         self.flows = self.received_bytes = self.sent_bytes = self.served = self.unanswered = 0
@@ -117,6 +120,7 @@ class UdpPlan:
 
     Attributes:
         fd: the listening socket; -1 if there is none.
+        raw_fd: the socket of its `TransparentSender`; -1 until a flow needs it.
         flows: the listener's table, whose keys come from `pack_ends`; `move_to_end` is its method.
         owners, resting, all_flows_max: those of `ports`.
         admitted: the addresses that `from` and `not_from` have let in, with their keys for `rate`.
@@ -129,6 +133,7 @@ class UdpPlan:
 
     context: ListenerContext
     fd: int
+    raw_fd: int
     buffer: bytearray
     flows: FlowTable
     move_to_end: Callable[[bytes], None]
@@ -177,6 +182,7 @@ class UdpPlan:
         "plans",
         "ports",
         "rate",
+        "raw_fd",
         "recheck_s",
         "resting",
         "spares",
@@ -194,7 +200,7 @@ class UdpPlan:
         self.spares = listener.reactor.owned_clients()
         self.ports = ports = listener.ports
         self.owners, self.resting = ports.owners, ports.resting
-        self.fd = self.unread = -1
+        self.fd = self.raw_fd = self.unread = -1
         self.up_bytes = self.down_bytes = self.unsent = self.evicted = self.pins_hit = 0
 
     def apply(self) -> None:
@@ -214,6 +220,7 @@ class UdpPlan:
         for plan in self.plans.values():
             plan.pool = listener.pools.every.get(plan.pool.name, plan.pool)
             plan.is_sticky = plan.backend.whole.is_sticky
+            plan.is_transparent = plan.pool.settings.transparent
 
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
         """Return the plan for a flow that the C code is about to get."""
@@ -250,7 +257,7 @@ class UdpPlan:
 
     def forget_socket(self) -> None:
         """Note that the listening socket is gone, so that no flow will need a spare socket."""
-        self.fd = -1
+        self.fd = self.raw_fd = -1
         if self in self.owners:
             self.owners.remove(self)
         while self.spares:
@@ -354,6 +361,16 @@ class UdpPlan:
                 flow.forward(bytearray(unsent))
         except Exception:
             end_failed(flow)
+
+    def envelope_for(self, ends: bytes, backend: bytes) -> tuple[bytes, int, int, int] | None:
+        """Do as `TransparentSender.envelope_for`, with addresses in the form of `pack_ends`."""
+        sender = self._listener.transparent
+        envelope = sender.envelope_for(unpack_ends(ends)[0], unpack_ends(backend)[0])
+        if envelope is None or sender.sock is None:
+            return None
+        self.raw_fd = sender.sock.fileno()
+        packed = pack_ends(envelope.backend, envelope.client)
+        return packed, envelope.client_port, envelope.backend_port, envelope.partial_sum
 
     def renew(self, plan: FlowPlan, decision: Decision[Backend], ends: bytes) -> bool:
         """Keep the pins of a flow alive; return False if it has to end instead."""

@@ -7,6 +7,13 @@
 #include "udp_sockets.h"
 
 #include <linux/sock_diag.h>
+#include <netinet/udp.h>
+
+/* The result of `UdpPlan.envelope_for`. */
+typedef struct {
+    PyObject *ends; /* NULL until Python has been asked; None if the flow has no envelope. */
+    uint16_t client_port, backend_port, partial_sum;
+} Envelope;
 
 typedef struct {
     Owned owned;
@@ -14,6 +21,7 @@ typedef struct {
     PyObject *ends;   /* Its key in `UdpPlan.flows`; see `pack_ends`. */
     PyObject *client; /* The client's IP address if the flow has a session key; else None. */
     PyObject *decision;
+    Envelope envelope;
     /* The others are as in `FlowState`. */
     PyObject *latest;
     int fd;
@@ -115,6 +123,7 @@ clear_flow(Owned *client)
     Py_CLEAR(flow->client);
     Py_CLEAR(flow->decision);
     Py_CLEAR(flow->latest);
+    Py_CLEAR(flow->envelope.ends);
 }
 
 /* Time-outs ------------------------------------------------------------------------------------ */
@@ -158,16 +167,17 @@ flow_is_due(FastPath *self, Owned *client, double now)
 
 /* Datagrams of a flow -------------------------------------------------------------------------- */
 
-/* Does as `UdpListener.reply`. */
+/* Sends the `parts` of a datagram between the addresses in `ends`; see `pack_ends`. */
 static ssize_t
-send_reply(int fd, PyObject *ends, char *datagram, size_t size)
+send_between(int fd, PyObject *ends, struct iovec *parts, size_t count)
 {
     const struct sockaddr *to = &source_in(ends)->any;
     int is_six = to->sa_family == AF_INET6;
     socklen_t to_bytes = is_six ? sizeof(struct sockaddr_in6) : sizeof(struct sockaddr_in);
     Span from = without_first(span_of(ends), to_bytes);
+    assert(from.size || count == 1);
     if (!from.size)
-        return sendto(fd, datagram, size, 0, to, to_bytes);
+        return sendto(fd, parts->iov_base, parts->iov_len, 0, to, to_bytes);
     PacketInfo info = {.room = {0}};
     info.head.cmsg_len = CMSG_LEN(from.size);
     info.head.cmsg_level = is_six ? IPPROTO_IPV6 : IPPROTO_IP;
@@ -179,8 +189,8 @@ send_reply(int fd, PyObject *ends, char *datagram, size_t size)
         return -1;
     struct msghdr message = {.msg_name = (void *)to,
                              .msg_namelen = to_bytes,
-                             .msg_iov = &(struct iovec){datagram, size},
-                             .msg_iovlen = 1,
+                             .msg_iov = parts,
+                             .msg_iovlen = count,
                              .msg_control = &info,
                              .msg_controllen = CMSG_SPACE(from.size)};
     return sendmsg(fd, &message, 0);
@@ -211,7 +221,7 @@ receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
         if (INTEGER(backend, failures, plan->backend) &&
             SET_INTEGER(backend, failures, plan->backend, 0) < 0)
             return -1;
-        if (send_reply((int)udp->fd, flow->ends, buffer, size) < 0)
+        if (send_between((int)udp->fd, flow->ends, &(struct iovec){buffer, size}, 1) < 0)
             udp->unsent++;
         else
             udp->down_bytes += size;
@@ -221,6 +231,53 @@ receive_replies(FastPath *self, Owned *client, int fd, uint32_t Py_UNUSED(mask))
     return 0;
 }
 
+/* Returns whether the flow sends from its client's address; -1 with an exception. */
+static int
+has_envelope(UdpPlan *udp, Flow *flow)
+{
+    Envelope *envelope = &flow->envelope;
+    if (!flow->plan->is_transparent || envelope->ends == Py_None)
+        return 0;
+    if (envelope->ends != NULL && udp->raw_fd >= 0)
+        return 1;
+    PeerAddress backend;
+    socklen_t size = sizeof(backend);
+    if (getpeername(flow->fd, &backend.any, &size) < 0)
+        return 0;
+    PyObject *found =
+        call_method((PyObject *)udp, "envelope_for", "Oy#", flow->ends, &backend, (Py_ssize_t)size);
+    if (found == NULL)
+        return -1;
+    PyObject *ends = Py_None;
+    int is_valid =
+        found == Py_None || PyArg_ParseTuple(found, "SHHH", &ends, &envelope->client_port,
+                                             &envelope->backend_port, &envelope->partial_sum);
+    if (is_valid)
+        Py_XSETREF(envelope->ends, Py_NewRef(ends));
+    Py_DECREF(found);
+    return is_valid ? ends != Py_None : -1;
+}
+
+/* Does as `send_in_envelope` in `net/sockets/transparent.py`. */
+static ssize_t
+send_in_envelope(int fd, const Envelope *envelope, Span datagram)
+{
+    const uint8_t *bytes = (const uint8_t *)datagram.at;
+    size_t size = datagram.size;
+    size_t length = sizeof(struct udphdr) + size;
+    uint32_t sum = envelope->partial_sum + 2 * length;
+    for (size_t i = 0; i + 1 < size; i += 2)
+        sum += bytes[i] << 8 | bytes[i + 1];
+    if (size % 2)
+        sum += bytes[size - 1] << 8;
+    struct udphdr header = {.source = htons(envelope->client_port),
+                            .dest = htons(envelope->backend_port),
+                            .len = htons(length),
+                            .check = htons(0xFFFF - sum % 0xFFFF)};
+    struct iovec parts[] = {{&header, sizeof(header)}, {(void *)bytes, size}};
+    return send_between(fd, envelope->ends, parts, 2);
+}
+
 /* Does as `UdpFlow.forward`. */
 static int
 forward_datagram(FastPath *self, Flow *flow, Span datagram)
@@ -228,7 +285,12 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
     UdpPlan *udp = listener_of(flow->plan);
     if (flow->fd < 0 || !takes_datagrams(flow->plan))
         return give_up_flow(self, flow, 0, datagram);
-    int is_sent = send(flow->fd, datagram.at, datagram.size, 0) >= 0;
+    int is_transparent = has_envelope(udp, flow);
+    if (is_transparent < 0)
+        return -1;
+    int is_sent = is_transparent
+                      ? send_in_envelope((int)udp->raw_fd, &flow->envelope, datagram) >= 0
+                      : send(flow->fd, datagram.at, datagram.size, 0) >= 0;
     if (!is_sent && errno == ECONNREFUSED)
         return give_up_flow(self, flow, errno, datagram);
     flow->progress_at = self->now_s;
@@ -246,6 +308,8 @@ forward_datagram(FastPath *self, Flow *flow, Span datagram)
         return 0;
     }
     udp->up_bytes += (long long)datagram.size;
+    if (is_transparent) /* A refusal goes to the client, so nothing is sent again. */
+        return 0;
     PyObject *latest = datagram.size > (size_t)KEPT_BYTES_MAX
                            ? Py_NewRef(Py_None)
                            : PyBytes_FromStringAndSize(datagram.at, datagram.size);

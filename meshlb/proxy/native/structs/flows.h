@@ -7,6 +7,7 @@
 #define UdpPlan_FIELDS(F) \
     F(object, context) \
     F(int, fd) \
+    F(int, raw_fd) \
     F(bytearray, buffer) \
     F(dict, flows) \
     F(object, move_to_end) \
@@ -39,6 +40,7 @@ STRUCT(UdpPlan);
     F(object, backend) \
     F(bytes, address) \
     F(bool, is_sticky) \
+    F(bool, is_transparent) \
     F(int, flows) \
     F(int, received_bytes) \
     F(int, sent_bytes) \

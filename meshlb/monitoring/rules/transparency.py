@@ -1,0 +1,19 @@
+"""The rule for pools with `transparent` whose backends see the node's address all the same."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from meshlb.monitoring.findings.finding import WARNING, Finding, Trouble
+
+NOT_TRANSPARENT: Final = Trouble(
+    "not_transparent",
+    WARNING,
+    "Pool {pool} gets datagrams from the node's address, despite `transparent`",
+    detail="{reason}",
+)
+
+
+def of_transparency(faults: Iterable[tuple[str, str]]) -> Iterator[Finding]:
+    """Yield one finding for each pool among `faults`, which are pairs of a pool and a reason."""
+    for pool, reason in dict(faults).items():
+        yield NOT_TRANSPARENT(pool=pool, reason=reason)

@@ -1,0 +1,90 @@
+"""Sends UDP datagrams from a client's address and port, for a pool with `transparent`.
+
+A UDP socket cannot be bound to a client's port while a wildcard socket has that port, and many
+devices send from the port that they send to, such as 514. So one raw socket sends for all clients.
+This module writes the UDP header; the kernel adds the IP header, and fragments the packet.
+Takes CAP_NET_RAW.
+"""
+
+import socket
+import struct
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from meshlb.net.sockets.udp import QUEUE_BYTES_MAX, Ancillary, Source, sending_from
+
+_SO_SNDBUFFORCE: Final = 32
+_IP_MTU_DISCOVER: Final = 10
+_IP_PMTUDISC_DONT: Final = 0
+_IPV6_TRANSPARENT: Final = 75
+"""Constants of Linux that Python does not define."""
+
+_UNUSED_GROUPS: Final = {socket.AF_INET: "224.0.0.0", socket.AF_INET6: "ff0e::"}
+"""Reserved multicast addresses. An unbound raw socket would get a copy of all incoming UDP."""
+
+_HEADER: Final = struct.Struct("!4H")
+
+
+class Envelope(NamedTuple):
+    """The parts of the headers that are the same for all datagrams of a flow."""
+
+    backend: Source
+    """The backend's address with port 0, as a raw socket expects it."""
+    client: Ancillary
+    client_port: int
+    backend_port: int
+    partial_sum: int
+    """The part of the checksum that covers addresses, ports and protocol (RFC 768)."""
+
+
+def envelope_for(client: Source, backend: Source) -> Envelope | None:
+    """Return a flow's envelope; None if no packet with the client's address can reach `backend`."""
+    if len(client) != len(backend) or backend[0].startswith("::ffff:"):
+        return None
+    if _is_loopback(client[0]) and not _is_loopback(backend[0]):
+        return None
+    family = socket.AF_INET if len(client) == 2 else socket.AF_INET6
+    source = socket.inet_pton(family, client[0])
+    if not any(source) or client[0].startswith(("fe80:", "169.254.")):
+        return None
+    addresses = int.from_bytes(source + socket.inet_pton(family, backend[0]))
+    partial_sum = (addresses + client[1] + backend[1] + socket.IPPROTO_UDP) % 0xFFFF
+    target: Source = (backend[0], 0) if len(backend) == 2 else (backend[0], 0, 0, backend[3])
+    return Envelope(target, sending_from(source), client[1], backend[1], partial_sum)
+
+
+def _is_loopback(host: str) -> bool:
+    return host == "::1" or host.startswith("127.")
+
+
+def open_raw(family: socket.AddressFamily) -> socket.socket:
+    """Return a non-blocking socket for `send_in_envelope`, or raise `OSError`."""
+    sock = socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP)
+    try:
+        sock.bind((_UNUSED_GROUPS[family], 0))
+        if family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_TRANSPARENT, 1)
+        else:
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+            # Routers have to fragment, because their "too big" would go to the client.
+            sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_DONT)
+        # Packets that wait for a dead backend's ARP reply must leave room for other backends.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, QUEUE_BYTES_MAX)
+        with suppress(PermissionError):
+            sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, QUEUE_BYTES_MAX)
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def send_in_envelope(sock: socket.socket, envelope: Envelope, datagram: bytearray) -> None:
+    """Send `datagram` through a socket of `open_raw`, or raise `OSError`."""
+    length = _HEADER.size + len(datagram)
+    # Modulo 0xFFFF, a number equals the sum of its 16-bit words.
+    words = int.from_bytes(datagram)
+    if length % 2:
+        words <<= 8
+    checksum = 0xFFFF - (envelope.partial_sum + 2 * length + words) % 0xFFFF
+    header = _HEADER.pack(envelope.client_port, envelope.backend_port, length, checksum)
+    sock.sendmsg([header, datagram], envelope.client, 0, envelope.backend)

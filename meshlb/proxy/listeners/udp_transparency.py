@@ -1,0 +1,64 @@
+"""Owns the raw socket through which a UDP listener serves its pools with `transparent`.
+
+A flow of such a pool still has its own socket to the backend. It uses that socket if the client's
+address cannot be kept, or once a reload has turned the option off.
+"""
+
+import socket
+from collections.abc import Iterable, Iterator
+
+from meshlb.net.sockets.connecting import known_place
+from meshlb.net.sockets.transparent import Envelope, envelope_for, open_raw
+from meshlb.net.sockets.udp import Source
+from meshlb.upstream.pool import Pool
+
+
+class TransparentSender:
+    """The raw socket of one listener.
+
+    Attributes:
+        sock: None until a pool needs it, or if it cannot be opened.
+    """
+
+    def __init__(self, family: socket.AddressFamily) -> None:
+        self.sock: socket.socket | None = None
+        self._family = family
+        self._is_closed = False
+
+    def _open(self) -> str:
+        """Open the socket if necessary; return why that fails, or an empty string."""
+        if self.sock is None and not self._is_closed:
+            try:
+                self.sock = open_raw(self._family)
+            except PermissionError:
+                return "this process lacks CAP_NET_RAW"
+            except OSError as error:
+                return f"cannot open a raw socket: {error.strerror}"
+        return ""
+
+    def envelope_for(self, client: Source, backend: Source) -> Envelope | None:
+        """Return a flow's envelope; None if the flow has to use the node's address."""
+        self._open()
+        return None if self.sock is None else envelope_for(client, backend)
+
+    def faults(self, pools: Iterable[Pool]) -> Iterator[tuple[str, str]]:
+        """Yield the name of each pool in which `transparent` cannot work, with the reason."""
+        for pool in pools:
+            if pool.settings.transparent and (reason := self._open() or self._other_family(pool)):
+                yield pool.name, reason
+
+    def _other_family(self, pool: Pool) -> str:
+        for backend in pool.backends.values():
+            for endpoint in backend.endpoints or (backend,):
+                place = known_place(endpoint.address)
+                if place is not None and place[0] != self._family:
+                    version = "IPv4" if self._family == socket.AF_INET else "IPv6"
+                    return f"its listener uses {version}, but backend {backend.name} does not"
+        return ""
+
+    def close(self) -> None:
+        """Close the socket for good."""
+        self._is_closed = True
+        if self.sock is not None:
+            self.sock.close()
+            self.sock = None

@@ -1,0 +1,124 @@
+"""Pools with `transparent`: which address and port their backends see."""
+
+import socket
+from pathlib import Path
+
+import pytest
+
+from meshlb.config.advice import warnings
+from meshlb.config.loader import parse
+from meshlb.model import Address
+from meshlb.monitoring.rules.transparency import of_transparency
+from meshlb.net.addresses.interfaces import NET_RAW, has_capability
+from meshlb.net.sockets.transparent import envelope_for
+from meshlb.proxy.upgrade.flow_handover import adopt_flows, release_flows
+from tests.peers.harness.network import Network
+from tests.runtime.proxy.listeners.udp_rig import BY_ADDRESS, Port, UdpRig, running
+
+TRANSPARENT = "transparent = true"
+needs_raw = pytest.mark.skipif(not has_capability(NET_RAW), reason="this needs CAP_NET_RAW")
+
+
+async def source_seen(rig: UdpRig, client: Port) -> str:
+    await rig.send(client, b"line")
+    assert await rig.backends["s1"].hear() == b"line"
+    return rig.backends["s1"].peer[0]
+
+
+def findings(rig: UdpRig) -> str:
+    return "".join(map(repr, of_transparency(rig.plane.listeners.transparency_faults())))
+
+
+@pytest.mark.parametrize("pool", ["", BY_ADDRESS])
+@pytest.mark.parametrize(("bind", "prefix"), [("0.0.0.0:514", "10.77.0."), ("[::]:514", "fd77::")])
+async def test_datagrams_of_any_size_keep_a_source_with_the_listeners_port(bind, prefix, pool):
+    with Network() as network:
+        device, node, collector = network.host(), network.host(), network.host()
+        for host in network.hosts:
+            host.ip(f"address add fd77::{host.number}/64 dev eth0 nodad")
+        with node.entered():
+            async with running(bind=bind, pool=f"{TRANSPARENT}\n{pool}", is_probed=False) as rig:
+                with device.entered():
+                    client = Port(f"{prefix}1", 514)
+                rig.clients.append(client)
+                with collector.entered():
+                    backend = rig.client(f"{prefix}3")
+                rig.backend("s1").address = Address(f"{prefix}3", backend.port)
+                for datagram in (b"odd", b"even", b"", bytes(range(255)) * 9, b"\xff" * 65_507):
+                    await rig.send(client, datagram, f"{prefix}2")
+                    heard, source = await backend.sock.recvfrom(65_535)
+                    assert (heard, source[:2]) == (datagram, (f"{prefix}1", 514))
+                assert not findings(rig)
+
+
+@needs_raw
+async def test_an_open_flow_follows_reloads_and_keeps_its_source_in_an_upgrade():
+    async with running(is_probed=False) as rig:
+        client, settings = rig.client("127.0.0.9"), rig.plane.settings
+        for is_on in (False, True, False, True, True):
+            pools = {"app": settings.pools["app"].model_copy(update={"transparent": is_on})}
+            await rig.plane.apply(settings.model_copy(update={"pools": pools}))
+            assert await source_seen(rig, client) == ("127.0.0.9" if is_on else "127.0.0.1")
+        (listener,) = rig.plane.listeners.current
+        listener.park()
+        adopt_flows(rig.plane, release_flows(rig.plane))
+        listener.unpark()
+        assert [await source_seen(rig, client) for _ in range(2)] == ["127.0.0.9"] * 2
+
+
+@needs_raw
+async def test_a_backend_of_the_other_family_sees_the_node_and_is_a_finding():
+    async with running(pool=TRANSPARENT, is_probed=False) as rig:
+        rig.clients.append(rig.backends["s1"])
+        rig.backends["s1"] = Port("::1")
+        rig.backend("s1").address = Address("::1", rig.backends["s1"].port)
+        assert await source_seen(rig, rig.client("127.0.0.9")) == "::1"
+        assert "uses IPv4, but backend s1 does not" in findings(rig)
+
+
+async def test_without_the_capability_backends_see_the_node_and_that_is_a_finding(monkeypatch):
+    class Unprivileged(socket.socket):
+        def __init__(self, *arguments, **named):
+            if arguments[1:2] == (socket.SOCK_RAW | socket.SOCK_NONBLOCK,):
+                raise PermissionError
+            super().__init__(*arguments, **named)
+
+    async with running(pool=TRANSPARENT, is_probed=False) as rig:
+        client = rig.client("127.0.0.9")
+        monkeypatch.setattr(socket, "socket", Unprivileged)
+        assert await source_seen(rig, client) == "127.0.0.1"
+        assert "lacks CAP_NET_RAW" in findings(rig)
+
+
+@pytest.mark.parametrize(
+    ("client", "backend"),
+    [
+        (("127.0.0.1", 9), ("192.0.2.1", 9)),
+        (("0.0.0.0", 68), ("192.0.2.1", 67)),
+        (("::1", 9, 0, 0), ("2001:db8::1", 9, 0, 0)),
+        (("fe80::1", 9, 0, 2), ("2001:db8::1", 9, 0, 0)),
+    ],
+)
+def test_a_source_that_cannot_be_routed_is_not_kept(client, backend):
+    assert envelope_for(client, backend) is None
+
+
+@pytest.mark.parametrize(
+    ("listener", "pool", "expected"),
+    [
+        ('protocol = "udp"', TRANSPARENT, "has no `from`"),
+        ('protocol = "udp"\nfrom = ["10.0.0.0/8"]', TRANSPARENT, ""),
+        ('protocol = "udp"', 'proxy_protocol = "v2"', "does nothing for UDP"),
+        ('protocol = "tcp"', 'proxy_protocol = "v2"', ""),
+        ('protocol = "tcp"', TRANSPARENT, "no UDP listener"),
+    ],
+)
+def test_mistakes_about_the_clients_address_get_a_warning(listener, pool, expected):
+    health = 'health.protocol = "udp"' if "udp" in listener else ""
+    settings = parse(
+        f'[[listener]]\nname = "logs"\nbind = "0.0.0.0:514"\npool = "app"\n{listener}\n'
+        f'[pool.app]\n{pool}\n{health}\nbackend = [{{ name = "s1", address = "192.0.2.1:514" }}]',
+        directory=Path("/nowhere"),
+    )
+    found = [line for line in warnings(settings) if "transparent" in line]
+    assert [expected in line for line in found] == ([True] if expected else [])
