@@ -67,6 +67,8 @@ class BackendSearch:
         choice: tuple[Pool, Proposal | None] | None,
     ) -> None:
         """Agree with the cluster on the pool; if `choice` is None, first look up the session."""
+        if self._exchange.closed:
+            return
         dispatch = self._state.ensure_dispatch()
         choice = choice or await self._choose_after_inquiry(split, dispatch)
         pool = (

@@ -263,8 +263,8 @@ class ConnectionSearch:
             return
         state, connection = self._state, self._exchange.connection
         decision, request = state.decision, state.request
-        if decision is None or request is None:
-            return  # `give_back` has taken the request away.
+        if decision is None or request is None or self._exchange.closed:
+            return  # The client has left, or `give_back` has taken the request away.
         dispatch = state.dispatch_for(decision)
         upstream = await state.connector.obtain(
             dispatch,

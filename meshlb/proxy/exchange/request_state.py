@@ -311,8 +311,12 @@ class RequestState:
     def ensure_dispatch(self) -> Dispatch[Pool, Backend]:
         """Return `dispatch`, and create it if the request has none yet."""
         if self.dispatch is None:
-            assert self.request is not None
-            self.dispatch = Dispatch(HTTP_REQUEST, partial(self.current_route, self.request))
+            first = self.request
+            assert first is not None
+            # A request that is sent again may be replaced by a copy.
+            self.dispatch = Dispatch(
+                HTTP_REQUEST, lambda: self.current_route(self.request or first)
+            )
         return self.dispatch
 
     def dispatch_for(self, decision: Decision[Backend]) -> Dispatch[Pool, Backend]:

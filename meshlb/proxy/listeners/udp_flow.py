@@ -392,7 +392,8 @@ class UdpFlow:
         context = self._listener.context
         context.reactor.catch_up()
         self._deciding = True
-        pool = pool_at_once(context, self._listener.pools.target, self._client, failed_pools)
+        self._target = self._listener.pools.target
+        pool = pool_at_once(context, self._target, self._client, failed_pools)
         if pool is None:
             context.nursery.start_soon(run_for, self, self._agree_on_pool, self._ensure_dispatch())
         else:
