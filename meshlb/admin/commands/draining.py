@@ -8,22 +8,29 @@ pin and tunnels move together. No node remembers the progress, or continues with
 
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Final
 
 import structlog
 import trio
 
+from meshlb.admin.commands.pin_moves import (
+    PINS_PER_TURN_MAX,
+    WRITES_POLL_S,
+    WRITES_S_MAX,
+    Redirect,
+    heirs_in,
+    move_pins,
+)
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.session_key import KeyRule
 from meshlb.core.affinity.split import Split
 from meshlb.core.affinity.version_pins import FIRST_TTL_S, version_name
-from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal, proposal_from_pin, touch_interval_s
+from meshlb.core.pins.pin import MS_PER_S, Pin, touch_interval_s
 from meshlb.core.upstream.balancing import score, shares_of, weights_that_fit
-from meshlb.errors import AdminError, NoQuorumError
+from meshlb.errors import AdminError
 from meshlb.model import (
     POSITIONS,
     BackendName,
@@ -38,20 +45,6 @@ from meshlb.store import LmdbPins
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 from meshlb.views import MovedView, NodeRemainderView, RemainderView
-
-PINS_PER_TURN_MAX: Final = 2_000
-"""The most records that a search looks at before other tasks get their turn."""
-
-CLAIMS_MAX: Final = 32
-"""The most pins that move at a time, so that the claims of clients do not queue behind them."""
-
-WRITES_S_MAX: Final = 10.0
-"""How long a step waits for the running writes of its rooms, unless `finish_time` is shorter."""
-
-WRITES_POLL_S: Final = 0.25
-
-Redirect = Callable[[Proposal], Proposal]
-"""A function that changes a proposed pin to name the session's new backend or pool."""
 
 log = structlog.get_logger()
 
@@ -177,38 +170,10 @@ class DrainCommands:
             async with aclosing(self._pins(pool, backend, positions)) as pages:
                 async for page in pages:
                     ready = [(key, pin) for key, pin in page if position_of(key) not in writing]
-                    moved += await self._move_pins(ready, redirect)
+                    moved += await move_pins(self._mesh, ready, redirect)
             if not writing:
                 return moved
             await trio.sleep(WRITES_POLL_S)
-
-    async def _move_pins(self, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:
-        """Move the live ones among `pins`, and return how many have moved."""
-        rest, moved, refusal = iter(pins), 0, ""
-
-        async def move_some() -> None:
-            nonlocal moved, refusal
-            for key, pin in rest:
-                now = self._mesh.clock.now()
-                if refusal or not pin.is_live(now):
-                    continue
-                proposal = replace(
-                    redirect(proposal_from_pin(key, pin, now=now)),
-                    moved_from=pin.backend,
-                    moved_from_epoch=pin.epoch,
-                )
-                try:
-                    agreed = await self._mesh.table.claim(proposal)
-                    moved += agreed.backend != pin.backend
-                except NoQuorumError as error:
-                    refusal = str(error)
-
-        async with trio.open_nursery() as nursery:
-            for _ in range(min(CLAIMS_MAX, len(pins))):
-                nursery.start_soon(move_some)
-        if refusal:
-            raise AdminError(409, "no_majority", f"sessions cannot be moved: {refusal}")
-        return moved
 
     async def _pins(
         self, pool: Pool, backend: Backend, positions: range
@@ -224,18 +189,7 @@ class DrainCommands:
 
 def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redirect | None:
     """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
-    level, _ = pool.chooser.first  # The backup tier; this node's zone says nothing of clients.
-    heirs = [
-        each
-        for each in pool.backends.values()
-        if each.takes_new and each.is_sticky and each.precedence[0] == level
-    ]
-    # Prefer backends that are open in all pools that share sessions, or these would move again.
-    heirs = [
-        each
-        for each in heirs
-        if all(other.backends[each.name].takes_new for other in pool.sharing(each.name))
-    ] or heirs
+    heirs = heirs_in(pool)
     if named := {b.name: math.ceil(onto[b.name] * b.warmth) for b in heirs if onto.get(b.name)}:
         # Salt the hash with the old backend: an earlier move has biased these keys' scores.
         return lambda pin: replace(pin, backend=_choose(pin.key + pin.backend.encode(), named))
